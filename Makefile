@@ -11,9 +11,9 @@ PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 # Named one by one: built together with the simulator, they would have its features too, like a clock that can be paused.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-launcher
 
-.PHONY: all setup test test-kernels test-interop test-rotation chaos soak planted fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
+.PHONY: all setup test test-kernels test-interop test-rotation chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 
-# Builds are in a folder named after the machine's kind; this puts the programs of one where people look for them.
+# Builds are in a directory named after the machine's kind; this puts the programs of one where people look for them.
 define link
 	@mkdir -p "$(TARGET_DIR)/$(1)"
 	@for program in $(PROGRAMS); do \
@@ -47,7 +47,7 @@ bench: all
 	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); \
 	"$(TARGET_DIR)/$(HOST)/release/bulkhead-bench" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" \
 		$${etcd:+--etcd "$$etcd"} $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
-		$(if $(FORMAT),--format $(FORMAT)) $(if $(FOLDER),--folder "$(FOLDER)")
+		$(if $(FORMAT),--format $(FORMAT)) $(if $(FOLDER),--dir "$(FOLDER)")
 
 # Rotations of the root: a hundred seeds of whole programs in simulation, and ten under load on real ones, each under a leader that is
 # killed. Minutes, and root.
@@ -59,7 +59,7 @@ test-rotation: setup
 
 # Simulated replicas on SEEDS seeds and whole programs on a hundred, and MINUTES of everything on real programs where root runs
 # it: within a quarter of an hour. It is the build of the tests: an optimising one takes longer than all the rest. Reports are in
-# chaos-report/ and the folders wire and live in it.
+# chaos-report/ and the directories wire and live in it.
 SEEDS ?= 1000
 MINUTES ?= 3
 chaos: setup
@@ -79,9 +79,9 @@ soak: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash scripts/soak.sh "$(TARGET_DIR)/$(HOST)/release/bulkhead-chaos" $(HOURS)
 
 # Bugs that are switched on, one at a time: each has to be found, and by how many seeds.
-planted: setup
-	cargo build --locked --workspace --bins --features bulkhead-chaos/planted
-	"$(DEBUG)/bulkhead-chaos" planted
+mutants: setup
+	cargo build --locked --workspace --bins --features bulkhead-chaos/mutants
+	"$(DEBUG)/bulkhead-chaos" mutants
 
 # Each parser of bytes from outside for EACH seconds, driven by coverage; findings are in target/fuzz. A short form, with random and
 # damaged bytes, is part of `make test`.
@@ -97,9 +97,9 @@ test-interop: setup
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \
 	fi
 	cargo build --locked --workspace --bins
-	cargo test --locked --workspace --test e2e -- --nocapture foreign_
+	cargo test --locked --workspace --test e2e -- --nocapture foreign_image:: foreign_registry::
 
-# The log store against a plain preallocated file, in the folder FOLDER (default: the temporary one).
+# The log store against a plain preallocated file, in the directory FOLDER (default: the temporary one).
 bench-log:
 	cargo run --release --locked -p bulkhead-raft --example log_bench -- $(FOLDER)
 

@@ -1,5 +1,5 @@
-//! Compiles the protobuf files without `protoc`, and lists every service and every method as enums, so that a match
-//! over services that misses one does not build.
+//! Compiles the protobuf files without `protoc` and generates enums of all services and methods, so that a
+//! `match` that misses a service does not compile.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ const FILES: [&str; 12] = [
     "object",
     "audit",
     "command",
-    "enrolment",
+    "enrollment",
     "dispatcher",
     "control",
-    "look",
+    "discovery",
     "local",
     "raft",
     "peer",
@@ -33,27 +33,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes("bulkhead.v1.LogEntry.command")
         .bytes("bulkhead.v1.BlobChunk.data")
         .bytes("bulkhead.v1.ForwardRequest.transaction")
-        // So that a list of changes does not give each of them the room of the largest kind.
+        // Boxed, so that each entry in a list of changes is not as large as the largest object kind.
         .boxed(".bulkhead.v1.Object.object")
-        // What holds a secret in the clear gets a redacted `Debug` by hand.
+        // Messages that hold plaintext secrets have a hand-written, redacted `Debug`.
         .skip_debug([
             "bulkhead.v1.AssignedSecret",
             "bulkhead.v1.PortCertificate",
             "bulkhead.v1.CreateSecretRequest",
-            "bulkhead.v1.EnrolRequest",
-            "bulkhead.v1.CreateTicketResponse",
+            "bulkhead.v1.EnrollRequest",
+            "bulkhead.v1.CreateJoinTokenResponse",
             "bulkhead.v1.JoinRequest",
-            "bulkhead.v1.EnrolResponse",
+            "bulkhead.v1.EnrollResponse",
             "bulkhead.v1.RenewResponse",
             "bulkhead.v1.InitResponse",
             "bulkhead.v1.UnlockRequest",
             "bulkhead.v1.GetUnlockKeyResponse",
             "bulkhead.v1.RotateRootRequest",
-            "bulkhead.v1.RestoreOrder",
+            "bulkhead.v1.RestoreOptions",
             "bulkhead.v1.BackupKey",
         ])
         .compile_fds(descriptors)?;
-    // It is not ours, so none of its methods is in our table of callers.
+    // A third-party API, so its methods are not in our authorization table.
     let foreign = protox::compile(["proto/spiffe/workload.proto"], ["proto"])?;
     tonic_prost_build::configure()
         .skip_debug(["X509SVID", "X509SVIDResponse"])
@@ -79,28 +79,28 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
         }
     }
     format!(
-        "/// Every gRPC service of the product.
+        "/// All of Bulkhead's gRPC services.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         pub enum Service {{ {services} }}
 
-        /// Every gRPC method of the product.
+        /// All of Bulkhead's gRPC methods.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         pub enum Method {{ {variants} }}
 
-        /// A row for each method, in their order: its path, its service, and whether a call sends a stream of messages.
+        /// The path, service and client-streaming flag of each method, indexed by `Method`.
         const METHODS: &[(&str, Service, bool)] = &[{table}];
 
         impl Method {{
             /// Every method, in the order of the descriptors.
             pub const ALL: &'static [Method] = &[{all}];
 
-            /// The method's path as HTTP/2 carries it.
+            /// Returns the method's HTTP/2 path.
             pub const fn path(self) -> &'static str {{ METHODS[self as usize].0 }}
 
-            /// The service that it is of.
+            /// Returns the service that the method belongs to.
             pub const fn service(self) -> Service {{ METHODS[self as usize].1 }}
 
-            /// Whether a call sends a stream of messages; any other sends one.
+            /// Returns whether the method is client-streaming.
             pub const fn takes_stream(self) -> bool {{ METHODS[self as usize].2 }}
         }}"
     )

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The tour: a cluster on this machine, a service with a secret, and what happens when machines and programs die.
-# Every command is printed before it runs. BULKHEAD_BIN: the folder of the programs. KEEP=1 leaves the cluster up.
+# Every command is printed before it runs. BULKHEAD_BIN: the directory of the programs. KEEP=1 leaves the cluster up.
 set -euo pipefail
 
 bin=$(cd "${BULKHEAD_BIN:-target/release}" && pwd)
@@ -125,20 +125,20 @@ after=$(running)
 [ "$after" = "$before" ] || fail "tasks changed although only the agent died; before:" $before "after:" $after
 run bulkhead dev status
 
-if bulkhead node inspect worker-1 | grep -q 'tasks cannot call services'; then
+if bulkhead node inspect worker-1 | grep -q 'tasks cannot connect to services'; then
     say "Services that call each other: not shown, since it takes root and BPF"
 else
     say "A page calls an API on the other node, and that its database: each lets only the one before it"
     nodes=$(bulkhead node ls --filter role=worker --format json | grep -o '"id": *"[a-z0-9]*"' | cut -d'"' -f4)
     here=$(sed -n 1p <<<"$nodes") there=$(sed -n 2p <<<"$nodes")
     run bulkhead service create --name db --allow-from api --constraint "node.id==$here" web:1
-    run bulkhead service create --name api --calls db --constraint "node.id==$there" web:1
+    run bulkhead service create --name api --upstream db --constraint "node.id==$there" web:1
     echo '[ { "permission": { "method": "GET", "resource": "/call/db:80/.*" }, "allow": [ "page" ] } ]' >"$work/policy.json"
     printf '\n$ cat policy.json\n'
     cat "$work/policy.json"
     printf '\n$ bulkhead policy set api policy.json\n'
     bulkhead policy set api "$work/policy.json"
-    run bulkhead service create --name page --calls api --publish 8082:80 --constraint "node.id==$here" web:1
+    run bulkhead service create --name page --upstream api --publish 8082:80 --constraint "node.id==$here" web:1
     page=$(bulkhead service inspect page --format json | grep -o 'http://[0-9.:]*' | head -n 1)
     answers() { [ "$(curl -s --max-time 5 "$page/call/api:80/call/db:80/health")" = ok ]; }
     within 10 answers
@@ -148,7 +148,7 @@ else
     run curl -s --max-time 5 -X DELETE "$page/call/api:80/user/7"
     run curl -s --max-time 5 "$page/call/db:80/health"
     run curl -s --max-time 5 "$page/call/203.0.113.5:443"
-    run bulkhead calls
+    run bulkhead traffic
     run bulkhead service rm page api db
 
     say "The same from a stack file, as Docker and Compose have it"

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # Finds an etcd for `make bench` to measure beside us, and prints its path: the one in PATH, or else Debian's package,
-# unpacked into the folder $1. It is not installed, since that would also start it as a service. Without one the
+# unpacked into the directory $1. It is not installed, since that would also start it as a service. Without one the
 # benchmark goes on and says in its table what is missing.
 set -u
 
-folder=$1
+directory=$1
 command -v etcd && exit 0
-program=$folder/usr/bin/etcd
+program=$directory/usr/bin/etcd
 [ -x "$program" ] && { echo "$program"; exit 0; }
 
 fetch() (
     set -e
-    mkdir -p "$folder"
-    cd "$folder"
+    mkdir -p "$directory"
+    cd "$directory"
     apt-get download -qq etcd-server
     dpkg-deb -x etcd-server_*.deb .
 )

@@ -56,4 +56,4 @@ command -v apt-get >/dev/null || fail "no apt-get here; install what Debian call
 export DEBIAN_FRONTEND=noninteractive
 # The package index is fetched only where the install fails without it.
 $install >/dev/null 2>&1 || { apt-get update -qq && $install; } >/dev/null || fail "failed: $install"
-archive || fail "libseccomp.a is still not found; set LIBSECCOMP_LIB_PATH to its folder"
+archive || fail "libseccomp.a is still not found; set LIBSECCOMP_LIB_PATH to its directory"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Writes to FILE an image as others make them, in the format of `docker save`: Debian's busybox, and a start script that begins as root,
-# gives the data folder to a user and becomes that user, as those of databases do. busybox has to be a static program.
+# gives the data directory to a user and becomes that user, as those of databases do. busybox has to be a static program.
 set -euo pipefail
 file=$1
 work=$(mktemp -d)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # soak.sh CHAOS HOURS: campaigns on clusters of real programs, one after the other, until the hours are over or a rule breaks.
-# BULKHEAD_BIN: the folder of the programs. REPORT: where reports go. FROM: the first seed. LENGTH: minutes of each campaign.
+# BULKHEAD_BIN: the directory of the programs. REPORT: where reports go. FROM: the first seed. LENGTH: minutes of each campaign.
 set -euo pipefail
 
 chaos=$1 hours=$2

@@ -1,15 +1,17 @@
-//! How long the two checkers take for a long history of one register: `cargo bench -p bulkhead-chaos --bench check`.
+//! Benchmarks the two checkers on a long history of one register: `cargo bench -p bulkhead-chaos --bench
+//! check`.
 
 use std::time::Instant;
 
-use bulkhead_chaos::check::{Action, Operation, Told, linearize, order};
+use bulkhead_chaos::check::{Action, Operation, OperationOutcome, linearize, order};
 
-/// Operations of the history.
+/// Number of operations in the history.
 const OPERATIONS: u64 = 1_000_000;
-/// So many are under way at once.
+/// Number of concurrent operations.
 const CLIENTS: u64 = 8;
 
-/// A register that does one operation after the other; each is called and answered while others are under way.
+/// Returns the history of a register that executes operations sequentially, while their calls and responses
+/// overlap.
 fn history() -> Vec<Operation> {
     let (mut value, mut index) = (None, 0);
     let operation = |number: u64| {
@@ -28,7 +30,7 @@ fn history() -> Vec<Operation> {
             called: 10 * number,
             returned: 10 * (number + CLIENTS),
             action,
-            told: Told::Done,
+            outcome: OperationOutcome::Done,
             index: Some(index),
         }
     };
@@ -45,7 +47,7 @@ fn main() {
     let start = now();
     let verdict = linearize::check(&history, usize::MAX);
     println!(
-        "search:  {OPERATIONS} operations, {CLIENTS} under way at once: {:?} in {:.2} s",
+        "search:  {OPERATIONS} operations, {CLIENTS} concurrent: {:?} in {:.2} s",
         verdict,
         start.elapsed().as_secs_f64()
     );

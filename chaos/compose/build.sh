@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the image of the compose cluster. BULKHEAD_BIN: the folder of the programs. BULKHEAD_IMAGE: the image's name.
+# Makes the image of the compose cluster. BULKHEAD_BIN: the directory of the programs. BULKHEAD_IMAGE: the image's name.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -18,7 +18,7 @@ done
 empty=$(mktemp -d)
 trap 'rmdir "$empty/empty" "$empty"' EXIT
 mkdir -m 700 "$empty/empty"
-# The context goes through a pipe: it holds these files and no others, whatever else lies in their folders.
+# The context goes through a pipe: it holds these files and no others, whatever else lies in their directories.
 tar -c -C "$here" Dockerfile -C "$empty" empty -C "$bin" "${programs[@]}" | docker build --quiet --tag "$image" - >/dev/null
 # A program that is not static would not start here.
 version=$(docker run --rm --network none --read-only --cap-drop ALL "$image" bulkhead version) || fail "the programs do not run in the image"

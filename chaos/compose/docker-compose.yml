@@ -26,7 +26,7 @@ x-common: &common
 
 x-manager: &manager
   <<: *common
-  # The user of every network program here, managers and workers alike: so each can read the ticket of its role, which
+  # The user of every network program here, managers and workers alike: so each can read the join token of its role, which
   # belongs to the user of `init`. No account has this id. The image and the tmpfs volumes below name it too.
   user: "1879047936:1879047936"
   cap_drop: [ALL]
@@ -74,20 +74,20 @@ services:
     <<: *manager
     hostname: manager-2
     command: [bulkhead-manager, --data, /data/manager, --socket, /run/bulkhead/manager.sock, --join, "manager-1:7443",
-              --ticket-file, /tickets/ticket, --listen, "0.0.0.0:7443", --advertise, "manager-2:7443", --name, manager-2]
-    volumes: ["manager-2:/data/manager", "manager-ticket:/tickets:ro"]
+              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "manager-2:7443", --name, manager-2]
+    volumes: ["manager-2:/data/manager", "manager-token:/tokens:ro"]
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
   manager-3:
     <<: *manager
     hostname: manager-3
     command: [bulkhead-manager, --data, /data/manager, --socket, /run/bulkhead/manager.sock, --join, "manager-1:7443",
-              --ticket-file, /tickets/ticket, --listen, "0.0.0.0:7443", --advertise, "manager-3:7443", --name, manager-3]
-    volumes: ["manager-3:/data/manager", "manager-ticket:/tickets:ro"]
+              --token-file, /tokens/token, --listen, "0.0.0.0:7443", --advertise, "manager-3:7443", --name, manager-3]
+    volumes: ["manager-3:/data/manager", "manager-token:/tokens:ro"]
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
   # Once, and again at each `up` without harm: makes the cluster through the first manager's socket, keeps the operator's
-  # key, and writes a ticket for the managers and one for the workers, each into memory that only that role sees.
+  # key, and writes a join token for the managers and one for the workers, each into memory that only that role sees.
   init:
     <<: *manager
     network_mode: none
@@ -95,25 +95,25 @@ services:
     healthcheck: {disable: true}
     environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock, XDG_CONFIG_HOME: /operator}
     command: [bulkhead, cluster, init, --if-needed, --listen, "0.0.0.0:7443", --advertise, "manager-1:7443", --name, manager-1,
-              --operator, lab, --lab, --tickets-to, /tickets, --ticket-uses, "2"]
-    volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-ticket:/tickets/manager", "worker-ticket:/tickets/worker"]
+              --operator, lab, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2"]
+    volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
 
-  # Each worker's data folder has another name: from it follows where its id ranges begin.
+  # Each worker's data directory has another name: from it follows where its id ranges begin.
   worker-1:
     <<: *worker
     hostname: worker-1
     environment: {BULKHEAD_SOCKET: /data/worker-1/worker/worker.sock}
     command: [bulkhead-launcher, --data, /data/worker-1, --worker-uid, "1879047936", --,
-              --join, "manager-1:7443", --ticket-file, /tickets/ticket, --name, worker-1]
-    volumes: ["worker-1:/data/worker-1", "worker-ticket:/tickets:ro"]
+              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-1]
+    volumes: ["worker-1:/data/worker-1", "worker-token:/tokens:ro"]
 
   worker-2:
     <<: *worker
     hostname: worker-2
     environment: {BULKHEAD_SOCKET: /data/worker-2/worker/worker.sock}
     command: [bulkhead-launcher, --data, /data/worker-2, --worker-uid, "1879047936", --,
-              --join, "manager-1:7443", --ticket-file, /tickets/ticket, --name, worker-2]
-    volumes: ["worker-2:/data/worker-2", "worker-ticket:/tickets:ro"]
+              --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-2]
+    volumes: ["worker-2:/data/worker-2", "worker-token:/tokens:ro"]
 
   # Not a part of `up`: `docker-compose run --rm -T cli …` is `bulkhead …` with the operator's key.
   cli:
@@ -137,5 +137,5 @@ volumes:
   # In memory, for the network programs' user alone; gone with the last container that has them.
   socket: &memory
     driver_opts: {type: tmpfs, device: tmpfs, o: "size=1m,mode=0700,uid=1879047936,gid=1879047936,nosuid,nodev,noexec"}
-  manager-ticket: *memory
-  worker-ticket: *memory
+  manager-token: *memory
+  worker-token: *memory

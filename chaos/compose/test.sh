@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The compose cluster, tried whole: it comes up, runs a service with a secret, loses its leader and a worker's network, is
-# stopped and started, and leaves nothing behind. BULKHEAD_BIN: the folder of the programs. HEALTHY_WITHIN: the seconds
+# stopped and started, and leaves nothing behind. BULKHEAD_BIN: the directory of the programs. HEALTHY_WITHIN: the seconds
 # that the first start may take, for a machine that is busy with other things.
 set -euo pipefail
 
@@ -153,7 +153,7 @@ for service in "${managers[@]}" "${workers[@]}"; do
     must "$service: no_new_privs" "$(status "$pid" NoNewPrivs)" 1
     awk '$5 == "/" { print $6 }' "/proc/$pid/mountinfo" | grep -qw ro || fail "$service: its root can be written"
     must "$service: privileged" "$(docker inspect -f '{{.HostConfig.Privileged}}' "${id[$service]}")" false
-    must "$service: bindings of host folders" "$(docker inspect -f '{{range .Mounts}}{{if eq .Type "bind"}}{{.Source}}{{end}}{{end}}' "${id[$service]}")" ""
+    must "$service: bindings of host directories" "$(docker inspect -f '{{range .Mounts}}{{if eq .Type "bind"}}{{.Source}}{{end}}{{end}}' "${id[$service]}")" ""
 done
 for manager in "${managers[@]}"; do
     pid=$(pid_of "$manager")
@@ -169,7 +169,7 @@ for worker in "${workers[@]}"; do
     must "$worker: the worker's user" "$(status "$agent" Uid | cut -f1)" 1879047936
     for set in CapInh CapPrm CapEff CapAmb; do must "$worker: the worker's $set" "$(status "$agent" $set)" $nothing; done
     must "$worker: the worker's seccomp" "$(status "$agent" Seccomp)" 2
-    must "$worker: the managers' ticket" "$(docker inspect -f '{{range .Mounts}}{{.Name}} {{end}}' "${id[$worker]}" | grep -c manager || true)" 0
+    must "$worker: the managers' token" "$(docker inspect -f '{{range .Mounts}}{{.Name}} {{end}}' "${id[$worker]}" | grep -c manager || true)" 0
 done
 ok "workers: the launcher has five capabilities, the worker none"
 seen=$(curl -s --max-time 5 "http://$(address worker-2)/inspect")
@@ -197,9 +197,9 @@ volumes=$(docker volume ls -q --filter "label=com.docker.compose.project=$projec
 [ "$(wc -w <<<"$volumes")" = 9 ] || fail "these volumes are not the nine that are expected: $volumes"
 files=0
 for volume in $volumes; do
-    folder=$(docker volume inspect -f '{{.Mountpoint}}' "$volume")
-    files=$((files + $(find "$folder" -type f | wc -l)))
-    if found=$(grep -rlFaf "$work/forms" "$folder"); then fail "the secret is in: $found"; fi
+    directory=$(docker volume inspect -f '{{.Mountpoint}}' "$volume")
+    files=$((files + $(find "$directory" -type f | wc -l)))
+    if found=$(grep -rlFaf "$work/forms" "$directory"); then fail "the secret is in: $found"; fi
 done
 [ "$files" -gt 20 ] || fail "only $files files were searched"
 ok "$files files of 9 volumes and all logs were searched"

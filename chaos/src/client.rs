@@ -1,10 +1,10 @@
-//! A client of the managers' API, for simulations and for real clusters. It creates secrets, competes with other clients for
-//! conditional updates, and records every answer in the history.
+//! A control API client for simulated and real clusters. It creates secrets, competes with other clients for
+//! conditional updates, and records every response in the history.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bulkhead_lab::client::{Control, Managers, new_id, secret};
+use bulkhead_lab::client::{Control, ManagerClients, new_id, secret};
 use bulkhead_proto::wire::{
     Availability, ChangeResponse, CreateServiceRequest, Kind, Label, ListRequest, RemoveRequest,
     RotateRootRequest, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,
@@ -13,34 +13,35 @@ use bulkhead_proto::{CODE_KEY, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
-use crate::check::{Action, Told};
-use crate::counts::Tried;
-use crate::history::{Fate, History, PREFIX};
+use crate::check::{Action, OperationOutcome};
+use crate::counts::Counter;
+use crate::history::{History, PREFIX, WriteOutcome};
 use crate::rules::Rule;
-use crate::sim::dice::Dice;
+use crate::sim::dice::SimRng;
 
-/// The image of what clients make.
+/// The image of the services that clients create.
 pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";
-/// Objects that clients contend for: services without replicas, whose label is the value.
+/// The number of contended registers. A register is a service without replicas whose label holds the value.
 pub(crate) const REGISTERS: usize = 4;
 const LABEL: &str = "value";
-/// A manager answers far sooner, even to say that nobody leads.
-pub(crate) const CALL: Duration = Duration::from_secs(2);
-/// Who makes an object goes to the next manager after this: what it waits for is the cluster, not one manager that stands still.
-const HASTE: Duration = Duration::from_millis(400);
-/// A change is sent again for so long; what became of it is unknown then.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries at managers that refuse at once.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Secrets that stay; older ones are removed, so that a long run does not fill the store.
-const KEPT: usize = 200;
+/// Much longer than a manager takes to respond, even when there is no leader.
+pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// A writer tries the next manager after this time, so that it measures the cluster and not one stalled
+/// manager.
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a write is retried before its outcome is recorded as unknown.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between attempts, for managers that fail immediately.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// Older secrets are removed, so that a long run does not fill the store.
+const MAX_SECRETS: usize = 200;
 
-/// What a request came to.
+/// The outcome of a write request.
 #[derive(Debug)]
 pub(crate) enum Outcome<T> {
-    /// It was made; whether this is the answer to the only try.
+    /// The write was applied. The flag is true if it took only one attempt.
     Done(T, bool),
-    Refused,
+    Rejected,
     Unknown,
 }
 
@@ -50,37 +51,37 @@ impl<T> Outcome<T> {
     }
 }
 
-/// One client, with connections of its own to each manager.
+/// A client with its own connection to each manager.
 #[derive(Debug)]
 pub(crate) struct Client {
-    pub(crate) managers: Managers,
+    pub(crate) managers: ManagerClients,
     pub(crate) history: History,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SimRng,
     number: u64,
     serial: u64,
     kept: VecDeque<String>,
 }
 
 impl Client {
-    /// One with a number of its own.
-    pub(crate) fn new(number: u64, seed: u64, managers: Managers, history: &History) -> Self {
+    /// Creates a client. `number` must be unique within the run.
+    pub(crate) fn new(number: u64, seed: u64, managers: ManagerClients, history: &History) -> Self {
         Self {
             managers,
             history: history.clone(),
-            dice: Dice::new(seed, 100 + number),
+            rng: SimRng::new(seed, 100 + number),
             number,
             serial: 0,
             kept: VecDeque::new(),
         }
     }
 
-    /// Some manager, by number.
-    pub(crate) fn any(&self) -> usize {
-        self.dice.below(self.managers.count())
+    /// Returns the index of a random manager.
+    pub(crate) fn random_manager(&self) -> usize {
+        self.rng.below(self.managers.count())
     }
 
-    /// Sends a request for a change to one manager after the other until it is answered. Each try may take `each`.
-    pub(crate) async fn change<R: Clone, T, F>(
+    /// Sends a write to each manager in turn until one responds. `each` is the timeout of one attempt.
+    pub(crate) async fn send_with_retry<R: Clone, T, F>(
         &mut self,
         each: Duration,
         request: R,
@@ -89,31 +90,32 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (first, end) = (self.any(), Instant::now() + PATIENCE);
+        let (first, end) = (self.random_manager(), Instant::now() + RETRY_TIMEOUT);
         let mut sent = false;
         for turn in 0.. {
             let Ok(control) = self.managers.control((first + turn) % self.managers.count()) else {
                 break;
             };
             if sent {
-                self.history.count(Tried::Repeats);
+                self.history.count(Counter::Repeats);
             }
             match timeout(each, send(control, request.clone())).await {
                 Ok(Ok(done)) => return Outcome::Done(done.into_inner(), !sent),
-                // What was sent before may have been made, and others may have changed it since.
-                Ok(Err(status)) if is_refusal(&status) && sent => return Outcome::Unknown,
-                Ok(Err(status)) if is_refusal(&status) => return Outcome::Refused,
+                // An earlier attempt may have been applied, and other clients may have changed the object
+                // since.
+                Ok(Err(status)) if is_definite_failure(&status) && sent => return Outcome::Unknown,
+                Ok(Err(status)) if is_definite_failure(&status) => return Outcome::Rejected,
                 Ok(Err(_)) | Err(_) => sent = true,
             }
             if Instant::now() > end {
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Outcome::Unknown
     }
 
-    /// Makes a secret; whether that was acknowledged.
+    /// Creates a secret. Returns whether the write was acknowledged.
     pub(crate) async fn write(&mut self) -> bool {
         self.serial += 1;
         let name = format!("{PREFIX}{}-{}", self.number, self.serial);
@@ -121,24 +123,24 @@ impl Client {
             return false;
         };
         request.name.clone_from(&name);
-        let sent_us = self.history.sends(&name);
+        let sent_us = self.history.record_send(&name);
         let send = |mut control: Control, request| async move { control.create_secret(request).await };
-        match self.change(HASTE, request, send).await {
+        match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
             Outcome::Done(change, _) => {
                 self.history
-                    .acknowledged(&name, Fate::Made, sent_us, change.index);
+                    .record_ack(&name, WriteOutcome::Created, sent_us, change.index);
                 self.kept.push_back(name);
             }
-            Outcome::Refused => {
-                self.history.refused(&name);
+            Outcome::Rejected => {
+                self.history.record_rejection(&name);
                 return false;
             }
             Outcome::Unknown => {
-                self.history.count(Tried::Unknown);
+                self.history.count(Counter::Unknown);
                 return false;
             }
         }
-        if self.kept.len() > KEPT
+        if self.kept.len() > MAX_SECRETS
             && let Some(oldest) = self.kept.pop_front()
         {
             self.remove(&oldest).await;
@@ -147,46 +149,46 @@ impl Client {
     }
 
     async fn remove(&mut self, name: &str) {
-        let Ok(request) = removal(Kind::Secret, name) else {
+        let Ok(request) = remove_request(Kind::Secret, name) else {
             return;
         };
-        let sent_us = self.history.sends(name);
+        let sent_us = self.history.record_send(name);
         let send = |mut control: Control, request| async move { control.remove_object(request).await };
-        match self.change(HASTE, request, send).await {
+        match self.send_with_retry(FAILOVER_TIMEOUT, request, send).await {
             Outcome::Done(change, _) => {
                 self.history
-                    .acknowledged(name, Fate::Removed, sent_us, change.index);
+                    .record_ack(name, WriteOutcome::Removed, sent_us, change.index);
             }
-            // That it is not there is said of one that a request before removed, too.
-            Outcome::Refused | Outcome::Unknown => self.history.count(Tried::Unknown),
+            // "Not found" is also the response if an earlier attempt removed the secret.
+            Outcome::Rejected | Outcome::Unknown => self.history.count(Counter::Unknown),
         }
     }
 
-    /// A service as some manager tells it: spec, version, and the index of what it tells.
-    pub(crate) async fn service(&mut self, name: &str) -> Option<(ServiceSpec, u64, u64)> {
-        let mut control = self.managers.control(self.any()).ok()?;
-        let newest = self.history.did().newest;
+    /// Reads a service from a random manager. Returns its spec, its version and the log index of the read.
+    pub(crate) async fn read_service(&mut self, name: &str) -> Option<(ServiceSpec, u64, u64)> {
+        let mut control = self.managers.control(self.random_manager()).ok()?;
+        let newest = self.history.lock().last_acked_index;
         let request = ListRequest {
             selector: name.to_owned(),
             ..ListRequest::of(Kind::Service)
         };
-        let Ok(Ok(answer)) = timeout(CALL, control.list_objects(request)).await else {
-            self.history.count(Tried::Unread);
+        let Ok(Ok(response)) = timeout(RPC_TIMEOUT, control.list_objects(request)).await else {
+            self.history.count(Counter::Unread);
             return None;
         };
-        let answer = answer.into_inner();
-        self.history.count(Tried::Reads);
-        if answer.index < newest {
-            let index = answer.index;
+        let response = response.into_inner();
+        self.history.count(Counter::Reads);
+        if response.index < newest {
+            let index = response.index;
             let evidence = format!("a read with index {index} missed the write acknowledged at {newest}");
-            self.history.broke(Rule::FreshReads, evidence);
+            self.history.record_violation(Rule::FreshReads, evidence);
         }
-        let service = answer.objects.first()?.of::<Service>()?;
+        let service = response.objects.first()?.of::<Service>()?;
         let version = service.meta.as_ref()?.version;
-        Some((service.versions.last()?.spec.clone()?, version, answer.index))
+        Some((service.versions.last()?.spec.clone()?, version, response.index))
     }
 
-    /// Gives a service another spec, on the condition that it still has this version.
+    /// Updates a service's spec if the service still has `version`.
     pub(crate) async fn update(&mut self, spec: ServiceSpec, version: u64) -> Outcome<ChangeResponse> {
         let Ok(request_id) = new_id() else {
             return Outcome::Unknown;
@@ -198,24 +200,27 @@ impl Client {
             version,
         };
         let send = |mut control: Control, request| async move { control.update_service(request).await };
-        self.change(CALL, request, send).await
+        self.send_with_retry(RPC_TIMEOUT, request, send).await
     }
 
-    /// Reads a register, and mostly changes it.
+    /// Reads a random register and usually tries to update it.
     pub(crate) async fn contend(&mut self) {
-        let register = self.dice.below(REGISTERS);
+        let register = self.rng.below(REGISTERS);
         let called = self.history.now_us();
-        let Some((spec, version, index)) = self.service(&register_name(register)).await else {
+        let Some((spec, version, index)) = self.read_service(&register_name(register)).await else {
             return;
         };
-        let label = spec.labels.iter().find(|it| it.key == LABEL);
-        let Some(from) = label.and_then(|it| it.value.parse().ok()) else {
+        let label = spec.labels.iter().find(|label| label.key == LABEL);
+        let Some(from) = label.and_then(|label| label.value.parse().ok()) else {
             return;
         };
         let history = &self.history;
         let times = (called, history.now_us());
-        history.did().contended.looked(register, times, Some(from), index);
-        if self.dice.percent(60) {
+        history
+            .lock()
+            .contended
+            .record_read(register, times, Some(from), index);
+        if self.rng.percent(60) {
             Box::pin(self.swap(register, spec, version, from)).await;
         }
     }
@@ -223,70 +228,80 @@ impl Client {
     async fn swap(&mut self, register: usize, mut spec: ServiceSpec, version: u64, from: u64) {
         self.serial += 1;
         let to = self.number << 40 | self.serial;
-        spec.labels = vec![value(to)];
+        spec.labels = vec![value_label(to)];
         let history = self.history.clone();
         let (called, action) = (history.now_us(), Action::Swap { from: Some(from), to });
-        let number = history.did().contended.called(register, called, action);
-        let answer = match self.update(spec, version).await {
+        let number = history.lock().contended.record_call(register, called, action);
+        let response = match self.update(spec, version).await {
             Outcome::Done(change, only) => {
-                history.count(Tried::Accepted);
-                history.count(Tried::Swaps);
-                // Which of several tries made it is not said: the answer's index may be a later one.
-                Some((Told::Done, only.then_some(change.index)))
+                history.count(Counter::Accepted);
+                history.count(Counter::Swaps);
+                // After a retry, the index in the response may be later than that of the write.
+                Some((OperationOutcome::Done, only.then_some(change.index)))
             }
-            // A version can be old without the value being another one: it says nothing about the value.
-            Outcome::Refused => {
-                history.count(Tried::Refused);
+            // A stale version does not imply a different value, so the rejection proves nothing about the
+            // value.
+            Outcome::Rejected => {
+                history.count(Counter::Refused);
                 None
             }
             Outcome::Unknown => {
-                history.count(Tried::Unknown);
-                Some((Told::Unknown, None))
+                history.count(Counter::Unknown);
+                Some((OperationOutcome::Unknown, None))
             }
         };
         let now = history.now_us();
-        history.did().contended.returned(register, number, now, answer);
+        history
+            .lock()
+            .contended
+            .record_response(register, number, now, response);
     }
 
-    /// Has a node take tasks, or none; whether that was acknowledged.
-    pub(crate) async fn set(&mut self, node: &str, availability: Availability) -> bool {
-        let Ok(request) = node_update(node, availability) else {
+    /// Sets a node's availability. Returns whether the update was acknowledged.
+    pub(crate) async fn set_availability(&mut self, node: &str, availability: Availability) -> bool {
+        let Ok(request) = update_node_request(node, availability) else {
             return false;
         };
         let send = |mut control: Control, request| async move { control.update_node(request).await };
-        self.change(CALL, request, send).await.is_done()
+        self.send_with_retry(RPC_TIMEOUT, request, send).await.is_done()
     }
 
-    /// Has the root rotated; whether that was acknowledged.
+    /// Starts a root rotation. Returns whether the request was acknowledged.
     pub(crate) async fn rotate(&mut self) -> bool {
-        let Ok(request) = rotation() else { return false };
+        let Ok(request) = rotate_root_request() else {
+            return false;
+        };
         let send = |mut control: Control, request| async move { control.rotate_root(request).await };
-        self.change(CALL, request, send).await.is_done()
+        self.send_with_retry(RPC_TIMEOUT, request, send).await.is_done()
     }
 }
 
-/// Makes the objects that clients contend for.
-pub(crate) async fn make_registers(control: &mut Control, history: &History) -> anyhow::Result<()> {
+/// Creates the contended registers.
+pub(crate) async fn create_registers(control: &mut Control, history: &History) -> anyhow::Result<()> {
     for register in 0..REGISTERS {
         let to = register as u64 + 1;
-        let request = creation(ServiceSpec {
+        let request = create_service_request(ServiceSpec {
             name: register_name(register),
             image_name: IMAGE.to_owned(),
-            labels: vec![value(to)],
+            labels: vec![value_label(to)],
             ..ServiceSpec::default()
         })?;
         let (called, action) = (history.now_us(), Action::Swap { from: None, to });
-        let number = history.did().contended.called(register, called, action);
+        let number = history.lock().contended.record_call(register, called, action);
         let change = control.create_service(request).await?.into_inner();
         let now = history.now_us();
-        let answer = Some((Told::Done, Some(change.index)));
-        history.did().contended.returned(register, number, now, answer);
+        let response = Some((OperationOutcome::Done, Some(change.index)));
+        history
+            .lock()
+            .contended
+            .record_response(register, number, now, response);
     }
     Ok(())
 }
 
-/// A request that creates a service. Like those below it has a new id, so it may be sent again.
-pub(crate) fn creation(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
+/// Builds a request to create a service. Like the requests below, it has a new request ID, so it is safe to
+/// retry.
+pub(crate) fn create_service_request(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
     Ok(CreateServiceRequest {
         request_id: new_id()?,
         service_id: new_id()?,
@@ -294,8 +309,8 @@ pub(crate) fn creation(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest
     })
 }
 
-/// A request that removes the object of this name.
-pub(crate) fn removal(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
+/// Builds a request to remove the named object.
+pub(crate) fn remove_request(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
     Ok(RemoveRequest {
         request_id: new_id()?,
         kind: kind.into(),
@@ -304,8 +319,11 @@ pub(crate) fn removal(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
     })
 }
 
-/// A request that drains a node, or makes it active.
-pub(crate) fn node_update(node: &str, availability: Availability) -> anyhow::Result<UpdateNodeRequest> {
+/// Builds a request to set a node's availability.
+pub(crate) fn update_node_request(
+    node: &str,
+    availability: Availability,
+) -> anyhow::Result<UpdateNodeRequest> {
     Ok(UpdateNodeRequest {
         request_id: new_id()?,
         selector: node.to_owned(),
@@ -314,8 +332,8 @@ pub(crate) fn node_update(node: &str, availability: Availability) -> anyhow::Res
     })
 }
 
-/// A request that rotates the root.
-pub(crate) fn rotation() -> anyhow::Result<RotateRootRequest> {
+/// Builds a request to rotate the root.
+pub(crate) fn rotate_root_request() -> anyhow::Result<RotateRootRequest> {
     Ok(RotateRootRequest {
         request_id: new_id()?,
         ..RotateRootRequest::default()
@@ -326,17 +344,20 @@ pub(crate) fn register_name(register: usize) -> String {
     format!("{PREFIX}register-{register}")
 }
 
-fn value(of: u64) -> Label {
+fn value_label(of: u64) -> Label {
     Label {
         key: LABEL.to_owned(),
         value: of.to_string(),
     }
 }
 
-/// Whether a change surely was not made: another one came first, or what it is about is not there. Of everything else it
-/// may have been.
-fn is_refusal(status: &Status) -> bool {
-    let code = status.metadata().get(CODE_KEY).and_then(|it| it.to_str().ok());
+/// Returns whether a write was definitely not applied, because it lost a race or its object does not exist.
+/// After any other error, the write may have been applied.
+fn is_definite_failure(status: &Status) -> bool {
+    let code = status
+        .metadata()
+        .get(CODE_KEY)
+        .and_then(|value| value.to_str().ok());
     let refusals = [Code::Conflict, Code::NotFound, Code::NameTaken];
-    code.is_some_and(|code| refusals.iter().any(|it| it.as_str() == code))
+    code.is_some_and(|code| refusals.iter().any(|known| known.as_str() == code))
 }

@@ -1,48 +1,49 @@
-//! Counts the operations and faults of runs, and says how many of each a set of runs needs: without its faults it proves nothing.
+//! Counts the operations and faults in runs, and defines the minimum coverage. A run without faults proves
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
 
 use serde::Serialize;
 
-use crate::report::Covered;
+use crate::report::CoverageItem;
 use crate::sim::Level;
 
-/// What is counted.
+/// A kind of counted event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Tried {
+pub(crate) enum Counter {
     /// Writes that were acknowledged.
     Accepted,
-    /// Writes that were surely not made.
+    /// Writes that were definitely not applied.
     Refused,
-    /// Writes whose outcome nobody knows.
+    /// Writes with an unknown outcome.
     Unknown,
-    /// Reads that were answered.
+    /// Successful reads.
     Reads,
-    /// Reads that were not.
+    /// Failed reads.
     Unread,
-    /// Conditional writes that won.
+    /// Successful conditional writes.
     Swaps,
-    /// Operations on contended objects that were found to fit each other.
+    /// Operations on contended objects that were verified as linearizable.
     Checked,
-    /// Objects of which that could not be said within the budget.
+    /// Objects for which the linearizability check exhausted its budget.
     Unclear,
-    /// Writes that were sent again although they may have been made.
+    /// Retries of writes that may already have been applied.
     Repeats,
     /// Requests to services.
     Requests,
-    /// Those that were not answered.
+    /// Requests to services that got no response.
     Unanswered,
-    /// Programs killed.
+    /// Killed processes.
     Kills,
     /// Power losses, each of one machine.
     PowerLosses,
-    /// Power losses of all machines at once; each counts above once for each machine, too.
+    /// Cluster-wide power losses. Each also counts once per machine in `PowerLosses`.
     PowerLossesOfAll,
-    /// Programs that were stopped for a while.
+    /// Paused processes.
     Pauses,
-    /// Disks that stood still for a while.
+    /// Stalled disks.
     Stalls,
     /// Machines that were lost with their disks, and replaced.
     Replacements,
@@ -51,121 +52,111 @@ pub(crate) enum Tried {
     Partitions,
     /// Snapshots that went over the network.
     SnapshotsSent,
-    /// Messages that came after a cut into which they had been sent.
+    /// Messages sent during a partition and delivered after it healed.
     Late,
-    /// Leaders that were asked to hand over.
+    /// Requested leadership transfers.
     HandOvers,
-    /// Messages of hostile members.
+    /// Messages from hostile members.
     Lies,
     /// Terms that had a leader.
     Terms,
-    /// Rotations of the root that began.
+    /// Started root rotations.
     Rotations,
-    /// Changes that watches were told.
+    /// Events delivered to watches.
     Told,
-    /// Watches that were told to list again.
+    /// Watches that had to list again after compaction.
     Compacted,
-    /// Workers that were drained, died or lost power, and tasks that ended by themselves.
+    /// Workers that were drained, crashed or lost power, and tasks that exited on their own.
     WorkerFaults,
-    /// Tasks that were given to a node.
+    /// Tasks assigned to a node.
     Placed,
-    /// Runs in which what ran in the end was held against what was asked for.
+    /// Runs whose final observed state was compared with the desired state.
     Settled,
 }
 
-/// So many in so many runs.
-type Share = (u64, u64);
-const NONE: Share = (0, 1);
+/// A minimum rate: `.0` events per `.1` runs.
+type MinRate = (u64, u64);
+const NONE: MinRate = (0, 1);
 
-/// What simulations count, in words, and how often runs of replicas and of whole programs must have tried it.
-const SIMULATED: &[(Tried, &str, Share, Share)] = &[
-    (Tried::Accepted, "acknowledged writes", (20, 1), (3, 1)),
-    (Tried::Refused, "refused writes", (1, 2), NONE),
-    (Tried::Unknown, "unknown writes", (1, 4), NONE),
-    (Tried::Reads, "reads", (1, 2), (3, 1)),
-    (Tried::Swaps, "conditional writes", (2, 1), (1, 1)),
-    (Tried::Repeats, "repeated writes", (1, 2), NONE),
+/// The counters of simulations, each with its label and its minimum rate at the core and wire levels.
+const SIMULATED: &[(Counter, &str, MinRate, MinRate)] = &[
+    (Counter::Accepted, "acknowledged writes", (20, 1), (3, 1)),
+    (Counter::Refused, "rejected writes", (1, 2), NONE),
+    (Counter::Unknown, "unknown writes", (1, 4), NONE),
+    (Counter::Reads, "reads", (1, 2), (3, 1)),
+    (Counter::Swaps, "conditional writes", (2, 1), (1, 1)),
+    (Counter::Repeats, "retried writes", (1, 2), NONE),
+    (Counter::Checked, "linearized operations", (10, 1), (5, 1)),
     (
-        Tried::Checked,
-        "operations in an order that fits",
-        (10, 1),
-        (5, 1),
-    ),
-    (
-        Tried::Unclear,
-        "objects of which no order was found in time",
+        Counter::Unclear,
+        "objects with an inconclusive linearizability check",
         NONE,
         NONE,
     ),
-    (Tried::Kills, "kills", (1, 2), (1, 2)),
-    (Tried::PowerLosses, "power losses", (1, 2), (1, 2)),
+    (Counter::Kills, "kills", (1, 2), (1, 2)),
+    (Counter::PowerLosses, "power losses", (1, 2), (1, 2)),
     (
-        Tried::PowerLossesOfAll,
-        "power losses of all at once",
+        Counter::PowerLossesOfAll,
+        "cluster-wide power losses",
         (2, 5),
         NONE,
     ),
-    (Tried::Pauses, "stopped programs", (1, 4), NONE),
-    (Tried::Stalls, "stalled disks", (1, 10), NONE),
-    (Tried::Replacements, "replaced machines", (1, 50), NONE),
-    (Tried::DiskFailures, "disk failures", (1, 20), (1, 20)),
-    (Tried::Partitions, "partitions", (1, 2), (1, 1)),
-    (Tried::SnapshotsSent, "snapshots sent", (1, 20), NONE),
-    (Tried::Late, "messages that came late", (1, 20), NONE),
-    (Tried::HandOvers, "hand-overs", (1, 10), NONE),
-    (Tried::Lies, "messages of hostile members", (1, 1), NONE),
-    (Tried::Terms, "terms", (2, 1), (1, 1)),
-    (Tried::Rotations, "rotations of the root", NONE, (1, 3)),
-    (Tried::Told, "changes that watches were told", (20, 1), NONE),
-    (Tried::Compacted, "watches that had to list again", (1, 2), NONE),
-    (Tried::WorkerFaults, "faults of workers", NONE, (1, 2)),
-    (Tried::Placed, "tasks that were given to a node", NONE, (2, 1)),
-    (
-        Tried::Settled,
-        "runs whose tasks were looked at in the end",
-        NONE,
-        (1, 1),
-    ),
+    (Counter::Pauses, "paused processes", (1, 4), NONE),
+    (Counter::Stalls, "stalled disks", (1, 10), NONE),
+    (Counter::Replacements, "replaced machines", (1, 50), NONE),
+    (Counter::DiskFailures, "disk failures", (1, 20), (1, 20)),
+    (Counter::Partitions, "partitions", (1, 2), (1, 1)),
+    (Counter::SnapshotsSent, "snapshots sent", (1, 20), NONE),
+    (Counter::Late, "delayed messages", (1, 20), NONE),
+    (Counter::HandOvers, "leadership transfers", (1, 10), NONE),
+    (Counter::Lies, "messages from hostile members", (1, 1), NONE),
+    (Counter::Terms, "terms", (2, 1), (1, 1)),
+    (Counter::Rotations, "root rotations", NONE, (1, 3)),
+    (Counter::Told, "watch events", (20, 1), NONE),
+    (Counter::Compacted, "watches that had to list again", (1, 2), NONE),
+    (Counter::WorkerFaults, "worker faults", NONE, (1, 2)),
+    (Counter::Placed, "assigned tasks", NONE, (2, 1)),
+    (Counter::Settled, "runs checked for convergence", NONE, (1, 1)),
 ];
 
-/// How often each of them was.
+/// The value of each counter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Counts(BTreeMap<Tried, u64>);
+pub(crate) struct Counts(BTreeMap<Counter, u64>);
 
 impl Default for Counts {
-    /// A report names what was never tried, too.
+    /// Starts every counter at zero, so that a report also lists events that never occurred.
     fn default() -> Self {
         Self(SIMULATED.iter().map(|(tried, ..)| (*tried, 0)).collect())
     }
 }
 
-impl Index<Tried> for Counts {
+impl Index<Counter> for Counts {
     type Output = u64;
 
-    fn index(&self, tried: Tried) -> &u64 {
+    fn index(&self, tried: Counter) -> &u64 {
         self.0.get(&tried).unwrap_or(&0)
     }
 }
 
 impl Counts {
-    pub(crate) fn count(&mut self, tried: Tried, often: u64) {
-        *self.0.entry(tried).or_default() += often;
+    pub(crate) fn count(&mut self, tried: Counter, amount: u64) {
+        *self.0.entry(tried).or_default() += amount;
     }
 
-    /// Adds another run's.
+    /// Adds the counts of another run.
     pub(crate) fn add(&mut self, other: &Counts) {
-        for (tried, often) in &other.0 {
-            self.count(*tried, *often);
+        for (tried, amount) in &other.0 {
+            self.count(*tried, *amount);
         }
     }
 
-    /// These alone.
-    pub(crate) fn only(&self, these: &[Tried]) -> Self {
+    /// Returns only the given counters.
+    pub(crate) fn only(&self, these: &[Counter]) -> Self {
         Self(these.iter().map(|tried| (*tried, self[*tried])).collect())
     }
 
-    /// What so many runs of a level must have tried.
-    pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<Covered> {
+    /// Returns the coverage requirements for `runs` runs at `level`, with the actual counts.
+    pub(crate) fn coverage(&self, level: Level, runs: u64) -> Vec<CoverageItem> {
         let rows = SIMULATED.iter().map(|(tried, what, core, wire)| {
             let (share, of) = match level {
                 Level::Core => core,
@@ -174,7 +165,7 @@ impl Counts {
             (share * runs / of, *share, what, self[*tried])
         });
         rows.filter(|(_, share, ..)| *share > 0)
-            .map(|(least, _, what, count)| Covered { what, count, least })
+            .map(|(least, _, what, count)| CoverageItem { what, count, least })
             .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! The history of a run: the requests of clients and the answers that they got. Simulations and campaigns keep it in the same form.
+//! The history of a run: client requests and their responses. Simulations and live campaigns use the same
+//! format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,90 +7,93 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bulkhead_identity::seam::Clock;
 
 use crate::check::Histories;
-use crate::counts::{Counts, Tried};
+use crate::counts::{Counter, Counts};
 use crate::rules::{Rule, Violation};
 
-/// How names of secrets begin that clients of the API make. Each has two more parts.
+/// The name prefix of the secrets that clients create. The client number and a serial number follow.
 pub(crate) const PREFIX: &str = "chaos-";
 
-/// What became of an object that a client was to make.
+/// The last known outcome of the writes to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// It was asked for, or its removal was; nobody knows more.
+pub(crate) enum WriteOutcome {
+    /// A creation or removal was sent, and its outcome is unknown.
     Unknown,
-    /// That it was made was acknowledged.
-    Made,
-    /// It was surely not made.
-    Refused,
-    /// That it was removed was acknowledged.
+    /// The creation was acknowledged.
+    Created,
+    /// The creation was definitely not applied.
+    Rejected,
+    /// The removal was acknowledged.
     Removed,
 }
 
-/// A write that was acknowledged: when it was sent first, and when the answer came.
+/// An acknowledged write, with the times of its first attempt and of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ack {
     pub(crate) sent_us: u64,
     pub(crate) done_us: u64,
 }
 
-/// All of it.
+/// Everything recorded during a run.
 #[derive(Debug, Default)]
-pub(crate) struct Did {
+pub(crate) struct HistoryData {
     pub(crate) counts: Counts,
-    /// Objects that one client made, by name.
-    pub(crate) made: BTreeMap<String, Fate>,
+    /// The objects that have a single writer, by name.
+    pub(crate) objects: BTreeMap<String, WriteOutcome>,
     pub(crate) acks: Vec<Ack>,
-    /// The index of the newest write that was acknowledged: a read that begins now must see it.
-    pub(crate) newest: u64,
+    /// The log index of the latest acknowledged write. A read that starts now must see it.
+    pub(crate) last_acked_index: u64,
     /// Objects that clients contended for.
     pub(crate) contended: Histories,
-    /// Rules that were broken.
-    pub(crate) broken: Vec<Violation>,
+    /// Invariant violations.
+    pub(crate) violations: Vec<Violation>,
 }
 
-impl Did {
-    /// What the names of all objects that are there in the end say against it.
-    pub(crate) fn against(&self, there: &BTreeSet<String>) -> Vec<(Rule, String)> {
+impl HistoryData {
+    /// Compares the recorded outcomes with the names of the objects that exist at the end, and returns the
+    /// violations.
+    pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(Rule, String)> {
         let mut wrong = Vec::new();
-        for (name, fate) in &self.made {
+        for (name, fate) in &self.objects {
             let kept = Rule::AcknowledgedIsKept;
             let absent = Rule::RefusedNeverAppears;
-            wrong.push(match (fate, there.contains(name)) {
-                (Fate::Made, false) => (kept, format!("{name} was acknowledged, and is not there")),
-                (Fate::Removed, true) => (
+            wrong.push(match (fate, existing.contains(name)) {
+                (WriteOutcome::Created, false) => (kept, format!("{name} was acknowledged but is missing")),
+                (WriteOutcome::Removed, true) => (
                     kept,
-                    format!("the removal of {name} was acknowledged, and it is there"),
+                    format!("the removal of {name} was acknowledged, but it still exists"),
                 ),
-                (Fate::Refused, true) => (absent, format!("{name} was refused, and is there")),
-                (Fate::Unknown, _) | (Fate::Made, true) | (Fate::Removed | Fate::Refused, false) => continue,
+                (WriteOutcome::Rejected, true) => (absent, format!("{name} was rejected but exists")),
+                (WriteOutcome::Unknown, _)
+                | (WriteOutcome::Created, true)
+                | (WriteOutcome::Removed | WriteOutcome::Rejected, false) => continue,
             });
         }
-        let ours = there.iter().filter(|name| name.starts_with(PREFIX));
-        for name in ours.filter(|name| !self.made.contains_key(*name) && name.matches('-').count() == 2) {
-            let evidence = format!("{name} is there, and nobody asked for it");
+        let ours = existing.iter().filter(|name| name.starts_with(PREFIX));
+        for name in ours.filter(|name| !self.objects.contains_key(*name) && name.matches('-').count() == 2) {
+            let evidence = format!("{name} exists, but no client created it");
             wrong.push((Rule::AcknowledgedIsKept, evidence));
         }
         wrong
     }
 }
 
-/// The history of a run under way. Clones share it.
+/// A shared handle to the history of the current run.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     clock: Arc<dyn Clock>,
-    did: Arc<Mutex<Did>>,
+    data: Arc<Mutex<HistoryData>>,
 }
 
 impl History {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,
-            did: Arc::default(),
+            data: Arc::default(),
         }
     }
 
-    pub(crate) fn did(&self) -> MutexGuard<'_, Did> {
-        self.did.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock(&self) -> MutexGuard<'_, HistoryData> {
+        self.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Microseconds since the run began.
@@ -97,36 +101,38 @@ impl History {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn count(&self, tried: Tried) {
-        self.did().counts.count(tried, 1);
+    pub(crate) fn count(&self, tried: Counter) {
+        self.lock().counts.count(tried, 1);
     }
 
-    /// A rule was broken.
-    pub(crate) fn broke(&self, rule: Rule, evidence: String) {
+    /// Records an invariant violation.
+    pub(crate) fn record_violation(&self, rule: Rule, evidence: String) {
         let broken = Violation::new(rule, self.now_us(), evidence);
-        self.did().broken.push(broken);
+        self.lock().violations.push(broken);
     }
 
-    /// An object is to be made, or removed, from now on. Gives the time.
-    pub(crate) fn sends(&self, name: &str) -> u64 {
-        self.did().made.insert(name.to_owned(), Fate::Unknown);
+    /// Records that a creation or removal is about to be sent. Returns the current time.
+    pub(crate) fn record_send(&self, name: &str) -> u64 {
+        self.lock().objects.insert(name.to_owned(), WriteOutcome::Unknown);
         self.now_us()
     }
 
-    /// What was sent at this time was acknowledged, at this index of the log.
-    pub(crate) fn acknowledged(&self, name: &str, fate: Fate, sent_us: u64, index: u64) {
+    /// Records that the write sent at `sent_us` was acknowledged at log index `index`.
+    pub(crate) fn record_ack(&self, name: &str, fate: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
-        let mut did = self.did();
-        did.counts.count(Tried::Accepted, 1);
-        did.made.insert(name.to_owned(), fate);
-        did.acks.push(Ack { sent_us, done_us });
-        did.newest = did.newest.max(index);
+        let mut data = self.lock();
+        data.counts.count(Counter::Accepted, 1);
+        data.objects.insert(name.to_owned(), fate);
+        data.acks.push(Ack { sent_us, done_us });
+        data.last_acked_index = data.last_acked_index.max(index);
     }
 
-    /// An object was surely not made.
-    pub(crate) fn refused(&self, name: &str) {
-        self.count(Tried::Refused);
-        self.did().made.insert(name.to_owned(), Fate::Refused);
+    /// Records that an object was definitely not created.
+    pub(crate) fn record_rejection(&self, name: &str) {
+        self.count(Counter::Refused);
+        self.lock()
+            .objects
+            .insert(name.to_owned(), WriteOutcome::Rejected);
     }
 }
 
@@ -135,18 +141,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_acknowledged_is_there_and_what_was_removed_or_refused_is_not() {
-        let mut did = Did::default();
+    fn final_state_must_match_recorded_outcomes() {
+        let mut data = HistoryData::default();
         for (name, fate) in [
-            ("chaos-1-1", Fate::Made),
-            ("chaos-1-2", Fate::Unknown),
-            ("chaos-1-3", Fate::Removed),
-            ("chaos-1-4", Fate::Refused),
+            ("chaos-1-1", WriteOutcome::Created),
+            ("chaos-1-2", WriteOutcome::Unknown),
+            ("chaos-1-3", WriteOutcome::Removed),
+            ("chaos-1-4", WriteOutcome::Rejected),
         ] {
-            did.made.insert(name.into(), fate);
+            data.objects.insert(name.into(), fate);
         }
         let against = |names: &[&str]| {
-            let found = did.against(&names.iter().map(|it| (*it).to_owned()).collect());
+            let found = data.check_final_state(&names.iter().map(|name| (*name).to_owned()).collect());
             found.into_iter().map(|(rule, _)| rule).collect::<Vec<Rule>>()
         };
         assert_eq!(against(&["chaos-1-1"]), []);

@@ -1,6 +1,7 @@
-//! Fault injection and checking, on three levels with one history, one set of rules and one form of report: [`sim`] is a cluster of real
-//! replicas in one thread, where one seed decides everything; [`wire`] is one of whole programs in one thread; [`live`] breaks clusters of
-//! real programs. [`attack`] attacks them.
+//! Fault injection and invariant checking at three levels, which share one history, one set of invariants and
+//! one report format. [`sim`] runs real Raft replicas in one thread, deterministically from a seed. [`wire`]
+//! runs complete daemons in one thread. [`live`] injects faults into real clusters. In addition, [`attack`]
+//! replays attacks against real clusters.
 
 mod attack;
 pub mod check;

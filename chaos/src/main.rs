@@ -1,6 +1,6 @@
-//! `bulkhead-chaos`: breaks clusters on purpose, and says whether they held.
+//! `bulkhead-chaos`: injects faults into clusters and checks their invariants.
 
-/// In a flood three replicas and a thousand clients share one heap, on all processors.
+/// In a flood, three replicas and a thousand clients share one heap across all CPUs.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

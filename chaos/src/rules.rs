@@ -1,56 +1,58 @@
-//! The rules that runs check: what must never happen in a cluster, and what must happen once all faults are taken back.
+//! The invariants that runs check: safety properties, and liveness properties that must hold once all faults
+//! are reverted.
 
 use std::fmt;
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// One rule. A run says of each whether it held, was broken, or was not put to the test.
+/// An invariant. A run reports each as held, violated or not exercised.
 ///
-/// No flag takes a rule: `ValueEnum` is derived for its list of all variants, whose order is that of reports.
+/// No flag takes a rule. `ValueEnum` is derived only for its list of variants, whose order is the order in
+/// reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rule {
-    /// Whatever loses power.
+    /// Holds across power loss of any machines.
     AcknowledgedIsKept,
     RefusedNeverAppears,
     OneStatePerIndex,
     OneLeaderPerTerm,
-    /// And a write of one's own is refused for no reason of others.
+    /// Also, a write to an uncontended object is never rejected as stale.
     OneSuccessor,
     FreshReads,
     Linearizable,
-    /// Whoever leads the newest term.
+    /// Applies to the leader of the latest term.
     LeadersAreComplete,
     VotersStay,
-    /// In order.
+    /// Events arrive in order.
     WatchesTellAll,
-    /// It is never taken for what none says.
+    /// An honest member's message is never rejected as invalid.
     HonestAreHeard,
     NoPanic,
-    /// After any crash.
+    /// Holds after any crash.
     StartsAgain,
     ServesAgain,
     Converges,
     RootKeyOpens,
-    /// A certificate of a root that was rotated away is not committed any more.
+    /// No certificate from a retired root is committed.
     NothingOfADroppedRoot,
     RotationEnds,
     EveryoneComesBack,
     TasksRunOn,
-    /// It is in no file, in no log, on no wire, and with no program that does not need it.
+    /// The value is in no file, log or packet, and in no process that does not need it.
     SecretsStaySecret,
     NothingIsLeft,
     Expected,
-    /// Each task with its secrets.
+    /// Each task must also have its secrets.
     WhatIsAskedForRuns,
-    /// To one that takes tasks, meets the constraints and has the room.
+    /// The node must be active, meet the constraints and have enough capacity.
     PlacedWhereItMay,
-    /// Not by one that is cut off either.
+    /// Also holds for a partitioned manager.
     NobodyRevokedIsServed,
 }
 
-/// Where a rule can be broken: by simulated replicas, by whole programs in simulation, by clusters of real programs.
+/// Bit flags for the levels that check an invariant: simulated replicas, simulated daemons and live clusters.
 pub(crate) const CORE: u8 = 1;
 pub(crate) const WIRE: u8 = 2;
 pub(crate) const LIVE: u8 = 4;
@@ -58,63 +60,66 @@ const PROGRAMS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | PROGRAMS;
 
 impl Rule {
-    /// Every rule that can be broken there.
-    pub(crate) fn of(place: u8) -> impl Iterator<Item = Rule> {
+    /// Returns the invariants that the given levels check.
+    pub(crate) fn for_levels(levels: u8) -> impl Iterator<Item = Rule> {
         let all = Self::value_variants().iter().copied();
-        all.filter(move |rule| rule.entry().0 & place != 0)
+        all.filter(move |rule| rule.entry().0 & levels != 0)
     }
 
-    /// The rule in words.
-    pub(crate) fn says(self) -> &'static str {
+    /// Returns the invariant as a sentence.
+    pub(crate) fn description(self) -> &'static str {
         self.entry().1
     }
 
-    /// Where the rule can be broken, and its words.
+    /// Returns the levels that check the invariant, and its description.
     fn entry(self) -> (u8, &'static str) {
         match self {
             Self::AcknowledgedIsKept => (ALL, "an acknowledged write is never lost"),
-            Self::RefusedNeverAppears => (ALL, "what was surely refused never appears"),
-            Self::OneStatePerIndex => (ALL, "replicas at one index have one state"),
-            Self::OneLeaderPerTerm => (ALL, "a term has one leader"),
-            Self::OneSuccessor => (CORE, "of one version of an object there is one successor"),
-            Self::FreshReads => (ALL, "a read sees what was acknowledged before it began"),
-            Self::Linearizable => (
-                ALL,
-                "all operations on an object have an order that explains the answers",
+            Self::RefusedNeverAppears => (ALL, "a rejected write never takes effect"),
+            Self::OneStatePerIndex => (ALL, "replicas at the same index have the same state"),
+            Self::OneLeaderPerTerm => (ALL, "a term has at most one leader"),
+            Self::OneSuccessor => (CORE, "each object version has at most one successor"),
+            Self::FreshReads => (ALL, "a read sees all writes acknowledged before it began"),
+            Self::Linearizable => (ALL, "the operations on each object are linearizable"),
+            Self::LeadersAreComplete => (CORE, "a leader has applied all previously acknowledged writes"),
+            Self::VotersStay => (CORE, "replacing a member never leaves too few voters"),
+            Self::WatchesTellAll => (
+                CORE,
+                "a watch receives every change once or is told to list again",
             ),
-            Self::LeadersAreComplete => (CORE, "a leader has applied all that was acknowledged before"),
-            Self::VotersStay => (CORE, "while a member is replaced, no fewer vote than are to"),
-            Self::WatchesTellAll => (CORE, "a watch is told every change once, or to list again"),
-            Self::HonestAreHeard => (CORE, "what an honest member says over Raft is heard"),
+            Self::HonestAreHeard => (CORE, "Raft messages from honest members are accepted"),
             Self::NoPanic => (ALL, "consensus does not panic"),
-            Self::StartsAgain => (ALL, "a program starts again on what its disk holds"),
-            Self::ServesAgain => (ALL, "once all is well a write is served within 10 s"),
-            Self::Converges => (ALL, "once all is well the replicas come to one state"),
-            Self::RootKeyOpens => (WIRE, "the issuing root's key opens at every manager"),
-            Self::NothingOfADroppedRoot => (WIRE, "no certificate of a dropped root is committed"),
+            Self::StartsAgain => (ALL, "a daemon can restart from the state on its disk"),
+            Self::ServesAgain => (ALL, "after all faults are reverted, a write succeeds within 10 s"),
+            Self::Converges => (ALL, "after all faults are reverted, the replicas converge"),
+            Self::RootKeyOpens => (WIRE, "every manager can decrypt the issuing root's key"),
+            Self::NothingOfADroppedRoot => (WIRE, "no certificate from a retired root is committed"),
             Self::RotationEnds => (
                 PROGRAMS,
-                "a rotation ends by its deadline, with its own root alone",
+                "a rotation completes by its deadline and leaves only the new root",
             ),
-            Self::EveryoneComesBack => (PROGRAMS, "whoever was away comes back by itself"),
-            Self::TasksRunOn => (LIVE, "a task runs on while nothing that it needs is struck"),
-            Self::SecretsStaySecret => (LIVE, "a secret's value is with its tasks alone"),
-            Self::NothingIsLeft => (LIVE, "when the cluster is removed, nothing of it is left"),
-            Self::Expected => (LIVE, "what the scenario expects comes true"),
-            Self::WhatIsAskedForRuns => (PROGRAMS, "once all is well, what was asked for is what runs"),
-            Self::PlacedWhereItMay => (WIRE, "a task is given only to a node that fits"),
-            Self::NobodyRevokedIsServed => (WIRE, "whose key was revoked is served by no manager"),
+            Self::EveryoneComesBack => (PROGRAMS, "every disconnected node rejoins automatically"),
+            Self::TasksRunOn => (LIVE, "a task keeps running unless a fault affects its node"),
+            Self::SecretsStaySecret => (LIVE, "a secret's value is exposed only to its tasks"),
+            Self::NothingIsLeft => (LIVE, "removing the cluster leaks no resources"),
+            Self::Expected => (LIVE, "the scenario's expectations are met"),
+            Self::WhatIsAskedForRuns => (
+                PROGRAMS,
+                "after all faults are reverted, the desired tasks are running",
+            ),
+            Self::PlacedWhereItMay => (WIRE, "a task is assigned only to an eligible node"),
+            Self::NobodyRevokedIsServed => (WIRE, "no manager serves a client whose key was revoked"),
         }
     }
 }
 
-/// A rule that was broken, when, and how it showed.
+/// A violation of an invariant, with its time and evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Violation {
     pub(crate) rule: Rule,
     /// Microseconds since the run began.
     pub(crate) at_us: u64,
-    /// What was seen.
+    /// A description of the observation.
     pub(crate) evidence: String,
 }
 
@@ -130,6 +135,12 @@ impl Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>9} µs  {}: {}", self.at_us, self.rule.says(), self.evidence)
+        write!(
+            f,
+            "{:>9} µs  {}: {}",
+            self.at_us,
+            self.rule.description(),
+            self.evidence
+        )
     }
 }

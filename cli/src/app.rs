@@ -1,4 +1,4 @@
-//! The state of one command: its global flags, its environment, and where it writes.
+//! The state of one CLI invocation: its global flags, its environment and its output streams.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,87 +12,87 @@ use crate::context::{Contexts, DEFAULT, name as context_name};
 use crate::environment::Environment;
 use crate::host::Daemon;
 use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind};
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// Flags that every verb takes, anywhere on the line.
+/// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
-#[command(next_help_heading = "Options of every command")]
-pub(crate) struct Global {
-    /// The cluster to talk to; 'bulkhead context ls' lists them
+#[command(next_help_heading = "Global options")]
+pub(crate) struct GlobalOptions {
+    /// Context (cluster) to use; see 'bulkhead context ls'
     #[arg(long, global = true, value_name = "NAME", env = "BULKHEAD_CONTEXT", value_parser = context_name)]
     pub(crate) context: Option<String>,
-    /// The local socket of a manager or worker program, instead of a context
+    /// Connect to the local socket of a manager or worker instead of using a context
     #[arg(long, global = true, value_name = "PATH", env = "BULKHEAD_SOCKET")]
     pub(crate) socket: Option<PathBuf>,
-    /// How results are printed: table, json, jsonl, or a template for each line, like '{{.Name}} {{.State}}'. Lists are tables, inspected
-    /// objects JSON unless on a terminal
+    /// Output format: table, json, jsonl, or a per-line template such as '{{.Name}} {{.State}}'. By default
+    /// lists are tables, and inspected objects are JSON unless stdout is a terminal
     #[arg(long, global = true, value_name = "FORMAT", value_parser = output::format)]
     pub(crate) format: Option<Format>,
-    /// Prints only ids
+    /// Print only IDs
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
-    /// Answers yes to a question
+    /// Do not prompt for confirmation
     #[arg(short, long, global = true)]
     pub(crate) yes: bool,
-    /// How progress is shown on stderr
+    /// Style of the progress output on stderr
     #[arg(long, global = true, value_enum, default_value_t)]
     pub(crate) progress: ProgressKind,
-    /// Shows full ids (nothing else is ever shortened)
+    /// Do not truncate IDs (nothing else is ever truncated)
     #[arg(long, global = true)]
     pub(crate) no_trunc: bool,
-    /// Shows ids instead of names
+    /// Show IDs instead of names
     #[arg(long, global = true)]
     pub(crate) no_resolve: bool,
-    /// Shows inspected objects as indented text instead of JSON
+    /// Show inspected objects as indented text instead of JSON
     #[arg(long, global = true)]
     pub(crate) pretty: bool,
 }
 
-/// One run of the command.
+/// One invocation of the CLI.
 pub(crate) struct App<'a> {
-    /// The choices on the line.
-    pub(crate) global: Global,
-    /// The surroundings.
+    /// The global flags.
+    pub(crate) global: GlobalOptions,
+    /// The process environment.
     pub(crate) environment: Environment,
-    /// Results.
+    /// The stream for results.
     pub(crate) out: &'a mut dyn Write,
-    /// Progress and refusals.
+    /// The stream for progress and errors.
     pub(crate) err: &'a mut dyn Write,
-    /// The exit code of a program that ran in a task: the command ends with it.
-    pub(crate) program_ended: Option<u8>,
-    /// The list is to be printed again, over and over.
-    pub(crate) watches: bool,
+    /// The exit code of a command that ran in a task. The CLI exits with the same code.
+    pub(crate) remote_exit_code: Option<u8>,
+    /// Whether the list is printed repeatedly (`--watch`).
+    pub(crate) is_watching: bool,
 }
 
 impl<'a> App<'a> {
-    /// A run that writes results to `out` and everything else to `err`.
-    pub(crate) fn new(global: Global, out: &'a mut dyn Write, err: &'a mut dyn Write) -> Self {
+    /// Creates an invocation that writes results to `out` and everything else to `err`.
+    pub(crate) fn new(global: GlobalOptions, out: &'a mut dyn Write, err: &'a mut dyn Write) -> Self {
         Self {
             global,
-            environment: Environment::of_process(),
+            environment: Environment::from_process(),
             out,
             err,
-            program_ended: None,
-            watches: false,
+            remote_exit_code: None,
+            is_watching: false,
         }
     }
 
-    /// The name of the context that a command creates.
+    /// Returns the name for a context that the command creates.
     pub(crate) fn new_context_name(&self) -> String {
         self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
     }
 
-    /// The operator's contexts.
+    /// Returns the operator's contexts.
     pub(crate) fn contexts(&self) -> Contexts {
         Contexts::under(&self.environment.config)
     }
 
-    /// A conversation with the cluster that is meant.
-    pub(crate) fn connect(&self) -> Result<Connection, Refusal> {
+    /// Connects to the selected cluster.
+    pub(crate) fn connect(&self) -> Result<Connection, CliError> {
         match &self.global.socket {
             Some(path) => Ok(Connection::to_socket(path)),
             None if self.uses_local_manager() => Ok(Daemon::Manager.connect()),
-            None => Connection::through(self.contexts().find(self.global.context.as_deref())?),
+            None => Connection::from_context(self.contexts().find(self.global.context.as_deref())?),
         }
     }
 
@@ -103,87 +103,88 @@ impl<'a> App<'a> {
             && Daemon::Manager.socket().exists()
     }
 
-    /// A conversation with the program behind `--socket`.
-    pub(crate) fn program(&self) -> Result<Connection, Refusal> {
+    /// Connects to the daemon at `--socket`, or to this host's packaged manager.
+    pub(crate) fn connect_daemon(&self) -> Result<Connection, CliError> {
         let packaged =
             Some(Daemon::Manager.socket()).filter(|socket| self.global.context.is_none() && socket.exists());
         let Some(path) = self.global.socket.as_ref().or(packaged.as_ref()) else {
-            let reason = "this command talks to one program";
-            let help = "name the socket of a program on this machine: --socket DIR/manager.sock, \
-                        or DIR/worker/worker.sock of a worker";
-            return Err(Refusal::new(Code::BadField, "--socket", reason, help));
+            let reason = "this command needs the socket of a local daemon";
+            let help = "use --socket DIR/manager.sock for a manager, or --socket DIR/worker/worker.sock for a worker";
+            return Err(CliError::new(Code::BadField, "--socket", reason, help));
         };
         Ok(Connection::to_socket(path))
     }
 
-    /// Progress to stderr.
+    /// Returns a progress reporter that writes to stderr.
     pub(crate) fn progress(&mut self) -> Progress<'_> {
         Progress::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
     /// Prints a result. Only printable text reaches the terminal or pipe. A reader that stops early, as `| head` does, is not an error.
-    pub(crate) fn print(&mut self, text: &str) -> Result<(), Refusal> {
+    pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
         let written = self.out.write_all(printable_lines(text).as_bytes());
         match written.and_then(|()| self.out.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-            written => written.or_refuse(Code::Unwritable, "stdout", "check where the output goes"),
+            written => {
+                written.or_cli_error(Code::Unwritable, "stdout", "check the destination of the output")
+            }
         }
     }
 
-    /// Prints the id of an object on a line of its own.
-    pub(crate) fn print_id(&mut self, id: &[u8]) -> Result<(), Refusal> {
+    /// Prints the ID of an object on its own line.
+    pub(crate) fn print_id(&mut self, id: &[u8]) -> Result<(), CliError> {
         self.print(&format!("{}\n", output::text::id(id)))
     }
 
-    /// Prints one result, for people or as JSON.
+    /// Prints one result, as human-readable text or as JSON.
     pub(crate) fn show(
         &mut self,
-        people: impl FnOnce() -> String,
+        human: impl FnOnce() -> String,
         json: impl FnOnce() -> Value,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CliError> {
         let text = match self.global.format.unwrap_or(Format::Table) {
-            Format::Table => people(),
+            Format::Table => human(),
             format => output::document(&json(), format),
         };
         self.print(&text)
     }
 
-    /// Says something beside the result.
-    pub(crate) fn say(&mut self, text: &str) {
+    /// Prints an informational message to stderr, unless progress output is disabled.
+    pub(crate) fn info(&mut self, text: &str) {
         if self.global.progress != ProgressKind::None {
-            self.tell(text);
+            self.print_stderr(text);
         }
     }
 
-    /// Says why something is refused, before the refusal itself.
-    pub(crate) fn tell(&mut self, text: &str) {
-        let _ = writeln!(self.err, "{}", printable_lines(text)); // who does not listen hears the exit code
+    /// Prints a message to stderr unconditionally, for example the details that precede an error.
+    pub(crate) fn print_stderr(&mut self, text: &str) {
+        let _ = writeln!(self.err, "{}", printable_lines(text)); // if stderr is closed, the exit code still reports the result
     }
 
     /// Prints a list.
-    pub(crate) fn list(&mut self, listing: Listing, filters: &Filters) -> Result<(), Refusal> {
+    pub(crate) fn list(&mut self, listing: Listing, filters: &Filters) -> Result<(), CliError> {
         let text = output::listing(listing, filters, &self.global)?;
-        self.watches = filters.watch;
-        if self.watches && self.environment.stdout_terminal {
-            // Back to the first line, and everything below it goes.
-            let _ = self.out.write_all(b"\x1b[H\x1b[J"); // who does not see it sees what follows
+        self.is_watching = filters.watch;
+        if self.is_watching && self.environment.stdout_terminal {
+            // Move the cursor home and clear the screen.
+            let _ = self.out.write_all(b"\x1b[H\x1b[J"); // a write error also affects the next print
         }
         self.print(&text)
     }
 
-    /// Whether a list shows no more than its columns.
+    /// Returns whether a list needs only the data in its table columns.
     pub(crate) fn prints_table(&self, filters: &Filters) -> bool {
         let is_table = matches!(self.global.format, None | Some(Format::Table));
         (is_table || self.global.quiet) && filters.is_empty()
     }
 
     /// Prints inspected objects.
-    pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), Refusal> {
+    pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), CliError> {
         let terminal = self.environment.stdout_terminal;
-        self.print(&output::inspected(values, &self.global, terminal)?)
+        self.print(&output::format_inspected(values, &self.global, terminal)?)
     }
 
-    /// An id as a table shows it.
+    /// Formats an ID for a table cell.
     pub(crate) fn id_cell(&self, id: &str) -> String {
         if self.global.no_trunc {
             id.to_owned()
@@ -192,20 +193,21 @@ impl<'a> App<'a> {
         }
     }
 
-    /// Asks before something is destroyed; without a terminal only `--yes` is a yes.
-    pub(crate) fn confirm(&mut self, question: &str) -> Result<(), Refusal> {
+    /// Prompts for confirmation of a destructive action. Without a terminal, `--yes` is required.
+    pub(crate) fn confirm(&mut self, question: &str) -> Result<(), CliError> {
         if self.global.yes {
             return Ok(());
         }
-        let refuse = |reason: &str| Err(Refusal::new(Code::NotConfirmed, question, reason, "add --yes"));
+        let not_confirmed =
+            |reason: &str| Err(CliError::new(Code::NotConfirmed, question, reason, "add --yes"));
         if !self.environment.stdin_terminal {
-            return refuse("there is no terminal to ask for confirmation");
+            return not_confirmed("cannot prompt for confirmation: stdin is not a terminal");
         }
         let _ = write!(self.err, "{} [y/N] ", printable(question)).and_then(|()| self.err.flush());
         let mut answer = String::new();
         match std::io::stdin().read_line(&mut answer) {
             Ok(_) if matches!(answer.trim(), "y" | "yes") => Ok(()),
-            _ => refuse("the answer was not yes"),
+            _ => not_confirmed("the operation was not confirmed"),
         }
     }
 }

@@ -1,71 +1,76 @@
-//! `calls`: who called whom, and what was refused.
+//! `traffic`: shows the traffic between services, including what was denied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{ListCallsRequest, ListCallsResponse, SeenCall};
+use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, TrafficStats};
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::Control;
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::{CliError, Exit};
 
-/// With `--live`, the workers are asked this often.
-const LOOK: Duration = Duration::from_secs(2);
-/// Whoever is outside of the cluster, as people read it.
+/// Poll interval for `--live`.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The source label for external clients.
 const OUTSIDE: &str = "(outside)";
 
-/// Flags of `calls`.
+/// Flags of `traffic`.
 #[derive(Debug, Args)]
-pub(crate) struct Calls {
-    /// Only calls of this service and to it
+pub(crate) struct TrafficOptions {
+    /// Show only traffic from or to this service
     service: Option<String>,
-    /// Only calls that were refused, or would be if their policy were enforced
-    #[arg(long)]
+    /// Show only traffic that was denied, or would be if its policy were enforced
+    #[arg(long = "denied")]
     refused: bool,
-    /// Keeps printing new calls, every two seconds
+    /// Keep printing new traffic, every two seconds
     #[arg(long)]
     live: bool,
-    /// Prints a picture for Graphviz: 'bulkhead calls --dot | dot -Tsvg > calls.svg'
+    /// Print a Graphviz graph: 'bulkhead traffic --dot | dot -Tsvg > traffic.svg'
     #[arg(long, conflicts_with = "live")]
     dot: bool,
     #[command(flatten)]
     filters: Filters,
 }
 
-pub(crate) async fn run(options: Calls, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Exit, CliError> {
     let service = options.service.unwrap_or_default();
     let mut before = BTreeMap::new();
     loop {
-        let mut answer = ask(app, service.clone()).await?;
-        for missing in &answer.missing {
-            app.say(&format!("no answer from: {missing}"));
+        let mut response = fetch_stats(app, service.clone()).await?;
+        for missing in &response.missing {
+            app.info(&format!("no response from: {missing}"));
         }
-        if let left_out @ 1.. = answer.left_out {
-            app.say(&format!("{left_out} kinds of calls are left out; name a service"));
+        if let left_out @ 1.. = response.omitted {
+            app.info(&format!(
+                "{left_out} entries are omitted; specify a service to narrow the list"
+            ));
         }
         if options.refused {
-            answer.calls.retain(|it| it.refused + it.unlisted > 0);
+            response.stats.retain(|stats| stats.denied + stats.unlisted > 0);
         }
         if options.dot {
-            app.print(&dot(&answer.calls))?;
+            app.print(&dot(&response.stats))?;
             return Ok(Exit::Done);
         }
-        let counts = |it: &SeenCall| (place(it), [it.passed, it.refused, it.unlisted]);
-        let now = answer.calls.iter().map(counts).collect();
+        let counts = |stats: &TrafficStats| (stats_key(stats), [stats.allowed, stats.denied, stats.unlisted]);
+        let now = response.stats.iter().map(counts).collect();
         if options.live && !before.is_empty() {
-            let new = answer.calls.into_iter().filter_map(|it| since(&before, it));
-            answer.calls = new.collect();
+            let new = response
+                .stats
+                .into_iter()
+                .filter_map(|stats| delta_since(&before, stats));
+            response.stats = new.collect();
         }
-        if !options.live || !answer.calls.is_empty() {
+        if !options.live || !response.stats.is_empty() {
             let listing = Listing {
                 headers: &[
                     "FROM", "TO", "REQUEST", "CALLS", "OPEN", "REFUSED", "TOOK", "LAST",
                 ],
                 keys: &["from", "to", "port"],
-                rows: answer.calls.iter().map(row).collect(),
+                rows: response.stats.iter().map(row).collect(),
             };
             app.list(listing, &options.filters)?;
         }
@@ -76,117 +81,130 @@ pub(crate) async fn run(options: Calls, app: &mut App<'_>) -> Result<Exit, Refus
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// What the workers have counted.
-pub(crate) async fn ask(app: &App<'_>, service: String) -> Result<ListCallsResponse, Refusal> {
-    let request = ListCallsRequest { service };
+/// Fetches the traffic statistics of all workers.
+pub(crate) async fn fetch_stats(app: &App<'_>, service: String) -> Result<GetTrafficStatsResponse, CliError> {
+    let request = GetTrafficStatsRequest { service };
     let mut connection = app.connect()?;
-    connection.ask("calls", request, Control::list_calls).await
+    connection
+        .query("traffic", request, Control::get_traffic_stats)
+        .await
 }
 
-type Place = (String, String, u32, String);
+type StatsKey = (String, String, u32, String);
 
-fn place(it: &SeenCall) -> Place {
-    (it.caller.clone(), it.called.clone(), it.port, it.request.clone())
+fn stats_key(stats: &TrafficStats) -> StatsKey {
+    (
+        stats.source.clone(),
+        stats.destination.clone(),
+        stats.port,
+        stats.request.clone(),
+    )
 }
 
-/// What came to a kind of calls since they were counted before; nothing if nothing did.
-fn since(before: &BTreeMap<Place, [u64; 3]>, mut it: SeenCall) -> Option<SeenCall> {
-    let known = before.get(&place(&it)).copied().unwrap_or_default();
-    let counts = [&mut it.passed, &mut it.refused, &mut it.unlisted];
+/// Returns the increase of an entry's counters since the previous poll, or `None` if there was no new
+/// traffic.
+fn delta_since(before: &BTreeMap<StatsKey, [u64; 3]>, mut stats: TrafficStats) -> Option<TrafficStats> {
+    let known = before.get(&stats_key(&stats)).copied().unwrap_or_default();
+    let counts = [&mut stats.allowed, &mut stats.denied, &mut stats.unlisted];
     for (count, known) in counts.into_iter().zip(known) {
-        // Where a node's proxy began anew, so did its counts.
+        // A proxy restart resets its counters.
         *count = count.checked_sub(known).unwrap_or(*count);
     }
-    (it.passed + it.refused > 0).then_some(it)
+    (stats.allowed + stats.denied > 0).then_some(stats)
 }
 
-fn caller(it: &SeenCall) -> &str {
-    text::or(&it.caller, OUTSIDE)
+fn source_label(stats: &TrafficStats) -> &str {
+    text::or(&stats.source, OUTSIDE)
 }
 
-fn row(it: &SeenCall) -> Row {
-    let refused = match (it.refused, it.unlisted) {
+fn row(stats: &TrafficStats) -> Row {
+    let refused = match (stats.denied, stats.unlisted) {
         (refused, 0) => refused.to_string(),
         (0, unlisted) => format!("{unlisted} would be"),
         (refused, unlisted) => format!("{refused}, {unlisted} would be"),
     };
-    let took = mean(it).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
+    let took = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
     Row {
-        id: format!("{} {}:{}", caller(it), it.called, it.port),
+        id: format!("{} {}:{}", source_label(stats), stats.destination, stats.port),
         cells: vec![
-            caller(it).to_owned(),
-            format!("{}:{}", it.called, it.port),
-            text::or_dash(&it.request),
-            it.passed.to_string(),
-            it.open.to_string(),
+            source_label(stats).to_owned(),
+            format!("{}:{}", stats.destination, stats.port),
+            text::or_dash(&stats.request),
+            stats.allowed.to_string(),
+            stats.open.to_string(),
             refused,
             took,
-            format!("{} ago", text::rough(Duration::from_millis(it.last_ms_ago))),
+            format!(
+                "{} ago",
+                text::rough_duration(Duration::from_millis(stats.last_ms_ago))
+            ),
         ],
-        json: json(it),
+        json: json(stats),
     }
 }
 
-/// How long those that ended took.
-fn mean(it: &SeenCall) -> Option<u64> {
-    let ended = it.passed.saturating_sub(it.open.into());
-    it.lasted_ms.checked_div(ended)
+/// Returns the mean duration of the completed connections or requests, in milliseconds.
+fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
+    let ended = stats.allowed.saturating_sub(stats.open.into());
+    stats.lasted_ms.checked_div(ended)
 }
 
-fn json(it: &SeenCall) -> Value {
+fn json(stats: &TrafficStats) -> Value {
     json!({
-        "from": caller(it), "to": it.called, "port": it.port, "request": it.request,
-        "passed": it.passed, "refused": it.refused, "would_be_refused": it.unlisted, "open": it.open,
-        "mean_ms": mean(it), "last_ms_ago": it.last_ms_ago, "reference": it.reference,
+        "from": source_label(stats), "to": stats.destination, "port": stats.port, "request": stats.request,
+        "passed": stats.allowed, "refused": stats.denied, "would_be_refused": stats.unlisted, "open": stats.open,
+        "mean_ms": mean_duration_ms(stats), "last_ms_ago": stats.last_ms_ago, "reference": stats.reference,
     })
 }
 
-/// The picture of an application: an arrow for each pair, red where something was refused.
-fn dot(calls: &[SeenCall]) -> String {
-    let mut arrows: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
-    for it in calls {
-        let (passed, refused) = arrows.entry((caller(it), &it.called)).or_default();
-        *passed += it.passed;
-        *refused += it.refused;
+/// Renders the service graph in DOT format: one edge per pair, red if any traffic was denied.
+fn dot(calls: &[TrafficStats]) -> String {
+    let mut edges: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
+    for stats in calls {
+        let (passed, refused) = edges
+            .entry((source_label(stats), &stats.destination))
+            .or_default();
+        *passed += stats.allowed;
+        *refused += stats.denied;
     }
     let quoted = |text: &str| format!("\"{}\"", text.replace(['"', '\\'], "'"));
-    let mut picture = "digraph calls {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
-    for ((from, to), counts) in arrows {
+    let mut graph = "digraph calls {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
+    for ((from, to), counts) in edges {
         let (label, color) = match counts {
             (passed, 0) => (passed.to_string(), "black"),
-            (0, refused) => (format!("{refused} refused"), "red"),
-            (passed, refused) => (format!("{passed}, {refused} refused"), "red"),
+            (0, refused) => (format!("{refused} denied"), "red"),
+            (passed, refused) => (format!("{passed}, {refused} denied"), "red"),
         };
         let from = quoted(from);
         let to = quoted(to);
-        picture += &format!("  {from} -> {to} [label=\"{label}\", color={color}];\n");
+        graph += &format!("  {from} -> {to} [label=\"{label}\", color={color}];\n");
     }
-    picture + "}\n"
+    graph + "}\n"
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn call(caller: &str, called: &str, passed: u64, refused: u64) -> SeenCall {
-        SeenCall {
-            caller: caller.into(),
-            called: called.into(),
+    fn call(caller: &str, called: &str, passed: u64, refused: u64) -> TrafficStats {
+        TrafficStats {
+            source: caller.into(),
+            destination: called.into(),
             port: 80,
-            passed,
-            refused,
+            allowed: passed,
+            denied: refused,
             lasted_ms: 30,
             ..Default::default()
         }
     }
 
     #[test]
-    fn the_picture_has_an_arrow_for_each_pair() {
+    fn graph_has_one_edge_per_pair() {
         let calls = [
             call("", "web", 7, 0),
             call("web", "api", 3, 0),
@@ -198,28 +216,31 @@ digraph calls {
   rankdir=LR;
   node [shape=box];
   \"(outside)\" -> \"web\" [label=\"7\", color=black];
-  \"web\" -> \"8.8.8.8\" [label=\"1 refused\", color=red];
-  \"web\" -> \"api\" [label=\"3, 2 refused\", color=red];
+  \"web\" -> \"8.8.8.8\" [label=\"1 denied\", color=red];
+  \"web\" -> \"api\" [label=\"3, 2 denied\", color=red];
 }
 ";
         assert_eq!(dot(&calls), want);
     }
 
     #[test]
-    fn live_shows_what_came_since() {
-        let before = [(place(&call("", "web", 0, 0)), [7, 1, 0])].into();
-        assert_eq!(since(&before, call("", "web", 7, 1)), None);
-        assert_eq!(since(&before, call("", "web", 9, 1)).map(|it| it.passed), Some(2));
+    fn live_mode_shows_deltas() {
+        let before = [(stats_key(&call("", "web", 0, 0)), [7, 1, 0])].into();
+        assert_eq!(delta_since(&before, call("", "web", 7, 1)), None);
         assert_eq!(
-            since(&before, call("", "web", 3, 0)).map(|it| it.passed),
+            delta_since(&before, call("", "web", 9, 1)).map(|stats| stats.allowed),
+            Some(2)
+        );
+        assert_eq!(
+            delta_since(&before, call("", "web", 3, 0)).map(|stats| stats.allowed),
             Some(3),
-            "counted anew"
+            "the counters were reset"
         );
     }
 
     #[test]
-    fn a_row_says_how_long_calls_take() {
-        let row = row(&SeenCall {
+    fn row_shows_mean_duration() {
+        let row = row(&TrafficStats {
             unlisted: 2,
             open: 1,
             ..call("web", "api", 4, 0)

@@ -1,14 +1,14 @@
-//! `cluster`: making, joining, leaving and looking at the cluster itself.
+//! `cluster`: commands to create, join, leave and inspect the cluster.
 
 mod backup;
 mod ca;
 pub(crate) mod join;
+pub(crate) mod join_token;
 mod key_ring;
 mod lock;
 mod loss;
 mod recovery_key;
 mod status;
-pub(crate) mod ticket;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,85 +18,80 @@ use bulkhead_identity::Key;
 use bulkhead_proto::limits;
 use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS, Timeouts, as_millis};
 use bulkhead_proto::wire::{
-    EnrolResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase, Role,
+    EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase, Role,
 };
 use clap::{Args, Subcommand};
 
 use crate::app::App;
 use crate::command::duration_in;
-use crate::connection::{Connection, READ_LOG, answer};
+use crate::connection::{Connection, READ_LOG, call_once};
 use crate::health;
 use crate::host::{self, Daemon};
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-pub(crate) use join::{Admission, Checklist, read_ticket};
-pub(crate) use ticket::Ticket;
+pub(crate) use join::{JoinChecklist, JoinTokenArgs, read_join_token};
+pub(crate) use join_token::JoinToken;
 
-/// Making a cluster takes two keys, one commit and a listener; a slow disk is the longest of it.
-const INIT: Duration = Duration::from_secs(30);
-/// What to do if no key can be made.
-const NO_ENTROPY: &str = "is /dev/urandom there?";
-/// Leaving hands over what the node holds.
-const LEAVE: Duration = Duration::from_secs(60);
+/// Timeout for `cluster init`, which generates two keys, commits once and opens a listener. A slow disk
+/// dominates.
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The hint for a failed key generation.
+const NO_ENTROPY: &str = "check that /dev/urandom is available";
+/// Timeout for `cluster leave`, which includes handing over the node's responsibilities.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What can be done with the cluster.
+/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ClusterVerb {
-    /// Creates a new cluster, with the manager behind --socket as its first node
-    Init(Init),
-    /// Adds the program behind --socket to a cluster
-    Join(join::Join),
-    /// Takes this server, or the daemon behind --socket, out of its cluster
+pub(crate) enum ClusterCommand {
+    /// Create a cluster with the manager at --socket as its first node
+    Init(InitArgs),
+    /// Join the daemon at --socket to a cluster
+    Join(join::ClusterJoinArgs),
+    /// Remove this server, or the daemon at --socket, from its cluster
     Leave {
-        /// Leaves even if the cluster cannot be told, or loses its quorum
+        /// Leave even if the cluster cannot be notified or would lose its quorum
         #[arg(long)]
         force: bool,
     },
-    /// Shows the cluster on one screen
+    /// Show a summary of the cluster
     Status,
-    /// Changes settings of the cluster
+    /// Update the cluster's settings
     Update(ca::Update),
-    /// Renews the key ring, which seals secrets and the root's key
+    /// Rotate the key ring, which encrypts secrets and the root CA key
     #[command(subcommand)]
-    KeyRing(key_ring::KeyRingVerb),
-    /// Gives the manager program behind --socket the unlock key that it waits for
+    KeyRing(key_ring::KeyRingCommand),
+    /// Unlock the manager at --socket with the unlock key
     Unlock(lock::Unlock),
-    /// Shows and rotates the key that managers wait for where autolock is on
+    /// Show or rotate the unlock key that managers require when autolock is on
     #[command(subcommand)]
-    UnlockKey(lock::UnlockKeyVerb),
-    /// Shows and rotates the root of all certificates
+    UnlockKey(lock::UnlockKeyCommand),
+    /// Show or rotate the root CA
     #[command(subcommand)]
-    Ca(ca::CaVerb),
-    /// Makes and shows the key that opens backups
+    Ca(ca::CaCommand),
+    /// Create or show the recovery key, which decrypts backups
     #[command(subcommand)]
-    RecoveryKey(recovery_key::RecoveryKeyVerb),
-    /// Makes backups, and looks at them without a cluster
+    RecoveryKey(recovery_key::RecoveryKeyCommand),
+    /// Create backups, and inspect them offline
     #[command(subcommand)]
-    Backup(backup::BackupVerb),
-    /// Restores a backup on the empty manager behind --socket. Workers look for it at the old managers' addresses
+    Backup(backup::BackupCommand),
+    /// Restore a backup on the empty manager at --socket. Workers reconnect at the previous managers'
+    /// addresses
     Restore(loss::Restore),
-    /// Continues the cluster from the manager behind --socket alone, when the quorum is lost for good
+    /// Recover the cluster from the single manager at --socket after a permanent loss of quorum
     Recover(loss::Recover),
-    /// Makes, lists and revokes tickets, which let others join
-    #[command(subcommand)]
-    Ticket(ticket::TicketVerb),
-    /// Makes a ticket for one worker or manager, as 'ticket create' does
-    JoinToken {
-        /// worker or manager
-        #[arg(value_parser = ticket::role)]
-        role: Role,
-    },
+    /// Create, list and revoke join tokens
+    JoinToken(join_token::JoinTokenArgs),
 }
 
-/// Where a manager listens, and where the others reach it.
+/// The listen and advertise addresses of a manager.
 #[derive(Debug, Default, Args)]
 struct Addresses {
-    /// IP:PORT that this manager listens on [default: 0.0.0.0:7443]
-    #[arg(long, value_name = "ADDRESS", value_parser = listen)]
+    /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<String>,
-    /// HOST:PORT at which the others reach this manager; needed if --listen names no single address
-    #[arg(long, value_name = "ADDRESS", value_parser = advertise)]
+    /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
     advertise: Option<String>,
 }
 
@@ -113,59 +108,56 @@ pub(crate) struct TimeoutFlags {
 
 /// Flags of `cluster init`.
 #[derive(Debug, Default, Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     #[command(flatten)]
     addresses: Addresses,
     #[command(flatten)]
     timeouts: TimeoutFlags,
-    /// Allows faults to be injected, and starts with the shortest timeouts: for testing, never for production
-    #[arg(long)]
+    /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
+    #[arg(long = "allow-fault-injection")]
     lab: bool,
-    /// Managers wait for an unlock key when they start again; it is printed after the node's id
+    /// Require an unlock key when a manager restarts. The key is printed after the node ID
     #[arg(long)]
     autolock: bool,
-    /// This node's name [default: the host's]
+    /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Name of the first operator [default: the user's]
+    /// Name of the first operator [default: the current user]
     #[arg(long, value_name = "NAME")]
     operator: Option<String>,
-    /// Does not fail where the manager is in a cluster already; with --tickets-to it writes tickets all the same
+    /// Succeed if the manager is already in a cluster. With --token-dir, the join tokens are still written
     #[arg(long)]
     if_needed: bool,
-    /// Also writes manager/ticket and worker/ticket below this folder
-    #[arg(long, value_name = "FOLDER")]
-    tickets_to: Option<PathBuf>,
-    /// Joins that each of those tickets admits
-    #[arg(long, value_name = "COUNT", default_value_t = limits::TICKET_USES, requires = "tickets_to",
-          value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::TICKET_USES_MAX)))]
-    ticket_uses: u32,
+    /// Also write join tokens to manager/token and worker/token in this directory
+    #[arg(long, value_name = "DIR")]
+    token_dir: Option<PathBuf>,
+    /// Number of nodes that can join with each of those tokens
+    #[arg(long, value_name = "COUNT", default_value_t = limits::JOIN_TOKEN_USES, requires = "token_dir",
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOIN_TOKEN_USES_MAX)))]
+    token_uses: u32,
 }
 
-pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<(), Refusal> {
-    match verb {
-        ClusterVerb::Init(options) => init(options, app).await,
-        ClusterVerb::Join(options) => join::run(options, app).await,
-        ClusterVerb::Leave { force } => leave(force, app).await,
-        ClusterVerb::Status => status::run(app).await,
-        ClusterVerb::Update(options) => ca::update(options, app).await,
-        ClusterVerb::KeyRing(verb) => key_ring::run(verb, app).await,
-        ClusterVerb::Unlock(options) => lock::unlock(options, app).await,
-        ClusterVerb::UnlockKey(verb) => lock::run(verb, app).await,
-        ClusterVerb::Ca(verb) => ca::run(verb, app).await,
-        ClusterVerb::RecoveryKey(verb) => recovery_key::run(verb, app).await,
-        ClusterVerb::Backup(verb) => backup::run(verb, app).await,
-        ClusterVerb::Restore(options) => loss::restore(options, app).await,
-        ClusterVerb::Recover(options) => loss::recover(options, app).await,
-        ClusterVerb::Ticket(verb) => ticket::run(verb, app).await,
-        ClusterVerb::JoinToken { role } => {
-            ticket::create(ticket::Create::for_uses(role, limits::TICKET_USES), app).await
-        }
+pub(crate) async fn run(command: ClusterCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
+        ClusterCommand::Init(options) => init(options, app).await,
+        ClusterCommand::Join(options) => join::run(options, app).await,
+        ClusterCommand::Leave { force } => leave(force, app).await,
+        ClusterCommand::Status => status::run(app).await,
+        ClusterCommand::Update(options) => ca::update(options, app).await,
+        ClusterCommand::KeyRing(command) => key_ring::run(command, app).await,
+        ClusterCommand::Unlock(options) => lock::unlock(options, app).await,
+        ClusterCommand::UnlockKey(command) => lock::run(command, app).await,
+        ClusterCommand::Ca(command) => ca::run(command, app).await,
+        ClusterCommand::RecoveryKey(command) => recovery_key::run(command, app).await,
+        ClusterCommand::Backup(command) => backup::run(command, app).await,
+        ClusterCommand::Restore(options) => loss::restore(options, app).await,
+        ClusterCommand::Recover(options) => loss::recover(options, app).await,
+        ClusterCommand::JoinToken(arguments) => join_token::run(arguments, app).await,
     }
 }
 
-impl Init {
-    /// For a trial on this machine.
+impl InitArgs {
+    /// Returns the options for a development cluster on this machine.
     pub(crate) fn local(address: String, name: String, timeouts: Timeouts) -> Self {
         let listen = Some(address);
         let advertise = None;
@@ -182,53 +174,58 @@ impl Init {
     }
 }
 
-async fn init(options: Init, app: &mut App<'_>) -> Result<(), Refusal> {
+async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
     if options.if_needed {
-        let status = health::status(&mut app.program()?.local()).await?;
+        let status = health::status(&mut app.connect_daemon()?.local()).await?;
         if status.phase() == Phase::Member {
             let name = status.name;
-            app.say(&format!("{name} is in a cluster already; nothing was made"));
-            return write_tickets(&options, app).await;
+            app.info(&format!("{name} is already in a cluster; nothing was created"));
+            return write_join_tokens(&options, app).await;
         }
     }
-    let made = found(&options, app).await?;
-    app.print_id(&made.node_id)?;
-    if !made.unlock_key.is_empty() {
-        app.print(&format!("{}\n", made.unlock_key))?;
-        app.say(lock::KEEP_IT);
+    let response = create_cluster(&options, app).await?;
+    app.print_id(&response.node_id)?;
+    if !response.unlock_key.is_empty() {
+        app.print(&format!("{}\n", response.unlock_key))?;
+        app.info(lock::STORE_KEY_NOTICE);
     }
-    app.say(&format!("the cluster is up; its first manager is {}", made.name));
-    say_context(app);
-    app.say("next: 'bulkhead cluster ticket create --role worker' prints how a worker joins;");
-    app.say("      'bulkhead cluster status' shows the cluster");
-    write_tickets(&options, app).await
+    app.info(&format!(
+        "the cluster is up; its first manager is {}",
+        response.name
+    ));
+    print_context_notice(app);
+    app.info("next: 'bulkhead cluster join-token create --role worker' prints the command to join a worker;");
+    app.info("      'bulkhead cluster status' shows the cluster");
+    write_join_tokens(&options, app).await
 }
 
-/// Last of all: what failed here is made up for by `--if-needed`.
-async fn write_tickets(options: &Init, app: &App<'_>) -> Result<(), Refusal> {
-    if let Some(folder) = &options.tickets_to {
-        // A connection of its own: one that was made before the cluster knows no more than how to make one.
-        ticket::write_files(&mut app.program()?, folder, options.ticket_uses).await?;
+/// Writes the join token files. This is the last step, so that a rerun with `--if-needed` can repeat it after
+/// a failure.
+async fn write_join_tokens(options: &InitArgs, app: &App<'_>) -> Result<(), CliError> {
+    if let Some(directory) = &options.token_dir {
+        // Use a new connection: one that was opened before the cluster existed can only initialize it.
+        join_token::write_files(&mut app.connect_daemon()?, directory, options.token_uses).await?;
     }
     Ok(())
 }
 
-/// The name of an operator who says none.
+/// Returns the operator's name, which defaults to the current user.
 fn operator_name(given: Option<&str>, app: &App<'_>) -> String {
-    let user = Some(&*app.environment.user).filter(|it| !it.is_empty());
+    let user = Some(&*app.environment.user).filter(|user| !user.is_empty());
     given.or(user).unwrap_or("operator").to_owned()
 }
 
-/// Makes a cluster of the program behind the socket, and a context that is selected.
-pub(crate) async fn found(options: &Init, app: &mut App<'_>) -> Result<InitResponse, Refusal> {
-    let (listen, advertise) = options.addresses.complete()?;
-    let help = "a program belongs to its cluster for ever; start another with an empty --data folder";
-    let program = empty_manager(app, "cluster init", help).await?;
+/// Initializes a cluster on the manager at the socket, and creates and selects a context for it.
+pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Result<InitResponse, CliError> {
+    let (listen, advertise) = options.addresses.resolve()?;
+    let help =
+        "a manager belongs to its cluster permanently; start another one with an empty --data directory";
+    let manager = connect_empty_manager(app, "cluster init", help).await?;
     let init = async |operator_csr| {
         let request = InitRequest {
             listen,
             advertise,
-            lab: options.lab,
+            allow_fault_injection: options.lab,
             autolock: options.autolock,
             election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
             node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
@@ -237,66 +234,73 @@ pub(crate) async fn found(options: &Init, app: &mut App<'_>) -> Result<InitRespo
             operator_name: operator_name(options.operator.as_deref(), app),
             name: options.name.clone().unwrap_or_default(),
         };
-        answer("cluster init", INIT, READ_LOG, program.local().init(request)).await
+        call_once(
+            "cluster init",
+            INIT_TIMEOUT,
+            READ_LOG,
+            manager.local().init(request),
+        )
+        .await
     };
-    become_operator(app, init, |made| made.operator.clone()).await
+    become_operator(app, init, |response| response.operator.clone()).await
 }
 
-/// The manager behind `--socket`, which must not be in a cluster yet.
-async fn empty_manager(app: &App<'_>, place: &str, help: &str) -> Result<Connection, Refusal> {
-    let program = app.program()?;
-    let before = health::status(&mut program.local()).await?;
-    if before.phase() != Phase::Uninitialised {
-        let reason = format!("the program is {}", health::phase(&before));
-        return Err(Refusal::new(Code::AlreadyMember, place, reason, help));
+/// Connects to the manager at `--socket`, which must not be in a cluster yet.
+async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Result<Connection, CliError> {
+    let manager = app.connect_daemon()?;
+    let before = health::status(&mut manager.local()).await?;
+    if before.phase() != Phase::Uninitialized {
+        let reason = format!("the manager is {}", health::phase(&before));
+        return Err(CliError::new(Code::AlreadyMember, subject, reason, help));
     }
-    Ok(program)
+    Ok(manager)
 }
 
-/// Has `start` bring up a cluster with the certificate request of a new operator key, and keeps that key in a new, selected context.
+/// Generates an operator key, runs `start` with its CSR to bring up a cluster, and stores the key in a new
+/// context, which is then selected.
 async fn become_operator<T>(
     app: &App<'_>,
-    start: impl AsyncFnOnce(Vec<u8>) -> Result<T, Refusal>,
-    certificate: fn(&T) -> Option<EnrolResponse>,
-) -> Result<T, Refusal> {
+    start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
+    certificate: fn(&T) -> Option<EnrollResponse>,
+) -> Result<T, CliError> {
     let (key, csr) = new_key()?;
     let contexts = app.contexts();
-    // Before the start, so that no cluster comes to be whose only key has nowhere to stay.
+    // Create the context first, so that a cluster is never created whose only operator key cannot be stored.
     let context = contexts.create(&app.new_context_name())?;
     let started = start(csr).await.inspect_err(|_| contexts.discard(&context))?;
-    context.keep(key, &certificate(&started).unwrap_or_default())?;
+    context.save_credentials(key, &certificate(&started).unwrap_or_default())?;
     contexts.select(&context.name)?;
     Ok(started)
 }
 
-fn say_context(app: &mut App<'_>) {
+fn print_context_notice(app: &mut App<'_>) {
     let name = app.new_context_name();
-    app.say(&format!(
-        "your key is in the context '{name}', which is selected now"
+    app.info(&format!(
+        "your key is stored in the context '{name}', which is now selected"
     ));
 }
 
-/// A fresh key and the request for its certificate.
-pub(crate) fn new_key() -> Result<(Key, Vec<u8>), Refusal> {
-    let key = Key::generate().or_refuse(Code::Internal, "key", NO_ENTROPY)?;
-    let csr = key.csr().or_refuse(Code::Internal, "key", NO_ENTROPY)?;
+/// Generates a key and its certificate signing request.
+pub(crate) fn new_key() -> Result<(Key, Vec<u8>), CliError> {
+    let key = Key::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
+    let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
     Ok((key, csr))
 }
 
-async fn leave(force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
-    app.confirm("Take this node out of its cluster for ever?")?;
+async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+    app.confirm("Permanently remove this node from its cluster?")?;
     let mut daemons = Vec::new();
     if app.global.socket.is_none() && app.global.context.is_none() {
         if !force {
             host::check_may_leave().await?;
         }
-        // The worker leaves first, because it may need the local manager to tell the cluster.
+        // The worker leaves first, because it may need the local manager to notify the cluster.
         for daemon in [Daemon::Worker, Daemon::Manager] {
             daemons.extend(daemon.membership().await.map(|_| daemon.connect()));
         }
     }
     if daemons.is_empty() {
-        daemons.push(app.program()?);
+        daemons.push(app.connect_daemon()?);
     }
     for daemon in daemons {
         leave_with(&daemon, force, app).await?;
@@ -304,31 +308,44 @@ async fn leave(force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
-    let mut program = daemon.local();
-    let help = "'bulkhead node ls' shows whether it left";
-    let call = program.leave(LeaveRequest { force });
-    let LeaveResponse { name, told, .. } = answer("cluster leave", LEAVE, help, call).await?;
-    app.say(&match told {
-        true => format!("{name} has left the cluster, which lists it no more"),
+async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut client = daemon.local();
+    let help = "run 'bulkhead node ls' to check whether the node has left";
+    let call = client.leave(LeaveRequest { force });
+    let LeaveResponse {
+        name,
+        deregistered: told,
+        ..
+    } = call_once("cluster leave", LEAVE_TIMEOUT, help, call).await?;
+    app.info(&match told {
+        true => format!("{name} has left the cluster and was removed from the node list"),
         false => {
-            format!("{name} has left, but the cluster was not told: run 'bulkhead node rm {name}' there")
+            format!("{name} has left, but the cluster was not notified; run 'bulkhead node rm {name}' against the \
+             cluster")
         }
     });
     Ok(())
 }
 
-/// Checks IP:PORT to listen on.
-pub(crate) fn listen(text: &str) -> Result<String, String> {
+/// Parses a listen address of the form IP:PORT.
+pub(crate) fn parse_listen_address(text: &str) -> Result<String, String> {
     match text.parse::<SocketAddr>() {
         Ok(address) => Ok(address.to_string()),
-        Err(_) => Err(format!("write IP:PORT, like 0.0.0.0:{}", limits::MANAGER_PORT)),
+        Err(_) => Err(format!(
+            "expected IP:PORT, for example 0.0.0.0:{}",
+            limits::MANAGER_PORT
+        )),
     }
 }
 
-/// Checks HOST:PORT; without a port it is a manager's usual one.
-pub(crate) fn advertise(text: &str) -> Result<String, String> {
-    let complaint = || format!("write HOST:PORT, like manager-1.example:{}", limits::MANAGER_PORT);
+/// Parses an advertise address of the form HOST:PORT. The port defaults to the standard manager port.
+pub(crate) fn parse_advertise_address(text: &str) -> Result<String, String> {
+    let invalid = || {
+        format!(
+            "expected HOST:PORT, for example manager-1.example:{}",
+            limits::MANAGER_PORT
+        )
+    };
     if let Ok(ip) = text.parse::<std::net::IpAddr>() {
         return Ok(SocketAddr::new(ip, limits::MANAGER_PORT).to_string());
     }
@@ -336,28 +353,30 @@ pub(crate) fn advertise(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse::<u16>().map_err(|_| complaint())?),
+        Some((host, port)) => (host, port.parse::<u16>().map_err(|_| invalid())?),
         None => (text, limits::MANAGER_PORT),
     };
     let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
     if host.is_empty() || host.len() > 253 || port == 0 || !host.chars().all(plain) {
-        return Err(complaint());
+        return Err(invalid());
     }
     Ok(format!("{host}:{port}"))
 }
 
 impl Addresses {
-    /// Where to listen, and what to tell the others. An address that means "all" tells nobody anything.
-    fn complete(&self) -> Result<(String, String), Refusal> {
+    /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
+    /// advertised.
+    fn resolve(&self) -> Result<(String, String), CliError> {
         let everywhere = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
         let listen = self.listen.clone().unwrap_or_else(everywhere);
-        let is_all = listen
+        let is_wildcard = listen
             .parse()
-            .is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
-        if is_all && self.advertise.is_none() {
-            let reason = format!("it listens on {listen}, which other nodes cannot use as its address");
+            .is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+        if is_wildcard && self.advertise.is_none() {
+            let reason =
+                format!("the manager listens on {listen}, which other nodes cannot use as its address");
             let help = "add --advertise HOST:PORT; 'ip address' lists this machine's addresses";
-            return Err(Refusal::new(Code::BadField, "--advertise", reason, help));
+            return Err(CliError::new(Code::BadField, "--advertise", reason, help));
         }
         Ok((listen.clone(), self.advertise.clone().unwrap_or(listen)))
     }
@@ -368,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_complete_or_refused() {
+    fn addresses_get_default_port_or_are_rejected() {
         for (text, want) in [
             ("10.0.0.1", Some("10.0.0.1:7443")),
             ("10.0.0.1:99", Some("10.0.0.1:99")),
@@ -379,15 +398,15 @@ mod tests {
             ("", None),
             ("a b:1", None),
         ] {
-            assert_eq!(advertise(text).ok().as_deref(), want, "{text}");
+            assert_eq!(parse_advertise_address(text).ok().as_deref(), want, "{text}");
         }
-        assert!(listen("localhost:1").is_err() && listen("127.0.0.1:1").is_ok());
+        assert!(parse_listen_address("localhost:1").is_err() && parse_listen_address("127.0.0.1:1").is_ok());
     }
 
     #[test]
-    fn listening_everywhere_needs_an_address_to_tell() {
+    fn wildcard_listen_address_requires_advertise() {
         let some = |text: &str| Some(text.to_owned());
-        let addresses = |listen, advertise| Addresses { listen, advertise }.complete();
+        let addresses = |listen, advertise| Addresses { listen, advertise }.resolve();
         assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));
         assert_eq!(
             addresses(some("10.0.0.1:1"), None),

@@ -9,10 +9,10 @@ use bulkhead_proto::limits;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
-use crate::app::{App, Global};
+use crate::app::{App, GlobalOptions};
 use crate::field::environment_entry;
 use crate::output::text;
-use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code, Exit};
 use crate::{
     audit, calls, cluster, complete, config, context_verb, copy, dev, docker, events, exec, grant, health,
     host, image, network, node, object, operator, policy, quantity, registry, secret, service, stack, task,
@@ -24,230 +24,240 @@ use crate::{
 #[command(
     name = "bulkhead",
     version,
-    about = "Commands a Bulkhead cluster",
-    after_help = "'bulkhead help COMMAND' says more; 'bulkhead help exit-codes' and 'help errors' list those, 'help stack-keys' the keys of stack files.",
+    about = "Manage a Bulkhead cluster",
+    after_help = "Run 'bulkhead help COMMAND' for details. Other help topics: exit-codes, errors, stack-keys (the keys \
+     of stack files).",
     disable_help_subcommand = true
 )]
 pub struct CommandLine {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
-    verb: Verb,
+    verb: RootCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Creates a cluster with this server as its first node
+enum RootCommand {
+    /// Create a cluster with this server as its first node
     Init(host::setup::InitOptions),
-    /// Adds this server to a cluster
+    /// Join this server to a cluster
     Join(host::setup::JoinOptions),
-    /// Checks this server's kernel, cgroups, disks, ports, clock and path to the managers
+    /// Check this server's kernel, cgroups, disks, ports, clock and connectivity to the managers
     Doctor(host::doctor::DoctorOptions),
-    /// Makes, joins, leaves and shows the cluster
+    /// Create, join, leave and inspect the cluster
     #[command(subcommand)]
-    Cluster(cluster::ClusterVerb),
-    /// Lists and changes the nodes
+    Cluster(cluster::ClusterCommand),
+    /// Manage nodes
     #[command(subcommand)]
-    Node(node::NodeVerb),
-    /// Creates, changes and watches services
+    Node(node::NodeCommand),
+    /// Manage services
     #[command(subcommand)]
-    Service(service::ServiceVerb),
-    /// Brings up applications from stack files, as Docker and Compose have them
+    Service(service::ServiceCommand),
+    /// Deploy and manage applications from stack (Compose) files
     #[command(subcommand)]
-    Stack(stack::StackVerb),
-    /// Makes networks, in which services may call each other
+    Stack(stack::StackCommand),
+    /// Manage networks, within which services can connect to each other
     #[command(subcommand)]
-    Network(network::NetworkVerb),
-    /// Manages policies, which say what requests a service accepts
+    Network(network::NetworkCommand),
+    /// Manage policies, which define the requests that a service accepts
     #[command(subcommand)]
-    Policy(policy::PolicyVerb),
-    /// Shows who called whom, and what was refused
-    Calls(calls::Calls),
-    /// Lists and explains the tasks of services
+    Policy(policy::PolicyCommand),
+    /// Show the traffic between services, including denied traffic
+    Traffic(calls::TrafficOptions),
+    /// List and inspect the tasks of services
     #[command(subcommand)]
-    Task(task::TaskVerb),
-    /// Lists the tasks that run, as 'task ls' does
+    Task(task::TaskCommand),
+    /// List running tasks; same as 'task ls'
     Ps(task::Ls),
-    /// Runs a program in a running task: a shell, a client of its database, a script of its image
+    /// Run a command in a running task
     Exec(exec::Exec),
-    /// Copies files between here and a running task
+    /// Copy files between this machine and a running task
     Cp(copy::Cp),
-    /// Stores secrets
+    /// Manage secrets
     #[command(subcommand)]
-    Secret(secret::SecretVerb),
-    /// Stores configuration files for services
+    Secret(secret::SecretCommand),
+    /// Manage configuration files for services
     #[command(subcommand)]
-    Config(config::ConfigVerb),
-    /// Lets services have folders, devices or the network of their hosts
+    Config(config::ConfigCommand),
+    /// Grant services access to bind mounts, devices or the host network
     #[command(subcommand)]
-    Grant(grant::GrantVerb),
-    /// Makes, lists and removes volumes
+    Grant(grant::GrantCommand),
+    /// Manage volumes
     #[command(subcommand)]
-    Volume(volume::VolumeVerb),
-    /// Makes, checks and stores images
+    Volume(volume::VolumeCommand),
+    /// Build, verify and store images
     #[command(subcommand)]
-    Image(image::ImageVerb),
-    /// Manages logins to image registries
+    Image(image::ImageCommand),
+    /// Manage logins to image registries
     #[command(subcommand)]
-    Registry(registry::RegistryVerb),
-    /// Manages the operators who may control the cluster
+    Registry(registry::RegistryCommand),
+    /// Manage the operators who can control the cluster
     #[command(subcommand)]
-    Operator(operator::OperatorVerb),
-    /// Chooses which cluster commands talk to
+    Operator(operator::OperatorCommand),
+    /// Manage contexts, which select the cluster that commands use
     #[command(subcommand)]
-    Context(context_verb::ContextVerb),
-    /// Runs a whole cluster on this machine
+    Context(context_verb::ContextCommand),
+    /// Run a development cluster on this machine
     Dev(dev::Dev),
-    /// Serves another API, such as Docker's, for existing tools
+    /// Serve another API, such as Docker's, for existing tools
     #[command(subcommand)]
-    Api(docker::ApiVerb),
-    /// Shows stored objects of any kind, including kinds that have no commands of their own
+    Api(docker::ApiCommand),
+    /// Show stored objects of any kind, including kinds that have no command of their own
     #[command(subcommand)]
-    Object(object::ObjectVerb),
-    /// Prints what changes in the cluster
+    Object(object::ObjectCommand),
+    /// Print cluster events
     Events(events::Events),
-    /// Prints who did what to identities, secrets and keys, and proves that nobody rewrote it
-    Audit(audit::Audit),
-    /// Says whether the program behind --socket is ready
+    /// Show and verify the audit log of changes to identities, secrets and keys
+    Audit(audit::AuditOptions),
+    /// Check whether the daemon at --socket is ready
     #[command(hide = true)]
     Health(health::Health),
-    /// Prints the version
+    /// Print the version
     Version,
-    /// Prints a shell completion script, which also completes the names of objects in the cluster
+    /// Print a shell completion script, which also completes the names of cluster objects
     Completion {
-        /// The shell that it is for
+        /// Shell to generate the script for
         shell: complete::Shell,
     },
-    /// Prints the manual page of a command
+    /// Print the man page of a command
     Man {
-        /// The command, like: image pack
+        /// Command, for example: image pack
         command: Vec<String>,
     },
-    /// Prints the help of a command or a topic (exit-codes, errors, stack-keys)
+    /// Print help for a command or a topic (exit-codes, errors, stack-keys)
     Help {
-        /// The command or topic
+        /// Command or topic
         topic: Vec<String>,
     },
 }
 
-/// From one look at a list that is watched to the next.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// Refresh interval of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Does what the line says: results go to `out`, progress to `err`. A list that is watched is asked for by the same line again.
+/// Runs the command line, writing results to `out` and progress to `err`. With `--watch`, parses and runs it
+/// again for each refresh.
 pub fn run(
     parse: &dyn Fn() -> CommandLine,
     out: &mut dyn Write,
     err: &mut dyn Write,
-) -> Result<ExitCode, Refusal> {
+) -> Result<ExitCode, CliError> {
     let line = parse();
     let mut app = App::new(line.global, out, err);
     let runtime = runtime()?;
     let mut exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)))?;
-    while app.watches {
-        runtime.block_on(async { tokio::time::sleep(WATCH_EVERY).await });
+    while app.is_watching {
+        runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
         exit = runtime.block_on(Box::pin(dispatch(parse().verb, &mut app)))?;
     }
-    Ok(app.program_ended.map_or(exit.into(), ExitCode::from))
+    Ok(app.remote_exit_code.map_or(exit.into(), ExitCode::from))
 }
 
-/// The runtime of a command, which has one thread.
-pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Refusal> {
+/// Builds the single-threaded runtime for a command.
+pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    built.or_refuse(Code::Internal, "runtime", "are there too many open files?")
+    built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
 }
 
-/// Runs a verb. Most verbs succeed or are refused; only those that can end in a third way return an exit code.
-async fn dispatch(verb: Verb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    match verb {
-        Verb::Init(options) => Box::pin(host::setup::init(options, app)).await?,
-        Verb::Join(options) => Box::pin(host::setup::join(options, app)).await?,
-        Verb::Doctor(options) => host::doctor::run(options, app).await?,
-        Verb::Cluster(verb) => cluster::run(verb, app).await?,
-        Verb::Node(verb) => node::run(verb, app).await?,
-        Verb::Service(verb) => return Box::pin(service::run(verb, app)).await,
-        Verb::Stack(verb) => return stack::run(verb, app).await,
-        Verb::Network(verb) => network::run(verb, app).await?,
-        Verb::Policy(verb) => return policy::run(verb, app).await,
-        Verb::Calls(options) => return calls::run(options, app).await,
-        Verb::Task(verb) => task::run(verb, app).await?,
-        Verb::Api(verb) => return docker::run(verb, app).await,
-        Verb::Ps(which) => task::ls(app, which).await?,
-        Verb::Cp(options) => copy::run(options, app).await?,
-        Verb::Exec(options) => return exec::run(options, app).await,
-        Verb::Secret(verb) => return secret::run(verb, app).await,
-        Verb::Config(verb) => return config::run(verb, app).await,
-        Verb::Grant(verb) => grant::run(verb, app).await?,
-        Verb::Volume(verb) => volume::run(verb, app).await?,
-        Verb::Image(verb) => image::run(verb, app).await?,
-        Verb::Registry(verb) => registry::run(verb, app).await?,
-        Verb::Operator(verb) => operator::run(verb, app).await?,
-        Verb::Context(verb) => context_verb::run(verb, app)?,
-        Verb::Dev(options) => return dev::run(options, app).await,
-        Verb::Object(verb) => object::run(verb, app).await?,
-        Verb::Events(options) => return events::run(options, app).await,
-        Verb::Audit(options) => audit::run(options, app).await?,
-        Verb::Health(options) => return health::run(options, app).await,
-        Verb::Version => {
+/// Runs a command. Most commands either succeed or fail; only those with other outcomes return their own exit
+/// code.
+async fn dispatch(subcommand: RootCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match subcommand {
+        RootCommand::Init(options) => Box::pin(host::setup::init(options, app)).await?,
+        RootCommand::Join(options) => Box::pin(host::setup::join(options, app)).await?,
+        RootCommand::Doctor(options) => host::doctor::run(options, app).await?,
+        RootCommand::Cluster(subcommand) => cluster::run(subcommand, app).await?,
+        RootCommand::Node(subcommand) => node::run(subcommand, app).await?,
+        RootCommand::Service(subcommand) => return Box::pin(service::run(subcommand, app)).await,
+        RootCommand::Stack(subcommand) => return stack::run(subcommand, app).await,
+        RootCommand::Network(subcommand) => network::run(subcommand, app).await?,
+        RootCommand::Policy(subcommand) => return policy::run(subcommand, app).await,
+        RootCommand::Traffic(options) => return calls::run(options, app).await,
+        RootCommand::Task(subcommand) => task::run(subcommand, app).await?,
+        RootCommand::Api(subcommand) => return docker::run(subcommand, app).await,
+        RootCommand::Ps(which) => task::ls(app, which).await?,
+        RootCommand::Cp(options) => copy::run(options, app).await?,
+        RootCommand::Exec(options) => return exec::run(options, app).await,
+        RootCommand::Secret(subcommand) => return secret::run(subcommand, app).await,
+        RootCommand::Config(subcommand) => return config::run(subcommand, app).await,
+        RootCommand::Grant(subcommand) => grant::run(subcommand, app).await?,
+        RootCommand::Volume(subcommand) => volume::run(subcommand, app).await?,
+        RootCommand::Image(subcommand) => image::run(subcommand, app).await?,
+        RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
+        RootCommand::Operator(subcommand) => operator::run(subcommand, app).await?,
+        RootCommand::Context(subcommand) => context_verb::run(subcommand, app)?,
+        RootCommand::Dev(options) => return dev::run(options, app).await,
+        RootCommand::Object(subcommand) => object::run(subcommand, app).await?,
+        RootCommand::Events(options) => return events::run(options, app).await,
+        RootCommand::Audit(options) => audit::run(options, app).await?,
+        RootCommand::Health(options) => return health::run(options, app).await,
+        RootCommand::Version => {
             let version = env!("CARGO_PKG_VERSION");
             app.show(
                 || format!("bulkhead {version}\n"),
                 || json!({ "version": version }),
             )?;
         }
-        Verb::Completion { shell } => app.print(&complete::script(shell)?)?,
-        Verb::Man { command } => app.print(&manual(&command)?)?,
-        Verb::Help { topic } => app.print(&help(&topic)?)?,
+        RootCommand::Completion { shell } => app.print(&complete::script(shell)?)?,
+        RootCommand::Man { command } => app.print(&manual(&command)?)?,
+        RootCommand::Help { topic } => app.print(&help(&topic)?)?,
     }
     Ok(Exit::Done)
 }
 
-fn manual(path: &[String]) -> Result<String, Refusal> {
+fn manual(path: &[String]) -> Result<String, CliError> {
     let mut page = Vec::new();
-    let rendered = clap_mangen::Man::new(find(path)?).render(&mut page);
-    rendered.or_refuse(Code::Unwritable, "manual", "try again")?;
+    let rendered = clap_mangen::Man::new(find_subcommand(path)?).render(&mut page);
+    rendered.or_cli_error(Code::Unwritable, "manual", "try again")?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-fn help(topic: &[String]) -> Result<String, Refusal> {
+fn help(topic: &[String]) -> Result<String, CliError> {
     match topic {
         [one] if one == "exit-codes" => {
             let row = |exit: &Exit| format!("{:>4}  {}\n", *exit as u8, exit.meaning());
             Ok(Exit::ALL.iter().map(row).collect())
         }
         [one] if one == "errors" => {
-            let row = |it: &Code| format!("{}  exit {}  {}\n", it.as_str(), it.exit() as u8, it.title());
+            let row = |code: &Code| {
+                format!(
+                    "{}  exit {}  {}\n",
+                    code.as_str(),
+                    code.exit() as u8,
+                    code.title()
+                )
+            };
             Ok(Code::ALL.iter().map(row).collect())
         }
         [one] if one == "stack-keys" => Ok(stack::keys()),
-        path => Ok(find(path)?.render_long_help().to_string()),
+        path => Ok(find_subcommand(path)?.render_long_help().to_string()),
     }
 }
 
-/// The command at this path, named whole, for its help and manual page.
-fn find(path: &[String]) -> Result<clap::Command, Refusal> {
+/// Returns the subcommand at this path with its full name, for its help and man page.
+fn find_subcommand(path: &[String]) -> Result<clap::Command, CliError> {
     let mut command = CommandLine::command();
     command.build();
     for word in path {
         command = command.find_subcommand(word).cloned().ok_or_else(|| {
-            let reason = format!("there is no '{}'", path.join(" "));
+            let reason = format!("unknown command or topic '{}'", path.join(" "));
             let help = "'bulkhead help' lists the commands";
-            Refusal::new(Code::UnknownTopic, "help", reason, help)
+            CliError::new(Code::UnknownTopic, "help", reason, help)
         })?;
     }
     Ok(command)
 }
 
-/// The parser of a flag whose value is a duration within these bounds.
+/// Returns a flag parser for a duration within `bounds`.
 pub(crate) fn duration_in(
     bounds: RangeInclusive<Duration>,
 ) -> impl Fn(&str) -> Result<Duration, String> + Clone {
     move |given| {
         let duration = quantity::duration(given).map_err(|e| e.one_line())?;
-        let least = text::rough(*bounds.start());
-        let most = text::rough(*bounds.end());
+        let least = text::rough_duration(*bounds.start());
+        let most = text::rough_duration(*bounds.end());
         match bounds.contains(&duration) {
             true => Ok(duration),
-            false => Err(format!("from {least} to {most}")),
+            false => Err(format!("must be between {least} and {most}")),
         }
     }
 }
@@ -259,20 +269,20 @@ pub(crate) fn variable(text: &str) -> Result<String, String> {
 pub(crate) fn image_name(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if starts && text.len() <= limits::IMAGE_REFERENCE_CHARS && text.chars().all(plain) {
+    if starts && text.len() <= limits::MAX_IMAGE_REFERENCE_CHARS && text.chars().all(plain) {
         return Ok(text.to_owned());
     }
-    Err("write NAME:TAG of letters, digits, '.', '_', '-' and '/', at most 255".into())
+    Err("expected NAME:TAG, with at most 255 letters, digits, '.', '_', '-' and '/'".into())
 }
 
 pub(crate) fn numeric_user(text: &str) -> Result<String, String> {
-    // Only ids that the task's own range of 65,536 can hold.
+    // A task's user namespace maps only 65,536 IDs.
     let id = |part: &str| part.bytes().all(|b| b.is_ascii_digit()) && part.parse::<u16>().is_ok();
     let (user, group) = text.split_once(':').unwrap_or((text, text));
     if id(user) && id(group) {
         return Ok(text.to_owned());
     }
-    Err("write uid or uid:gid, numbers from 0 to 65535".into())
+    Err("expected uid or uid:gid, each a number from 0 to 65535".into())
 }
 
 #[cfg(test)]
@@ -288,17 +298,17 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn command_tree_is_valid() {
         CommandLine::command().debug_assert();
     }
 
     #[test]
-    fn help_topics_and_their_refusals() {
+    fn help_prints_known_topics_and_rejects_unknown_ones() {
         let topic = output(&["bulkhead", "help", "exit-codes"]).expect("a topic");
         assert!(topic.contains("   7  cannot be placed"), "{topic}");
         assert!(
             output(&["bulkhead", "help", "image", "pack"])
-                .expect("a verb")
+                .expect("a command")
                 .contains("--entrypoint")
         );
         assert_eq!(output(&["bulkhead", "help", "nonsense"]), Err(Exit::NotFound));
@@ -306,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shell_gets_a_script_and_every_verb_a_page() {
+    fn completion_scripts_and_man_pages_are_generated() {
         for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
             assert!(
                 output(&["bulkhead", "completion", shell])
@@ -322,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn users_are_numbers_of_the_range() {
+    fn numeric_user_must_be_in_range() {
         for good in ["0", "65535", "1000:1000"] {
             assert!(numeric_user(good).is_ok(), "{good}");
         }

@@ -1,14 +1,14 @@
-//! Completion in shells: commands and flags, and the names of what there is in the cluster.
+//! Shell completion of commands, flags and the names of cluster objects.
 //!
-//! The script that a shell reads calls this program with what was typed so far. A cluster that does not answer at once has no names: nobody waits
-//! for a completion.
+//! The completion script runs this binary with the partial command line. If the cluster does not respond
+//! quickly, no names are completed, so that the shell never hangs.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use bulkhead_proto::object::{KINDS, OPERATOR, Stored as _, newest};
-use bulkhead_proto::wire::{Listed, Service};
+use bulkhead_proto::object::{KINDS, OPERATOR, Stored as _, current_spec};
+use bulkhead_proto::wire::{ListItem, Service};
 use clap::{Arg, Command, CommandFactory, Parser};
 pub(crate) use clap_complete::Shell;
 use clap_complete::env::Shells;
@@ -19,49 +19,57 @@ use crate::command::{CommandLine, runtime};
 use crate::connection::listing_of;
 use crate::noun::any;
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// The variable by which a shell asks.
-const ASKS: &str = "BULKHEAD_COMPLETE";
-/// How long a cluster may take to say its names.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+/// The environment variable with which the shell requests completions.
+const COMPLETE_ENV_VAR: &str = "BULKHEAD_COMPLETE";
+/// Maximum time to wait for the cluster's object names.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What is no object of its own, and has names all the same.
+/// The value name for stacks, which have names but are not stored objects.
 const STACK: &str = "STACK";
 
-/// Answers a shell that asks, and ends the program then.
-pub fn answer() {
+/// Prints completions and exits the process, if a shell requested them.
+pub fn complete_if_requested() {
     CompleteEnv::with_factory(|| with_names(CommandLine::command()))
-        .var(ASKS)
+        .var(COMPLETE_ENV_VAR)
         .complete();
 }
 
-/// The script that a shell reads once.
-pub(crate) fn script(shell: Shell) -> Result<String, Refusal> {
+/// Returns the completion script for a shell.
+pub(crate) fn script(shell: Shell) -> Result<String, CliError> {
     let shells = Shells::builtins();
     let completer = shells.completer(&shell.to_string()).expect("it is built in");
     let mut script = Vec::new();
-    let written = completer.write_registration(ASKS, "bulkhead", "bulkhead", "bulkhead", &mut script);
-    written.or_refuse(Code::Internal, "completion", "try again")?;
+    let written =
+        completer.write_registration(COMPLETE_ENV_VAR, "bulkhead", "bulkhead", "bulkhead", &mut script);
+    written.or_cli_error(Code::Internal, "completion", "try again")?;
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// The command whose values are completed with names.
+/// Adds name completion to the arguments of a command and its subcommands.
 fn with_names(command: Command) -> Command {
-    let command = command.mut_args(|arg| match noun(&arg) {
-        Some(noun) => arg.add(ArgValueCompleter::new(move |it: &OsStr| candidates(noun, it))),
+    let command = command.mut_args(|arg| match object_kind(&arg) {
+        Some(noun) => arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
+            candidates(noun, typed)
+        })),
         None => arg,
     });
     command.mut_subcommands(with_names)
 }
 
-/// What each value of a command stands for, by its name in the help.
-fn noun(arg: &Arg) -> Option<&'static str> {
-    let said = arg.get_value_names()?.first()?.as_str();
-    let nouns = KINDS.iter().chain([&OPERATOR]).map(|it| it.noun).chain([STACK]);
-    let is_said =
-        |noun: &&str| said.bytes().all(|it| it.is_ascii_uppercase()) && noun.eq_ignore_ascii_case(said);
-    nouns.into_iter().find(is_said)
+/// Returns the kind of object that an argument names, based on its value name in the help.
+fn object_kind(arg: &Arg) -> Option<&'static str> {
+    let value_name = arg.get_value_names()?.first()?.as_str();
+    let nouns = KINDS
+        .iter()
+        .chain([&OPERATOR])
+        .map(|kind| kind.noun)
+        .chain([STACK]);
+    let is_match = |noun: &&str| {
+        value_name.bytes().all(|byte| byte.is_ascii_uppercase()) && noun.eq_ignore_ascii_case(value_name)
+    };
+    nouns.into_iter().find(is_match)
 }
 
 fn candidates(noun: &str, typed: &OsStr) -> Vec<CompletionCandidate> {
@@ -72,23 +80,27 @@ fn candidates(noun: &str, typed: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 fn names(noun: &str) -> Option<BTreeSet<String>> {
-    // Context and socket are what the environment says.
+    // The context and socket come from the environment.
     let global = CommandLine::try_parse_from(["bulkhead", "version"]).ok()?.global;
     let (mut out, mut err) = (std::io::sink(), std::io::sink());
     let app = App::new(global, &mut out, &mut err);
-    let asked = async { tokio::time::timeout(PATIENCE, ask(noun, &app)).await };
-    runtime().ok()?.block_on(asked).ok()?.ok()
+    let lookup = async { tokio::time::timeout(LOOKUP_TIMEOUT, fetch_names(noun, &app)).await };
+    runtime().ok()?.block_on(lookup).ok()?.ok()
 }
 
-async fn ask(noun: &str, app: &App<'_>) -> Result<BTreeSet<String>, Refusal> {
+async fn fetch_names(noun: &str, app: &App<'_>) -> Result<BTreeSet<String>, CliError> {
     let known = KINDS.iter().chain([&OPERATOR]);
-    let what = known.copied().find(|it| it.noun.eq_ignore_ascii_case(noun));
-    // Stacks are there by their services.
+    let what = known.copied().find(|kind| kind.noun.eq_ignore_ascii_case(noun));
+    // Stack names are derived from the services.
     let what = what.unwrap_or(Service::ABOUT);
     let all = app.connect()?.list(listing_of(what)).await?;
-    let name = |it: &Listed| match it.of::<Service>().and_then(newest) {
+    let name = |listed: &ListItem| match listed.of::<Service>().and_then(current_spec) {
         Some(spec) if noun == STACK => Some(spec.stack.clone()),
-        _ => any(it).map(|it| it.name().map_or_else(|| text::id(it.id()), str::to_owned)),
+        _ => any(listed).map(|object| object.name().map_or_else(|| text::id(object.id()), str::to_owned)),
     };
-    Ok(all.iter().filter_map(name).filter(|it| !it.is_empty()).collect())
+    Ok(all
+        .iter()
+        .filter_map(name)
+        .filter(|name| !name.is_empty())
+        .collect())
 }

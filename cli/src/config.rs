@@ -1,72 +1,74 @@
-//! `config`: configuration files for services. Everybody who may look at the cluster can read them.
+//! `config`: configuration files for services. Anyone with read access to the cluster can read them.
 
 use std::path::PathBuf;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::object::Stored as _;
-use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, Listed};
+use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::field;
-use crate::noun::{self, Known, Named, Shown};
+use crate::noun::{self, Identify, Printable, Selectors};
 use crate::output::{Filters, text};
-use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
-use crate::secret::{KEPT, bounded, file_name, kept};
-use crate::service::{self, Waiting};
+use crate::refusal::{CliError, CliResultExt as _, Code, Exit};
+use crate::secret::{VALUE_HEADERS, file_name, read_bounded, value_cells};
+use crate::service::{self, WaitOptions};
 
-/// What can be done with configs.
+/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Passwords and keys are secrets: 'bulkhead secret create'. Everybody who may look at the cluster can read a config."
+    after_help = "Anyone with read access to the cluster can read a config. For passwords and keys, use 'bulkhead \
+     secret create'."
 )]
-pub(crate) enum ConfigVerb {
-    /// Stores a config
+pub(crate) enum ConfigCommand {
+    /// Create a config
     Create {
-        /// Its name
+        /// Name of the config
         #[arg(value_parser = file_name)]
         name: String,
-        /// The file with its content; '-' reads it from stdin
+        /// File with the content, or '-' for stdin
         file: PathBuf,
-        /// A label, key=value
+        /// Label, as key=value
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
-        /// Fills in {{.Task.Slot}}, {{.Service.Name}}, {{env "NAME"}} and their like for each task
+        /// Expand placeholders such as {{.Task.Slot}}, {{.Service.Name}} and {{env "NAME"}} for each task
         #[arg(long)]
         template: bool,
     },
-    /// Changes a config's content, and replaces the tasks that use it according to their services' update settings
+    /// Replace a config's content, and update the tasks that use it according to their services' update
+    /// settings
     #[command(visible_alias = "update")]
     Rotate {
-        /// Its name
+        /// Name of the config
         #[arg(value_parser = file_name)]
         name: String,
-        /// The file with the new content; '-' reads it from stdin
+        /// File with the new content, or '-' for stdin
         file: PathBuf,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Lists the configs
+    /// List configs
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Prints the content of a config as it is
+    /// Print the raw content of a config
     #[command(visible_alias = "cat")]
     Show {
-        /// Name or id; the first 12 characters of an id are enough
+        /// Name or ID; the first 12 characters of an ID are enough
         config: String,
     },
-    /// Shows configs in detail
-    Inspect(Named<Config>),
-    /// Removes configs that no service uses
+    /// Show detailed information about configs
+    Inspect(Selectors<Config>),
+    /// Remove configs that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Named<Config>),
+    Rm(Selectors<Config>),
 }
 
-pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    match verb {
-        ConfigVerb::Create {
+pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
+        ConfigCommand::Create {
             name,
             file,
             label,
@@ -82,7 +84,7 @@ pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Ref
             let id = store(&mut app.connect()?, new).await?;
             app.print_id(&id)?;
         }
-        ConfigVerb::Rotate { name, file, waiting } => {
+        ConfigCommand::Rotate { name, file, waiting } => {
             let mut connection = app.connect()?;
             let old: Config = connection.get(&name).await?;
             let new = CreateConfigRequest {
@@ -94,26 +96,31 @@ pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Ref
                 ..Default::default()
             };
             let id = store(&mut connection, new).await?;
-            return service::moved_on(app, &mut connection, (&old.id, &id), waiting).await;
+            return service::wait_for_rotation(app, &mut connection, (&old.id, &id), waiting).await;
         }
-        ConfigVerb::Ls(filters) => noun::ls::<Config>(app, &filters).await?,
-        ConfigVerb::Show { config } => {
+        ConfigCommand::Ls(filters) => noun::ls::<Config>(app, &filters).await?,
+        ConfigCommand::Show { config } => {
             let config: Config = app.connect()?.get(&config).await?;
             let written = app.out.write_all(&config.value).and_then(|()| app.out.flush());
-            written.or_refuse(
+            written.or_cli_error(
                 Code::Unwritable,
                 "output",
-                "is the disk full, or the pipe closed?",
+                "check whether the disk is full or the pipe is closed",
             )?;
         }
-        ConfigVerb::Inspect(it) => noun::inspect::<Config>(app, &it.selectors).await?,
-        ConfigVerb::Rm(it) => noun::rm(app, Config::ABOUT, &it.selectors, false, Known::ById).await?,
+        ConfigCommand::Inspect(args) => noun::inspect::<Config>(app, &args.selectors).await?,
+        ConfigCommand::Rm(args) => {
+            noun::rm(app, Config::ABOUT, &args.selectors, false, Identify::ById).await?
+        }
     }
     Ok(Exit::Done)
 }
 
-/// Stores a config under a new id, which is the answer.
-pub(crate) async fn store(connection: &mut Connection, new: CreateConfigRequest) -> Result<Vec<u8>, Refusal> {
+/// Stores a config under a new ID, and returns the ID.
+pub(crate) async fn store(
+    connection: &mut Connection,
+    new: CreateConfigRequest,
+) -> Result<Vec<u8>, CliError> {
     let request = CreateConfigRequest {
         request_id: text::new_id().to_vec(),
         config_id: text::new_id().to_vec(),
@@ -121,27 +128,27 @@ pub(crate) async fn store(connection: &mut Connection, new: CreateConfigRequest)
     };
     let place = format!("config {}", request.name);
     let stored = connection.change(&place, request, Control::create_config);
-    stored.await.map(|answer| answer.id)
+    stored.await.map(|response| response.id)
 }
 
-fn content(file: &std::path::Path) -> Result<Vec<u8>, Refusal> {
-    let help = "put large data into the image, or onto a volume";
-    bounded(file, "config", limits::CONFIG_BYTES, help).map(|it| it.to_vec())
+fn content(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
+    let help = "put large data in the image or on a volume";
+    read_bounded(file, "config", limits::MAX_CONFIG_BYTES, help).map(|bytes| bytes.to_vec())
 }
 
-impl Shown for Config {
-    const HEADERS: &'static [&'static str] = KEPT;
+impl Printable for Config {
+    const HEADERS: &'static [&'static str] = VALUE_HEADERS;
     const KEYS: &'static [&'static str] = &["id", "name"];
 
-    fn cells(&self, _: &Listed, app: &App<'_>) -> Vec<String> {
-        kept(app, self, &self.name, self.size)
+    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+        value_cells(app, self, &self.name, self.size)
     }
 
-    fn json(&self, _: &Listed) -> Value {
+    fn json(&self, _: &ListItem) -> Value {
         let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
         let own = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
-        let mut shown = noun::labelled(self, &self.name, &self.labels, own);
-        // Lists come without it.
+        let mut shown = noun::with_common_fields(self, &self.name, &self.labels, own);
+        // List responses omit the content.
         if !self.value.is_empty() {
             shown["content"] = String::from_utf8_lossy(&self.value).into();
         }

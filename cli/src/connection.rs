@@ -1,126 +1,129 @@
-//! The connection to a cluster: it finds a manager that answers, and retries requests where that is safe.
+//! The connection to a cluster. It finds a responsive manager, and retries requests when that is safe.
 //!
-//! Every change carries ids that the caller chose, so sending it twice has the effect of sending it once. A broken connection or an
-//! election is therefore waited out. If there is still no answer, the outcome is reported as unknown, never as failed.
+//! Every change carries client-generated IDs, which make it idempotent, so it can be retried across a broken
+//! connection or an election. If there is still no response, the outcome is reported as unknown, never as
+//! failed.
 
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use bulkhead_proto::object::{IntoObject as _, KindOfObject, OPERATOR, Stored, about, plural};
+use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, Stored, kind_info, plural};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListRequest, Listed, RemoveRequest,
+    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListItem, ListRequest, RemoveRequest,
 };
 use bulkhead_proto::{Code, KeyId, limits};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use bulkhead_identity::local::{self, DialError, Refused};
-use bulkhead_identity::tls::{self, Expect};
+use bulkhead_identity::local::{self, DialError, SocketError};
+use bulkhead_identity::tls::{self, ExpectedServer};
 
 use crate::context::{Context, reorder};
-use crate::follow::{come_back_by_key, follow};
+use crate::follow::{reenroll_with_key, refresh_credentials};
 use crate::output::text;
-use crate::refusal::{OrRefuse as _, Refusal, from_status};
+use crate::refusal::{CliError, CliResultExt as _, from_status};
 
-/// A manager that says nothing for this long is passed over for the next.
-const PROBE: Duration = Duration::from_secs(1);
-/// One try of an ordinary request.
-const ATTEMPT: Duration = Duration::from_secs(5);
-/// Tries end after this time: an election is over long before, and a person still waits.
-const RETRY: Duration = Duration::from_secs(10);
-const FIRST_BACKOFF: Duration = Duration::from_millis(50);
-const LONGEST_BACKOFF: Duration = Duration::from_millis(800);
-/// With less time left nothing is tried again: what a try that is cut short has done would not be known.
-const LEAST: Duration = Duration::from_secs(1);
+/// A manager that does not respond to a probe within this time is skipped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of one attempt of an ordinary request.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout across all attempts: much longer than an election, but short enough for an interactive user.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(800);
+/// No retry starts with less time left than this, because an attempt that is cut short has an unknown
+/// outcome.
+const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
-/// The control service of one manager.
+/// The client of one manager's control service.
 pub(crate) type Control = ControlClient<Channel>;
 
-/// How long a request may take.
+/// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
-    /// One try.
+pub(crate) struct RequestTimeouts {
+    /// The timeout of one attempt.
     pub(crate) attempt: Duration,
-    /// All of them.
+    /// The timeout across all attempts.
     pub(crate) total: Duration,
 }
 
-impl Default for Patience {
+impl Default for RequestTimeouts {
     fn default() -> Self {
         Self {
-            attempt: ATTEMPT,
-            total: RETRY,
+            attempt: ATTEMPT_TIMEOUT,
+            total: TOTAL_TIMEOUT,
         }
     }
 }
 
-impl Patience {
-    /// Where a manager may have to ask a signer outside of the cluster, twice for a rotation.
+impl RequestTimeouts {
+    /// For requests in which a manager may contact an external signer, twice in the case of a rotation.
     pub(crate) const SIGNING: Self = Self {
-        attempt: ATTEMPT.saturating_add(limits::SIGNER_EXCHANGE.saturating_mul(2)),
-        total: RETRY.saturating_add(limits::SIGNER_EXCHANGE.saturating_mul(2)),
+        attempt: ATTEMPT_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
+        total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
     };
 
-    /// For blobs, whose one try may be long.
+    /// For blob transfers, in which a single attempt may take long.
     pub(crate) const BLOBS: Self = Self {
         attempt: Duration::from_secs(600),
         total: Duration::from_secs(600),
     };
 }
 
-/// A way to one manager; the channel connects when it is used.
+/// The address of one manager, and a channel that connects lazily.
 #[derive(Debug, Clone)]
 struct Endpoint {
     address: String,
     channel: Channel,
 }
 
-/// What a retry means for the request.
+/// The side effects of a request, which determine whether it can be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing changes.
+    /// The request changes nothing.
     Read,
-    /// Something may have changed although no answer came.
+    /// An idempotent change. It may have been applied even if no response arrived.
     Change,
-    /// The same, and a second time would be another change: nobody can tell that both are one.
+    /// A change that is not idempotent. It is not retried once it may have been sent.
     Once,
 }
 
-/// What one manager said.
+/// The result of a status request to one manager.
 #[derive(Debug)]
-pub(crate) struct Answered {
-    /// Its name, or its address where nobody knows its name.
+pub(crate) struct ManagerStatusResult {
+    /// The manager's name, or its address if the name is unknown.
     pub(crate) who: String,
-    /// What it said, or why it said nothing.
+    /// The status, or the error message.
     pub(crate) status: Result<ClusterStatus, String>,
 }
 
-/// A conversation with the managers of one cluster, or with one program's socket.
+/// A connection to the managers of one cluster, or to the local socket of one daemon.
 #[derive(Debug)]
 pub(crate) struct Connection {
     endpoints: Vec<Endpoint>,
-    /// The one that answers; `None`: to be found.
+    /// Index of the endpoint in use, or `None` if one must be selected.
     chosen: Option<usize>,
-    /// Where the search begins.
+    /// Index at which the search for an endpoint starts.
     next: usize,
-    /// The key that it speaks with. `None`: a socket.
+    /// The ID of the client key in use. `None` for a local socket.
     key: Option<KeyId>,
-    /// Where to remember who answered. `None`: a socket, which is one program, so there is nobody else to ask.
+    /// The context, which caches the managers' addresses. `None` for a local socket, which has only one
+    /// endpoint.
     context: Option<Context>,
 }
 
 impl Connection {
-    /// With the cluster of a context, as its operator.
-    pub(crate) fn through(context: Context) -> Result<Self, Refusal> {
+    /// Connects to the cluster of a context, as its operator.
+    pub(crate) fn from_context(context: Context) -> Result<Self, CliError> {
         let identity = context.identity()?;
         let endpoint = |address: String| {
-            let help = "correct the context's list of managers, or make the context again";
-            let channel = tls::channel(&identity, &address, Expect::AnyManager);
-            let channel = channel.or_refuse(Code::Unreachable, &address, help)?;
+            let help = "correct the context's list of managers, or create the context again";
+            let channel = tls::channel(&identity, &address, ExpectedServer::AnyManager);
+            let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
             Ok(Endpoint { address, channel })
         };
         let endpoints = context.managers()?.into_iter().map(endpoint);
@@ -133,7 +136,7 @@ impl Connection {
         })
     }
 
-    /// Through the local socket of one program.
+    /// Connects to the local socket of a daemon.
     pub(crate) fn to_socket(path: &Path) -> Self {
         let endpoint = Endpoint {
             address: path.display().to_string(),
@@ -148,28 +151,29 @@ impl Connection {
         }
     }
 
-    /// The service of the program behind a local socket.
+    /// Returns a client for the local API of the daemon at the socket.
     pub(crate) fn local(&self) -> LocalClient<Channel> {
         LocalClient::new(self.endpoints[0].channel.clone())
     }
 
-    /// Asks, without changing anything.
-    pub(crate) async fn ask<Q: Clone, R>(
+    /// Sends a read-only request. `subject` names the object in error messages.
+    pub(crate) async fn query<Q: Clone, R>(
         &mut self,
-        place: &str,
+        subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, Refusal> {
+    ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Read, Patience::default(), place, call).await
+        self.call(Effect::Read, RequestTimeouts::default(), subject, call)
+            .await
     }
 
-    /// All objects that a request asks for, page by page.
-    pub(crate) async fn list(&mut self, mut request: ListRequest) -> Result<Vec<Listed>, Refusal> {
-        let place = place(&request);
+    /// Fetches all pages of a list.
+    pub(crate) async fn list(&mut self, mut request: ListRequest) -> Result<Vec<ListItem>, CliError> {
+        let place = list_subject(&request);
         let mut all = Vec::new();
         loop {
-            let page = self.ask(&place, request.clone(), Control::list_objects).await?;
+            let page = self.query(&place, request.clone(), Control::list_objects).await?;
             all.extend(page.objects);
             if page.next.is_empty() {
                 return Ok(all);
@@ -178,144 +182,147 @@ impl Connection {
         }
     }
 
-    /// All objects of a kind, without what others say of them.
-    pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, Refusal> {
+    /// Lists all objects of a kind, without their derived status.
+    pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, CliError> {
         let all = self.list(ListRequest::of(T::KIND)).await?;
-        Ok(all.iter().filter_map(|it| it.of().cloned()).collect())
+        Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
     }
 
-    /// The one object that a selector names.
-    pub(crate) async fn one(&mut self, what: KindOfObject, selector: &str) -> Result<Listed, Refusal> {
+    /// Fetches the object that a selector names.
+    pub(crate) async fn one(&mut self, what: KindInfo, selector: &str) -> Result<ListItem, CliError> {
         let request = ListRequest {
             selector: selector.to_owned(),
             ..listing_of(what)
         };
-        let place = place(&request);
+        let place = list_subject(&request);
         let found = self.list(request).await?.into_iter().next();
         found.ok_or_else(|| {
-            let help = format!("'bulkhead {}' shows what there is", what.listing);
-            let reason = "nothing has this name, id or prefix";
-            Refusal::new(Code::NotFound, place, reason, help)
+            let help = format!("run 'bulkhead {}' to list them", what.list_command);
+            let reason = "no object has this name, ID or ID prefix";
+            CliError::new(Code::NotFound, place, reason, help)
         })
     }
 
-    /// The same without what others say of it.
-    pub(crate) async fn get<T: Stored + Default>(&mut self, selector: &str) -> Result<T, Refusal> {
+    /// Fetches the object that a selector names, without its derived status.
+    pub(crate) async fn get<T: Stored + Default>(&mut self, selector: &str) -> Result<T, CliError> {
         let found = self.one(T::ABOUT, selector).await?;
         Ok(found.of().cloned().unwrap_or_default())
     }
 
-    /// Makes an object that is kept as it is asked for; its id.
-    pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, Refusal> {
+    /// Creates an object that is stored as given, and returns its ID.
+    pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
         let place = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
         let request = CreateRequest {
             request_id: text::new_id().to_vec(),
             object: Some(object.into_object()),
         };
-        let made = self.change(&place, request, Control::create_object).await?;
-        Ok(made.id)
+        let response = self.change(&place, request, Control::create_object).await?;
+        Ok(response.id)
     }
 
     /// Removes an object.
-    pub(crate) async fn remove(&mut self, place: &str, request: RemoveRequest) -> Result<(), Refusal> {
-        let removed = self.change(place, request, Control::remove_object);
+    pub(crate) async fn remove(&mut self, subject: &str, request: RemoveRequest) -> Result<(), CliError> {
+        let removed = self.change(subject, request, Control::remove_object);
         removed.await.map(drop)
     }
 
-    /// Changes something. The request is the same on each try, ids included.
+    /// Sends an idempotent change. Every attempt sends the same request, including its IDs.
     pub(crate) async fn change<Q: Clone, R>(
         &mut self,
-        place: &str,
+        subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, Refusal> {
-        self.change_within(Patience::default(), place, request, method)
+    ) -> Result<R, CliError> {
+        self.change_within(RequestTimeouts::default(), subject, request, method)
             .await
     }
 
-    /// [`Connection::change`] for a request that takes longer than usual.
+    /// Like [`Connection::change`], with custom timeouts.
     pub(crate) async fn change_within<Q: Clone, R>(
         &mut self,
-        patience: Patience,
-        place: &str,
+        timeouts: RequestTimeouts,
+        subject: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
-    ) -> Result<R, Refusal> {
+    ) -> Result<R, CliError> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Change, patience, place, call).await
+        self.call(Effect::Change, timeouts, subject, call).await
     }
 
-    /// Calls until it is answered, refused or out of patience.
+    /// Sends a request, retrying until it succeeds, fails permanently or times out.
     pub(crate) async fn call<R>(
         &mut self,
         effect: Effect,
-        patience: Patience,
-        place: &str,
+        timeouts: RequestTimeouts,
+        subject: &str,
         call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
-    ) -> Result<R, Refusal> {
-        let deadline = Instant::now() + patience.total;
-        let mut backoff = FIRST_BACKOFF;
+    ) -> Result<R, CliError> {
+        let deadline = Instant::now() + timeouts.total;
+        let mut backoff = INITIAL_BACKOFF;
         let mut sent = false;
         loop {
             let failure = match self.choose().await {
-                Err(refusal) => refusal,
+                Err(error) => error,
                 Ok(at) => {
-                    let until = deadline.min(Instant::now() + patience.attempt);
-                    let (next, refusal) = match timeout_at(until, call(self.client(at))).await {
-                        Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                        Ok(Err(status)) => (after(&status), from_status(&status, place)),
-                        Err(_) => (Next::Again { sent: true }, self.silent(at, place)),
+                    let until = deadline.min(Instant::now() + timeouts.attempt);
+                    let (next, error) = match timeout_at(until, call(self.client(at))).await {
+                        Ok(Ok(response)) => return Ok(response.into_inner()),
+                        Ok(Err(status)) => (retry_decision(&status), from_status(&status, subject)),
+                        Err(_) => (
+                            RetryDecision::Retry { sent: true },
+                            self.timeout_error(at, subject),
+                        ),
                     };
-                    if next == Next::Give {
-                        return Err(refusal);
+                    if next == RetryDecision::Fail {
+                        return Err(error);
                     }
-                    sent |= next == Next::Again { sent: true };
-                    self.look_again();
+                    sent |= next == RetryDecision::Retry { sent: true };
+                    self.reset_endpoint();
                     self.next = at + 1;
-                    refusal
+                    error
                 }
             };
-            if Instant::now() + backoff + LEAST >= deadline || (sent && effect == Effect::Once) {
-                return Err(give_up(effect, sent, place, failure));
+            if Instant::now() + backoff + MIN_ATTEMPT_TIME >= deadline || (sent && effect == Effect::Once) {
+                return Err(give_up(effect, sent, subject, failure));
             }
             sleep(backoff).await;
-            backoff = LONGEST_BACKOFF.min(backoff * 2);
+            backoff = MAX_BACKOFF.min(backoff * 2);
         }
     }
 
-    /// The state of the cluster, even from a manager that is not up to date.
-    pub(crate) async fn status(&mut self) -> Result<ClusterStatus, Refusal> {
+    /// Returns the cluster status, even from a stale manager.
+    pub(crate) async fn status(&mut self) -> Result<ClusterStatus, CliError> {
         let request = GetClusterStatusRequest {};
-        self.ask("cluster status", request, Control::get_cluster_status)
+        self.query("cluster status", request, Control::get_cluster_status)
             .await
     }
 
-    /// What each manager that is known says of the cluster, or why it says nothing.
-    pub(crate) async fn each_status(&mut self) -> Result<Vec<Answered>, Refusal> {
-        // Who is known is what a manager said last.
+    /// Requests the cluster status from each known manager.
+    pub(crate) async fn each_status(&mut self) -> Result<Vec<ManagerStatusResult>, CliError> {
+        // The list of managers comes from the latest status.
         let members = self.status().await?.members;
         let mut all = Vec::new();
         for (at, endpoint) in self.endpoints.iter().enumerate() {
-            let status = self.probe(at).await.map_err(|status| chain(&status));
-            // Behind a socket only the answer says who it is.
-            let member = members.iter().find(|it| match &status {
-                Ok(status) => it.node_id == status.node_id,
-                Err(_) => it.address == endpoint.address,
+            let status = self.probe(at).await.map_err(|status| root_cause(&status));
+            // For a local socket, only the response identifies the manager.
+            let member = members.iter().find(|member| match &status {
+                Ok(status) => member.node_id == status.node_id,
+                Err(_) => member.address == endpoint.address,
             });
-            let who = member.map_or(&endpoint.address, |it| &it.name).clone();
-            all.push(Answered { who, status });
+            let who = member.map_or(&endpoint.address, |member| &member.name).clone();
+            all.push(ManagerStatusResult { who, status });
         }
-        for who in members.into_iter().map(|it| it.name) {
-            if all.iter().all(|it| it.who != who) {
-                let status = Err("this connection does not reach it".to_owned());
-                all.push(Answered { who, status });
+        for who in members.into_iter().map(|member| member.name) {
+            if all.iter().all(|result| result.who != who) {
+                let status = Err("it is not reachable through this connection".to_owned());
+                all.push(ManagerStatusResult { who, status });
             }
         }
         Ok(all)
     }
 
-    /// Looks for a manager anew with the next call, as a new command does.
-    pub(crate) fn look_again(&mut self) {
+    /// Makes the next request select a manager again, as a new command would.
+    pub(crate) fn reset_endpoint(&mut self) {
         if self.context.is_some() {
             self.chosen = None;
         }
@@ -323,65 +330,78 @@ impl Connection {
 
     fn client(&self, at: usize) -> Control {
         ControlClient::new(self.endpoints[at].channel.clone())
-            .max_decoding_message_size(limits::MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MESSAGE_BYTES)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }
 
-    /// Asks one manager for its status, once and briefly.
+    /// Requests one manager's status, with a short timeout and no retry.
     async fn probe(&self, at: usize) -> Result<ClusterStatus, Status> {
         let mut control = self.client(at);
-        let answer = timeout(PROBE, control.get_cluster_status(GetClusterStatusRequest {})).await;
-        let late = |_| Status::deadline_exceeded(format!("no answer within {} s", PROBE.as_secs()));
-        Ok(answer.map_err(late)??.into_inner())
+        let response = timeout(
+            PROBE_TIMEOUT,
+            control.get_cluster_status(GetClusterStatusRequest {}),
+        )
+        .await;
+        let late = |_| Status::deadline_exceeded(format!("no response within {} s", PROBE_TIMEOUT.as_secs()));
+        Ok(response.map_err(late)??.into_inner())
     }
 
-    fn silent(&self, at: usize, place: &str) -> Refusal {
-        let reason = format!("{} did not answer in time", self.endpoints[at].address);
-        let help = "'bulkhead cluster status' shows who is up";
-        Refusal::new(Code::Unreachable, place, reason, help)
+    fn timeout_error(&self, at: usize, subject: &str) -> CliError {
+        let reason = format!("{} did not respond in time", self.endpoints[at].address);
+        let help = "run 'bulkhead cluster status' to see which managers are reachable";
+        CliError::new(Code::Unreachable, subject, reason, help)
     }
 
     fn addresses(&self) -> Vec<String> {
-        self.endpoints.iter().map(|it| it.address.clone()).collect()
+        self.endpoints
+            .iter()
+            .map(|endpoint| endpoint.address.clone())
+            .collect()
     }
 
-    /// The manager that answered before; else the first fresh one, else one that answers at all.
-    async fn choose(&mut self) -> Result<usize, Refusal> {
+    /// Returns the endpoint in use. If there is none, selects the first up-to-date manager, or else a stale
+    /// one.
+    async fn choose(&mut self) -> Result<usize, CliError> {
         if let Some(at) = self.chosen {
             return Ok(at);
         }
-        match self.look().await {
-            Err(refusal) if self.came_back(&refusal).await => self.look().await,
+        match self.find_manager().await {
+            Err(error) if self.refresh_credentials(&error).await => self.find_manager().await,
             found => found,
         }
     }
 
-    /// Where the certificate was turned away, its root may have been rotated away: speaks with the newer one that another
-    /// command got meanwhile, or comes back by the operator's key.
-    async fn came_back(&mut self, refusal: &Refusal) -> bool {
+    /// Recovers from a rejected certificate, whose root may have been rotated out. Switches to a newer
+    /// certificate that another command has stored, or re-enrolls with the operator's key. Returns whether
+    /// the credentials changed.
+    async fn refresh_credentials(&mut self, error: &CliError) -> bool {
         let Some(context) = self.context.clone() else {
             return false;
         };
-        // Either side may be the one that does not know the other's root any more.
-        let signs = ["fatal alert", "rotated away", "UnknownIssuer"];
-        let turned_away = signs.iter().any(|sign| refusal.reason().contains(sign));
-        let on_disk = context.identity().map(|it| it.current().certificate.key_id());
+        // Either side may be the one that no longer trusts the other's root.
+        let signs = ["fatal alert", "rotated out", "UnknownIssuer"];
+        let is_rejected = signs.iter().any(|sign| error.reason().contains(sign));
+        let on_disk = context
+            .identity()
+            .map(|identity| identity.current().certificate.key_id());
         let is_renewed =
-            on_disk.ok() != self.key || (turned_away && come_back_by_key(&context, &self.addresses()).await);
-        is_renewed && Self::through(context).map(|again| *self = again).is_ok()
+            on_disk.ok() != self.key || (is_rejected && reenroll_with_key(&context, &self.addresses()).await);
+        is_renewed && Self::from_context(context).map(|again| *self = again).is_ok()
     }
 
-    async fn look(&mut self) -> Result<usize, Refusal> {
+    async fn find_manager(&mut self) -> Result<usize, CliError> {
         let count = self.endpoints.len();
         let (mut stale, mut reasons) = (None, Vec::new());
         for at in (0..count).map(|step| (self.next + step) % count) {
             let address = &self.endpoints[at].address;
             match self.probe(at).await {
                 Ok(status) if status.stale => stale = stale.or(Some(at)),
-                Ok(status) => return self.settle(at, &status).await,
-                // Being turned away is an answer, and no other manager would say otherwise.
-                Err(status) if after(&status) == Next::Give => return Err(from_status(&status, address)),
-                Err(status) => reasons.push(format!("{address}: {}", chain(&status))),
+                Ok(status) => return self.select_manager(at, &status).await,
+                // A denial is final: every other manager would respond the same way.
+                Err(status) if retry_decision(&status) == RetryDecision::Fail => {
+                    return Err(from_status(&status, address));
+                }
+                Err(status) => reasons.push(format!("{address}: {}", root_cause(&status))),
             }
         }
         if let Some(at) = stale {
@@ -393,85 +413,97 @@ impl Connection {
         } else {
             reasons.join("; ")
         };
-        if is_about_time(&reason)
-            && let Some(refusal) = Box::pin(self.clocks_differ(&reason)).await
+        if is_validity_error(&reason)
+            && let Some(error) = Box::pin(self.diagnose_clock_skew(&reason)).await
         {
-            return Err(refusal);
+            return Err(error);
         }
         let help = match reason.contains("UnknownIssuer") {
             true => {
-                "the managers present a root certificate that this context does not know: it was rotated away as compromised, or more \
-                 than once, or they are of another cluster; become an operator again with a ticket"
+                "the managers present a root certificate that this context does not trust: the root was \
+                 rotated as compromised or more than once, or they belong to another cluster; join again \
+                 as an operator with a new join token"
             }
-            false => "check that the managers run and that their ports can be reached from here",
+            false => {
+                "check that the managers are running and that their ports are reachable from this machine"
+            }
         };
-        Err(Refusal::new(Code::Unreachable, "managers", reason, help))
+        Err(CliError::new(Code::Unreachable, "managers", reason, help))
     }
 
-    /// A certificate was not believed for its time: where the clocks are apart, that is why.
-    async fn clocks_differ(&self, reason: &str) -> Option<Refusal> {
+    /// Returns a clock skew error if skew explains why a certificate failed its validity check.
+    async fn diagnose_clock_skew(&self, reason: &str) -> Option<CliError> {
         for endpoint in self.endpoints.iter().filter(|_| self.context.is_some()) {
-            let asked = text::now_ms();
-            if let Ok(Ok(theirs)) = timeout(PROBE, tls::ask_clock(&endpoint.address)).await {
-                let ours = asked.midpoint(text::now_ms());
-                return clocks_apart(ours, theirs, &endpoint.address, reason);
+            let sent_at = text::now_ms();
+            if let Ok(Ok(theirs)) = timeout(PROBE_TIMEOUT, tls::fetch_clock(&endpoint.address)).await {
+                let ours = sent_at.midpoint(text::now_ms());
+                return clock_skew_error(ours, theirs, &endpoint.address, reason);
             }
         }
         None
     }
 
-    /// Chooses a fresh manager. The context remembers it and the other managers, and follows a rotation of the root.
-    async fn settle(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, Refusal> {
+    /// Selects an up-to-date manager, saves the managers' addresses in the context, and follows a root
+    /// rotation.
+    async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, CliError> {
         self.chosen = Some(at);
         let Some(context) = self.context.clone() else {
             return Ok(at);
         };
-        let members: Vec<String> = status.members.iter().map(|it| it.address.clone()).collect();
+        let members: Vec<String> = status
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
         if let Some(list) = reorder(&self.addresses(), at, &members) {
-            // Only a shortcut: without it the next command looks for a manager as this one did.
-            let _ = context.keep_managers(&list);
+            // This is only a cache. Without it, the next command searches for a manager again.
+            let _ = context.save_managers(&list);
         }
         let Endpoint { address, channel } = self.endpoints[at].clone();
-        if follow(&context, channel, status).await {
-            // From here on with the new certificate, to the same manager.
-            *self = Self::through(context)?;
-            self.chosen = self.endpoints.iter().position(|it| it.address == address);
+        if refresh_credentials(&context, channel, status).await {
+            // Reconnect to the same manager with the new certificate.
+            *self = Self::from_context(context)?;
+            self.chosen = self
+                .endpoints
+                .iter()
+                .position(|endpoint| endpoint.address == address);
         }
         Ok(self.chosen.unwrap_or(0))
     }
 }
 
-/// The answer of a program behind its socket, to a request that must not be sent twice. `help` says how to see what came of it.
-pub(crate) async fn answer<T>(
-    place: &str,
+/// Awaits a daemon's response to a request that must not be sent twice. `help` explains how to check the
+/// outcome after a timeout.
+pub(crate) async fn call_once<T>(
+    subject: &str,
     within: Duration,
     help: &str,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Refusal> {
+) -> Result<T, CliError> {
     match timeout(within, call).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(from_status(&status, place)),
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(from_status(&status, subject)),
         Err(_) => {
-            let reason = format!("no answer within {} s", within.as_secs());
-            Err(Refusal::new(Code::OutcomeUnknown, place, reason, help))
+            let reason = format!("no response within {} s", within.as_secs());
+            Err(CliError::new(Code::OutcomeUnknown, subject, reason, help))
         }
     }
 }
 
-/// How to see what became of a manager that did not answer.
-pub(crate) const READ_LOG: &str = "read the manager's log; 'bulkhead health --socket' shows its state";
+/// The hint for a manager that did not respond.
+pub(crate) const READ_LOG: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
 
-/// The request for all objects that people call by this noun.
-pub(crate) fn listing_of(what: KindOfObject) -> ListRequest {
+/// Returns the request that lists all objects of a kind.
+pub(crate) fn listing_of(what: KindInfo) -> ListRequest {
     ListRequest {
         operators: what == OPERATOR,
         ..ListRequest::of(what.kind)
     }
 }
 
-/// What a list is about, for a refusal.
-fn place(request: &ListRequest) -> String {
-    let noun = about(request.kind(), request.operators).map_or("object", |it| it.noun);
+/// Returns the subject of a list request, for error messages.
+fn list_subject(request: &ListRequest) -> String {
+    let noun = kind_info(request.kind(), request.operators).map_or("object", |kind| kind.noun);
     match (&*request.selector, &*request.service, &*request.node) {
         ("", "", "") => plural(noun),
         ("", "", node) => format!("node {node}"),
@@ -480,8 +512,8 @@ fn place(request: &ListRequest) -> String {
     }
 }
 
-/// Removes what has this id. Never a name: a manager that stood still may handle a request long after it was sent to another
-/// one, and would remove what is newer under that name.
+/// Returns the request that removes an object by ID. A name is never used: a stalled manager may process the
+/// request long after it was retried elsewhere, and would then remove a newer object with that name.
 pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
     RemoveRequest {
         request_id: text::new_id().to_vec(),
@@ -491,61 +523,64 @@ pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
     }
 }
 
-/// Whether a connection failed because a certificate is not yet, or no more, valid by one side's clock.
-fn is_about_time(reason: &str) -> bool {
+/// Returns whether a connection failed because a certificate is expired or not yet valid by one side's clock.
+fn is_validity_error(reason: &str) -> bool {
     let words = reason.to_lowercase();
     words.contains("expired") || words.contains("not valid yet")
 }
 
-/// Names both clocks where they are too far apart to agree about certificates.
-fn clocks_apart(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<Refusal> {
+/// Returns an error that shows both clocks, if they differ by more than the allowed skew.
+fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<CliError> {
     let apart = Duration::from_millis(ours.abs_diff(theirs));
-    if apart <= limits::CLOCK_SKEW {
+    if apart <= limits::MAX_CLOCK_SKEW {
         return None;
     }
     let ours = text::date(ours);
     let theirs = text::date(theirs);
-    let apart = text::rough(apart);
+    let apart = text::rough_duration(apart);
     let reason = format!(
-        "this machine's clock says {ours}, the one at {address} says {theirs}: they are {apart} apart; {reason}"
+        "this machine's clock reads {ours} and the clock at {address} reads {theirs}: they are {apart} \
+         apart; {reason}"
     );
-    let help =
-        "set both clocks, best by NTP, and try again; 'bulkhead node ls' shows the clocks of all nodes";
-    Some(Refusal::new(Code::ClockSkew, "managers", reason, help))
+    let help = "synchronize both clocks, preferably with NTP, and try again; 'bulkhead node ls' shows the clocks \
+         of all nodes";
+    Some(CliError::new(Code::ClockSkew, "managers", reason, help))
 }
 
-/// What to do after a failed try.
+/// The decision after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
-    /// The answer stands.
-    Give,
-    /// Try again; `sent`: this try may have had its effect.
-    Again { sent: bool },
+enum RetryDecision {
+    /// The error is final.
+    Fail,
+    /// Retry. `sent` is true if this attempt may have taken effect.
+    Retry { sent: bool },
 }
 
-fn after(status: &Status) -> Next {
+fn retry_decision(status: &Status) -> RetryDecision {
     use tonic::Code as Grpc;
     if let Some(code) = bulkhead_proto::refusal::code(status) {
         return match code {
-            // It is not the manager that is not ready, but what the request is about: only somebody's doing changes that.
-            Code::NotReady if status.code() == Grpc::FailedPrecondition => Next::Give,
-            Code::NoQuorum | Code::NotReady | Code::Busy => Next::Again { sent: false },
-            Code::OutcomeUnknown => Next::Again { sent: true },
-            _ => Next::Give,
+            // The target object is not ready, not the manager, so a retry would not help.
+            Code::NotReady if status.code() == Grpc::FailedPrecondition => RetryDecision::Fail,
+            Code::NoQuorum | Code::NotReady | Code::Busy => RetryDecision::Retry { sent: false },
+            Code::OutcomeUnknown => RetryDecision::Retry { sent: true },
+            _ => RetryDecision::Fail,
         };
     }
     match DialError::of(status).map(|error| &error.why) {
         None => {}
-        Some(Refused::Io(_)) => return Next::Again { sent: false },
-        Some(_) => return Next::Give,
+        Some(SocketError::Io(_)) => return RetryDecision::Retry { sent: false },
+        Some(_) => return RetryDecision::Fail,
     }
     let sent = !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
     match status.code() {
-        Grpc::Unavailable => Next::Again { sent },
-        Grpc::DeadlineExceeded => Next::Again { sent: true },
-        // With a source it was the transport that failed; without, the manager said so itself.
-        Grpc::Unknown | Grpc::Cancelled | Grpc::Internal if status.source().is_some() => Next::Again { sent },
-        _ => Next::Give,
+        Grpc::Unavailable => RetryDecision::Retry { sent },
+        Grpc::DeadlineExceeded => RetryDecision::Retry { sent: true },
+        // A status with a source is a transport error; one without comes from the manager.
+        Grpc::Unknown | Grpc::Cancelled | Grpc::Internal if status.source().is_some() => {
+            RetryDecision::Retry { sent }
+        }
+        _ => RetryDecision::Fail,
     }
 }
 
@@ -553,19 +588,19 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |&cause| cause.source())
 }
 
-/// The innermost cause, which says what went wrong; the layers around it only repeat that something did.
-fn chain(status: &Status) -> String {
+/// Returns the innermost cause. The outer layers add no information.
+fn root_cause(status: &Status) -> String {
     let innermost = causes(status).last();
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn give_up(effect: Effect, sent: bool, place: &str, last: Refusal) -> Refusal {
+fn give_up(effect: Effect, sent: bool, subject: &str, last: CliError) -> CliError {
     if effect == Effect::Read || !sent {
         return last;
     }
-    let reason = format!("the change was sent, and no answer came: {}", last.reason());
-    let help = "it may have been made; look with 'ls' or 'inspect' before you try again";
-    Refusal::new(Code::OutcomeUnknown, place, reason, help)
+    let reason = format!("the change was sent, but no response arrived: {}", last.reason());
+    let help = "the change may have been applied; check with 'ls' or 'inspect' before you try again";
+    CliError::new(Code::OutcomeUnknown, subject, reason, help)
 }
 
 #[cfg(test)]
@@ -585,32 +620,35 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_pass_is_tried_again() {
+    fn only_transient_errors_are_retried() {
         let connect = tonic::ConnectError("refused".into());
         let refused = Status::from_error(Box::new(connect));
         let cases = [
-            (refused, Next::Again { sent: false }),
-            (Status::unavailable("gone"), Next::Again { sent: true }),
-            (Status::deadline_exceeded("late"), Next::Again { sent: true }),
-            (Status::permission_denied("no"), Next::Give),
-            (Status::internal("bug"), Next::Give),
-            (Status::not_found("no"), Next::Give),
-            (coded(Code::NoQuorum), Next::Again { sent: false }),
-            (coded(Code::NotReady), Next::Again { sent: false }),
+            (refused, RetryDecision::Retry { sent: false }),
+            (Status::unavailable("gone"), RetryDecision::Retry { sent: true }),
+            (
+                Status::deadline_exceeded("late"),
+                RetryDecision::Retry { sent: true },
+            ),
+            (Status::permission_denied("no"), RetryDecision::Fail),
+            (Status::internal("bug"), RetryDecision::Fail),
+            (Status::not_found("no"), RetryDecision::Fail),
+            (coded(Code::NoQuorum), RetryDecision::Retry { sent: false }),
+            (coded(Code::NotReady), RetryDecision::Retry { sent: false }),
             (
                 with_code(Status::failed_precondition("the node is down"), Code::NotReady),
-                Next::Give,
+                RetryDecision::Fail,
             ),
-            (coded(Code::OutcomeUnknown), Next::Again { sent: true }),
-            (coded(Code::StorageFull), Next::Give),
+            (coded(Code::OutcomeUnknown), RetryDecision::Retry { sent: true }),
+            (coded(Code::StorageFull), RetryDecision::Fail),
         ];
         for (status, want) in cases {
-            assert_eq!(after(&status), want, "{status:?}");
+            assert_eq!(retry_decision(&status), want, "{status:?}");
         }
     }
 
     #[test]
-    fn a_certificate_refused_for_its_time_names_both_clocks_where_they_differ() {
+    fn certificate_validity_error_reports_clock_skew() {
         let expired = "m1: invalid peer certificate: certificate expired: verification time 1 (UNIX)";
         for (reason, about) in [
             (expired, true),
@@ -620,26 +658,26 @@ mod tests {
                 true,
             ),
             ("invalid peer certificate: UnknownIssuer", false),
-            ("no answer within 1 s", false),
+            ("no response within 1 s", false),
         ] {
-            assert_eq!(is_about_time(reason), about, "{reason}");
+            assert_eq!(is_validity_error(reason), about, "{reason}");
         }
-        assert_eq!(clocks_apart(30_000, 0, "m1", expired), None);
-        let refusal = clocks_apart(1_000, 7_201_000, "m1", expired).expect("apart");
-        assert_eq!(refusal.code(), Code::ClockSkew);
+        assert_eq!(clock_skew_error(30_000, 0, "m1", expired), None);
+        let error = clock_skew_error(1_000, 7_201_000, "m1", expired).expect("apart");
+        assert_eq!(error.code(), Code::ClockSkew);
         for part in [
             "1970-01-01T00:00:01Z",
-            "m1 says 1970-01-01T02:00:01Z",
+            "m1 reads 1970-01-01T02:00:01Z",
             "2h apart",
             expired,
         ] {
-            assert!(refusal.reason().contains(part), "{refusal}");
+            assert!(error.reason().contains(part), "{error}");
         }
     }
 
     #[test]
-    fn only_a_change_that_was_sent_is_unknown() {
-        let last = || Refusal::new(Code::NoQuorum, "x", "no leader", "wait");
+    fn outcome_is_unknown_only_for_a_sent_change() {
+        let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
         assert_eq!(
             give_up(Effect::Change, true, "x", last()).code(),
             Code::OutcomeUnknown

@@ -1,31 +1,32 @@
-//! Contexts: the clusters that this operator can command, each with its key and the managers' addresses.
+//! Contexts: the clusters that this operator can manage, each with its key and the managers' addresses.
 //!
-//! A context is a folder `contexts/NAME` (0700) with the one key file and a list of addresses; the file `current` names
-//! the context to use if a command names none. A key is written elsewhere only by `operator issue -o`.
+//! A context is a directory `contexts/NAME` (0700) with a key file and a list of addresses. The file
+//! `current` names the context to use if a command specifies none. Only `operator issue -o` writes a key
+//! anywhere else.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// The context that a command makes where none is named.
+/// The name of a new context if none is specified.
 pub(crate) const DEFAULT: &str = "default";
-/// Addresses that a context keeps; a cluster has far fewer managers.
-const ADDRESSES: usize = 64;
-const FOLDER: &str = "check the folder's owner and mode";
+/// Maximum number of addresses in a context. A cluster has far fewer managers.
+const MAX_ADDRESSES: usize = 64;
+const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
 
-/// Checks a context's name: it becomes the name of a folder.
+/// Validates a context name, which becomes a directory name.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     let inner = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if text.len() <= 63 && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(inner) {
         return Ok(text.to_owned());
     }
-    Err("use letters, digits, '.', '_' and '-', at most 63, the first a letter or digit".into())
+    Err("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit".into())
 }
 
-/// The folder of all contexts.
+/// The directory that holds all contexts.
 #[derive(Debug, Clone)]
 pub(crate) struct Contexts {
     root: PathBuf,
@@ -34,25 +35,25 @@ pub(crate) struct Contexts {
 /// One context.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// Its name.
+    /// The context's name.
     pub(crate) name: String,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Contexts {
-    /// The contexts under a configuration folder, which need not exist.
+    /// Returns the contexts in a configuration directory, which need not exist.
     pub(crate) fn under(config: &Path) -> Self {
         Self {
             root: config.to_owned(),
         }
     }
 
-    /// Every context's name, in order.
-    pub(crate) fn names(&self) -> Result<Vec<String>, Refusal> {
-        let folder = self.root.join("contexts");
-        let entries = match std::fs::read_dir(&folder) {
+    /// Returns the names of all contexts, sorted.
+    pub(crate) fn names(&self) -> Result<Vec<String>, CliError> {
+        let directory = self.root.join("contexts");
+        let entries = match std::fs::read_dir(&directory) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.or_refuse(Code::Unreadable, folder.display(), FOLDER)?,
+            entries => entries.or_cli_error(Code::Unreadable, directory.display(), PERMISSIONS_HINT)?,
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -62,66 +63,68 @@ impl Contexts {
         Ok(names)
     }
 
-    /// The name that `use` chose.
+    /// Returns the name of the current context, as set by `context use`.
     pub(crate) fn current(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.root.join("current")).ok()?;
         name(text.trim()).ok()
     }
 
-    /// The context that is meant: the one named, or the current one.
-    pub(crate) fn find(&self, named: Option<&str>) -> Result<Context, Refusal> {
+    /// Returns the named context, or the current one if `named` is `None`.
+    pub(crate) fn find(&self, named: Option<&str>) -> Result<Context, CliError> {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
-            let why = "no context is selected, and --context names none";
+            let reason = "no context is selected, and --context is not set";
             let help = "on a manager, run the command with sudo; otherwise select a context with 'bulkhead context use', \
                         or create a cluster with 'bulkhead init' or 'bulkhead dev up'";
-            Refusal::new(Code::NoContext, "context", why, help)
+            CliError::new(Code::NoContext, "context", reason, help)
         })?;
         let context = self.at(&chosen);
-        if context.folder.is_dir() {
+        if context.directory.is_dir() {
             return Ok(context);
         }
-        let reason = format!("there is no context '{chosen}'");
+        let reason = format!("context '{chosen}' does not exist");
         let names = self.names()?;
         let help = match names.as_slice() {
-            [] => "no contexts exist yet: 'bulkhead dev up' or 'bulkhead cluster init' makes one".into(),
-            names => format!("there are: {}", names.join(", ")),
+            [] => {
+                "no contexts exist yet; create one with 'bulkhead dev up' or 'bulkhead cluster init'".into()
+            }
+            names => format!("available contexts: {}", names.join(", ")),
         };
-        Err(Refusal::new(Code::NoContext, "context", reason, help))
+        Err(CliError::new(Code::NoContext, "context", reason, help))
     }
 
-    /// Makes the folder of a new context.
-    pub(crate) fn create(&self, name: &str) -> Result<Context, Refusal> {
+    /// Creates the directory of a new context.
+    pub(crate) fn create(&self, name: &str) -> Result<Context, CliError> {
         let context = self.at(name);
         let parent = self.root.join("contexts");
-        let made = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
-        made.map_err(|e| unwritable(&parent, e))?;
-        match DirBuilder::new().mode(0o700).create(&context.folder) {
+        let created = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
+        created.map_err(|e| unwritable(&parent, e))?;
+        match DirBuilder::new().mode(0o700).create(&context.directory) {
             Ok(()) => Ok(context),
             Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
-                let why = format!("there is a '{name}'");
-                let help = format!("name another with --context, or 'bulkhead context rm {name}'");
-                Err(Refusal::new(Code::ContextExists, "context", why, help))
+                let reason = format!("context '{name}' already exists");
+                let help = format!("choose another name with --context, or run 'bulkhead context rm {name}'");
+                Err(CliError::new(Code::ContextExists, "context", reason, help))
             }
-            Err(e) => Err(unwritable(&context.folder, e)),
+            Err(e) => Err(unwritable(&context.directory, e)),
         }
     }
 
-    /// Removes a new context that did not get its key. It would only be in the way of the next try.
+    /// Removes a new context that did not get its key, so that it does not block the next attempt.
     pub(crate) fn discard(&self, context: &Context) {
-        let _ = self.remove(&context.name); // the next try reports what is left
+        let _ = self.remove(&context.name); // if this fails, the next attempt reports it
     }
 
     /// Makes a context the current one.
-    pub(crate) fn select(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn select(&self, name: &str) -> Result<(), CliError> {
         let context = self.find(Some(name))?;
         replace(&self.root, "current", format!("{}\n", context.name).as_bytes())
     }
 
-    /// Removes a context, its key with it.
-    pub(crate) fn remove(&self, name: &str) -> Result<(), Refusal> {
+    /// Removes a context, including its key.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), CliError> {
         let context = self.find(Some(name))?;
-        std::fs::remove_dir_all(&context.folder).map_err(|e| unwritable(&context.folder, e))?;
+        std::fs::remove_dir_all(&context.directory).map_err(|e| unwritable(&context.directory, e))?;
         if self.current().as_deref() == Some(name) {
             let current = self.root.join("current");
             std::fs::remove_file(&current).map_err(|e| unwritable(&current, e))?;
@@ -132,49 +135,54 @@ impl Contexts {
     fn at(&self, name: &str) -> Context {
         Context {
             name: name.to_owned(),
-            folder: self.root.join("contexts").join(name),
+            directory: self.root.join("contexts").join(name),
         }
     }
 }
 
 impl Context {
-    /// The operator's key, which [`crate::key`] reads and writes.
+    /// Returns the path of the operator's key file, which [`crate::key`] reads and writes.
     pub(crate) fn key_file(&self) -> PathBuf {
-        self.folder.join("key")
+        self.directory.join("key")
     }
 
-    /// The managers' addresses, the one that answered last first.
-    pub(crate) fn managers(&self) -> Result<Vec<String>, Refusal> {
-        let path = self.folder.join("managers");
-        let text = std::fs::read_to_string(&path).or_refuse(Code::Unreadable, path.display(), FOLDER)?;
+    /// Returns the managers' addresses, starting with the one that responded last.
+    pub(crate) fn managers(&self) -> Result<Vec<String>, CliError> {
+        let path = self.directory.join("managers");
+        let text = std::fs::read_to_string(&path).or_cli_error(
+            Code::Unreadable,
+            path.display(),
+            PERMISSIONS_HINT,
+        )?;
         let lines = text.lines().filter(|line| !line.is_empty());
-        Ok(lines.take(ADDRESSES).map(str::to_owned).collect())
+        Ok(lines.take(MAX_ADDRESSES).map(str::to_owned).collect())
     }
 
-    /// Keeps the managers' addresses.
-    pub(crate) fn keep_managers(&self, addresses: &[String]) -> Result<(), Refusal> {
-        let kept = addresses.iter().take(ADDRESSES);
+    /// Saves the managers' addresses.
+    pub(crate) fn save_managers(&self, addresses: &[String]) -> Result<(), CliError> {
+        let kept = addresses.iter().take(MAX_ADDRESSES);
         let lines: String = kept.map(|address| format!("{address}\n")).collect();
-        replace(&self.folder, "managers", lines.as_bytes())
+        replace(&self.directory, "managers", lines.as_bytes())
     }
 }
 
-/// The list to keep: who answered first, then the cluster's members, then nobody else. `None`: as it is.
-pub(crate) fn reorder(kept: &[String], answered: usize, members: &[String]) -> Option<Vec<String>> {
-    let mut list = vec![kept.get(answered)?.clone()];
-    for address in if members.is_empty() { kept } else { members } {
+/// Returns the new address list: the manager that responded, followed by the cluster's other members. Returns
+/// `None` if the list is unchanged.
+pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
+    let mut list = vec![saved.get(responder)?.clone()];
+    for address in if members.is_empty() { saved } else { members } {
         if !address.is_empty() && !list.contains(address) {
             list.push(address.clone());
         }
     }
-    (list != kept).then_some(list)
+    (list != saved).then_some(list)
 }
 
-/// Replaces a file whole, readable to its owner only.
-fn replace(folder: &Path, name: &str, content: &[u8]) -> Result<(), Refusal> {
-    let path = folder.join(name);
+/// Replaces a file atomically, readable only by its owner.
+fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
+    let path = directory.join(name);
     let write = || -> std::io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.as_file()
             .set_permissions(std::fs::Permissions::from_mode(0o600))?;
         file.write_all(content)?;
@@ -185,10 +193,10 @@ fn replace(folder: &Path, name: &str, content: &[u8]) -> Result<(), Refusal> {
     write().map_err(|e| unwritable(&path, e))
 }
 
-/// A file of a context that cannot be written.
-pub(crate) fn unwritable(path: &Path, e: impl ToString) -> Refusal {
+/// Returns the error for a context file that cannot be written.
+pub(crate) fn unwritable(path: &Path, e: impl ToString) -> CliError {
     let place = path.display().to_string();
-    Refusal::new(Code::Unwritable, place, e.to_string(), FOLDER)
+    CliError::new(Code::Unwritable, place, e.to_string(), PERMISSIONS_HINT)
 }
 
 #[cfg(test)]
@@ -196,15 +204,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_made_chosen_and_removed() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let contexts = Contexts::under(&folder.path().join("bulkhead"));
+    fn context_is_created_selected_and_removed() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let contexts = Contexts::under(&directory.path().join("bulkhead"));
         assert_eq!(
             contexts.find(None).map(|_| ()).map_err(|e| e.code()),
             Err(Code::NoContext)
         );
-        let made = contexts.create("a").expect("a new context");
-        let mode = std::fs::metadata(&made.folder)
+        let created = contexts.create("a").expect("a new context");
+        let mode = std::fs::metadata(&created.directory)
             .expect("it is there")
             .permissions()
             .mode();
@@ -214,8 +222,9 @@ mod tests {
             Err(Code::ContextExists)
         );
         contexts.select("a").expect("it is there");
-        made.keep_managers(&["127.0.0.1:1".into()])
-            .expect("its folder is writable");
+        created
+            .save_managers(&["127.0.0.1:1".into()])
+            .expect("its directory is writable");
         let found = contexts.find(None).expect("the current one");
         assert_eq!(found.managers().expect("it was kept"), ["127.0.0.1:1"]);
         assert_eq!(contexts.select("b").map_err(|e| e.code()), Err(Code::NoContext));
@@ -225,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_leave_the_folder() {
+    fn name_with_path_traversal_is_rejected() {
         for bad in ["", ".", "..", "../x", "a/b", "-x", ".hidden"] {
             assert!(name(bad).is_err(), "{bad}");
         }
@@ -233,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answered_comes_first_and_who_left_goes() {
+    fn reorder_puts_responder_first_and_drops_removed_managers() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
             ("a b c", 1, "a b d", Some("b a d")),

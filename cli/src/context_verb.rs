@@ -1,4 +1,4 @@
-//! `context`: chooses which cluster commands talk to.
+//! `context`: selects the cluster that commands use.
 
 use std::path::PathBuf;
 
@@ -8,41 +8,41 @@ use serde_json::json;
 use crate::app::App;
 use crate::context::{self, Context};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
-/// What can be done with contexts.
+/// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ContextVerb {
-    /// Lists the contexts
+pub(crate) enum ContextCommand {
+    /// List contexts
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Selects the context that commands use unless --context names another
+    /// Set the default context; --context overrides it
     Use {
-        /// The context
+        /// Name of the context
         #[arg(value_parser = context::name)]
         name: String,
     },
-    /// Creates a context from an operator's key file
+    /// Create a context from an operator's key file
     Import {
-        /// The context
+        /// Name of the context
         #[arg(value_parser = context::name)]
         name: String,
-        /// The file that 'bulkhead operator issue -o' wrote
+        /// File created by 'bulkhead operator issue -o'
         file: PathBuf,
     },
-    /// Removes contexts and their keys
+    /// Remove contexts and their keys
     #[command(visible_alias = "remove")]
     Rm {
-        /// The contexts
+        /// Names of the contexts
         #[arg(required = true, value_name = "NAME", value_parser = context::name)]
         names: Vec<String>,
     },
 }
 
-pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) fn run(command: ContextCommand, app: &mut App<'_>) -> Result<(), CliError> {
     let contexts = app.contexts();
-    match verb {
-        ContextVerb::Ls(filters) => {
+    match command {
+        ContextCommand::Ls(filters) => {
             let current = contexts.current();
             let mut rows = Vec::new();
             for name in contexts.names()? {
@@ -56,19 +56,22 @@ pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<(), Refusal> {
             };
             app.list(listing, &filters)?;
         }
-        ContextVerb::Use { name } => {
+        ContextCommand::Use { name } => {
             contexts.select(&name)?;
             app.print(&format!("{name}\n"))?;
         }
-        ContextVerb::Import { name, file } => {
+        ContextCommand::Import { name, file } => {
             let context = contexts.create(&name)?;
             context
                 .import(&file)
                 .inspect_err(|_| contexts.discard(&context))?;
             app.print(&format!("{name}\n"))?;
         }
-        ContextVerb::Rm { names } => {
-            app.confirm(&format!("Remove {}, with the key?", names.join(", ")))?;
+        ContextCommand::Rm { names } => {
+            app.confirm(&format!(
+                "Remove {}, including the private key?",
+                names.join(", ")
+            ))?;
             for name in names {
                 contexts.remove(&name)?;
                 app.print(&format!("{name}\n"))?;
@@ -78,13 +81,13 @@ pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A context whose key cannot be read is listed all the same: it is the one to remove.
+/// Builds the row of a context. A context with an unreadable key is still listed, so that it can be removed.
 fn row(context: &Context, current: bool) -> Row {
     let managers = context.managers().unwrap_or_default();
     let subject = context
         .subject()
-        .map(|(cluster, ends)| (cluster.to_string(), ends));
-    let (cluster, ends) = subject.unwrap_or_default();
+        .map(|(cluster, expires_at)| (cluster.to_string(), expires_at));
+    let (cluster, expires_at) = subject.unwrap_or_default();
     Row {
         id: context.name.clone(),
         cells: vec![
@@ -92,11 +95,11 @@ fn row(context: &Context, current: bool) -> Row {
             if current { "*" } else { "" }.into(),
             text::short(&cluster),
             managers.join(" "),
-            text::from_now(ends),
+            text::from_now(expires_at),
         ],
         json: json!({
             "id": context.name, "name": context.name, "current": current, "cluster_id": cluster,
-            "managers": managers, "certificate_not_after": text::time(ends),
+            "managers": managers, "certificate_not_after": text::time(expires_at),
         }),
     }
 }

@@ -1,8 +1,9 @@
-//! `dev`: a whole cluster on this machine, with the certificates, consensus and sandbox of a real one.
+//! `dev`: runs a whole cluster on this machine, with the same certificates, consensus and sandbox as in
+//! production.
 //!
-//! Nothing here is special to the cluster: `up` does what an operator does by hand. Each node has a loopback address, a
-//! user and a control group of its own, so that killing the group is the loss of the machine. Without root its programs are the
-//! user's own, and those of workers users of a namespace.
+//! The cluster has no special development mode: `up` does what an operator would do by hand. Each node has
+//! its own loopback address, user and cgroup, so killing the cgroup simulates the loss of a machine. In
+//! rootless mode, the daemons run as the current user, and workers run in a user namespace.
 
 mod group;
 mod layout;
@@ -18,67 +19,68 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::app::App;
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::{CliError, Exit};
 
-/// What can be done with a local cluster.
+/// Arguments of `dev`.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// The folder of the local cluster [default: /var/lib/bulkhead-dev; without root ~/.local/share/bulkhead-dev]
-    #[arg(long, global = true, value_name = "FOLDER", env = "BULKHEAD_DEV_DIR")]
+    /// Directory of the local cluster [default: /var/lib/bulkhead-dev, or ~/.local/share/bulkhead-dev if not
+    /// root]
+    #[arg(long, global = true, value_name = "DIR", env = "BULKHEAD_DEV_DIR")]
     dir: Option<PathBuf>,
     #[command(subcommand)]
-    verb: DevVerb,
+    verb: DevCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum DevVerb {
-    /// Makes a cluster and selects its context
+enum DevCommand {
+    /// Create a local cluster and select its context
     Up(up::Up),
-    /// Lists the nodes and their processes
+    /// List the nodes and their processes
     Status {
         #[command(flatten)]
         filters: crate::output::Filters,
     },
-    /// Prints what a node's programs logged
+    /// Print the logs of a node's daemons
     Logs(logs::Logs),
-    /// Starts a node that was killed
+    /// Start nodes that were killed
     Start {
-        /// The nodes
+        /// Nodes to start
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
     },
-    /// Kills a node as a power cut would: all its processes at once, its tasks with them
+    /// Simulate a power loss: kill all processes of a node, including its tasks
     Kill {
-        /// The nodes; 'leader' is the manager that leads
+        /// Nodes to kill; 'leader' selects the current leader
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Kills only the manager or worker program, which is restarted; tasks keep running
+        /// Kill only the manager or worker daemon, which is then restarted. Tasks keep running
         #[arg(long)]
         agent_only: bool,
     },
-    /// Stops the cluster and removes all its data
+    /// Stop the cluster and remove all its data
     Down,
-    /// Runs one node's program, and restarts it when it ends
+    /// Run one node's daemon and restart it when it exits
     #[command(hide = true)]
     Unit {
-        /// The node
+        /// Node to run
         node: String,
     },
-    /// Acts as many workers that run no tasks
+    /// Simulate many workers that run no tasks
     #[command(hide = true)]
     Simulate(simulated::Simulate),
 }
 
-pub(crate) async fn run(dev: Dev, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let folder = layout::Folder::at(&dev.dir.unwrap_or_else(layout::usual_folder))?;
+pub(crate) async fn run(dev: Dev, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let directory = layout::ClusterDir::at(&dev.dir.unwrap_or_else(layout::default_dir))?;
     match dev.verb {
-        DevVerb::Up(options) => up::run(&folder, options, app).await,
-        DevVerb::Status { filters } => nodes::status(&folder, &filters, app).await,
-        DevVerb::Logs(options) => logs::run(&folder, options, app).await,
-        DevVerb::Start { nodes } => nodes::start(&folder, &nodes, app).await,
-        DevVerb::Kill { nodes, agent_only } => nodes::kill(&folder, &nodes, agent_only, app).await,
-        DevVerb::Down => nodes::down(&folder, app).await,
-        DevVerb::Simulate(options) => simulated::run(options).await,
-        DevVerb::Unit { node } => unit::run(&folder, &node).await,
+        DevCommand::Up(options) => up::run(&directory, options, app).await,
+        DevCommand::Status { filters } => nodes::status(&directory, &filters, app).await,
+        DevCommand::Logs(options) => logs::run(&directory, options, app).await,
+        DevCommand::Start { nodes } => nodes::start(&directory, &nodes, app).await,
+        DevCommand::Kill { nodes, agent_only } => nodes::kill(&directory, &nodes, agent_only, app).await,
+        DevCommand::Down => nodes::down(&directory, app).await,
+        DevCommand::Simulate(options) => simulated::run(options).await,
+        DevCommand::Unit { node } => unit::run(&directory, &node).await,
     }
 }

@@ -1,13 +1,13 @@
-//! What the command reads from its environment variables and its terminal.
+//! Settings that the CLI reads from its environment variables and its terminal.
 
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-/// The surroundings of one run.
+/// The process environment of one invocation.
 #[derive(Debug, Clone)]
 pub struct Environment {
-    /// Folder of this program's configuration: contexts and their keys.
+    /// Configuration directory, which holds contexts and their keys.
     pub config: PathBuf,
     /// The user's name, for the first operator.
     pub user: String,
@@ -15,17 +15,17 @@ pub struct Environment {
     pub stdout_terminal: bool,
     /// Whether progress goes to a terminal that can repaint.
     pub stderr_terminal: bool,
-    /// Whether someone can be asked.
+    /// Whether the user can be prompted.
     pub stdin_terminal: bool,
 }
 
 impl Environment {
     /// Reads the process's environment.
-    pub fn of_process() -> Self {
-        let home = folder("HOME").unwrap_or_else(|| PathBuf::from("/"));
+    pub fn from_process() -> Self {
+        let home = directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"));
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == OsStr::new("dumb"));
         Self {
-            config: folder("XDG_CONFIG_HOME")
+            config: directory_from_env("XDG_CONFIG_HOME")
                 .unwrap_or_else(|| home.join(".config"))
                 .join("bulkhead"),
             user: std::env::var_os("USER")
@@ -37,7 +37,7 @@ impl Environment {
     }
 }
 
-/// All variables that are text: what a stack file refers to.
+/// Returns all environment variables that are valid UTF-8, for interpolation in stack files.
 pub(crate) fn variables() -> Vec<(String, String)> {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -45,14 +45,15 @@ pub(crate) fn variables() -> Vec<(String, String)> {
     std::env::vars_os().filter_map(text).collect()
 }
 
-/// Where programs keep what they make for this user.
-pub(crate) fn data_folder() -> PathBuf {
-    let home = || folder("HOME").unwrap_or_else(|| PathBuf::from("/"));
-    folder("XDG_DATA_HOME").unwrap_or_else(|| home().join(".local/share"))
+/// Returns the user's data directory (`$XDG_DATA_HOME`).
+pub(crate) fn data_directory() -> PathBuf {
+    let home = || directory_from_env("HOME").unwrap_or_else(|| PathBuf::from("/"));
+    directory_from_env("XDG_DATA_HOME").unwrap_or_else(|| home().join(".local/share"))
 }
 
-/// An absolute folder named by a variable. The base-directory specification tells to ignore relative ones.
-fn folder(name: &str) -> Option<PathBuf> {
+/// Returns the absolute directory in the variable `name`. The XDG Base Directory Specification requires
+/// ignoring relative paths.
+fn directory_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name)
         .map(PathBuf::from)
         .filter(|path| path.is_absolute())

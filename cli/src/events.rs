@@ -1,6 +1,6 @@
-//! `events`: what changes in the cluster, as it changes.
+//! `events`: streams changes to the cluster.
 
-use bulkhead_proto::object::{KINDS, KindOfObject, about};
+use bulkhead_proto::object::{KINDS, KindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
 use serde_json::json;
@@ -8,34 +8,34 @@ use serde_json::json;
 use crate::app::App;
 use crate::connection::Control;
 use crate::output::{Format, json_line, lines, text};
-use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code, Exit};
 use crate::task;
 
 /// Flags of `events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Only events of these kinds: node, ticket, secret, image, service, task, cluster
+    /// Show only events of these kinds: node, join token, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
-    kind: Vec<KindOfObject>,
-    /// Also what changed after this commit index, as far as it is kept
+    kind: Vec<KindInfo>,
+    /// Also show retained events after this commit index
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     after: u64,
-    /// Ends after the events up to now; without --after it prints all that are kept
+    /// Exit after the events up to now; without --after, print all retained events
     #[arg(long)]
     no_follow: bool,
 }
 
-pub(crate) fn kind(text: &str) -> Result<KindOfObject, String> {
-    let names: Vec<&str> = KINDS.iter().map(|it| it.noun).collect();
-    let found = KINDS.iter().copied().find(|it| it.noun == text);
-    found.ok_or_else(|| format!("one of {}", names.join(", ")))
+pub(crate) fn kind(text: &str) -> Result<KindInfo, String> {
+    let names: Vec<&str> = KINDS.iter().map(|about| about.noun).collect();
+    let found = KINDS.iter().copied().find(|about| about.noun == text);
+    found.ok_or_else(|| format!("expected one of {}", names.join(", ")))
 }
 
-pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
-    let kinds: Vec<i32> = events.kind.iter().map(|it| it.kind.into()).collect();
+    let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
     let mut after = events.after;
-    // The stream begins with an empty answer, and goes on for ever: this says where what is known now ends.
+    // The stream starts with an empty response and never ends, so --no-follow stops at the current index.
     let end = match events.no_follow {
         true => connection.status().await?.index,
         false => u64::MAX,
@@ -46,35 +46,37 @@ pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, Refus
             kinds: kinds.clone(),
             oldest: events.no_follow && after == 0,
         };
-        let mut stream = connection.ask("events", request, Control::watch).await?;
+        let mut stream = connection.query("events", request, Control::watch).await?;
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
-                answer = stream.message() => answer,
+                response = stream.message() => response,
             };
-            // A manager that goes or falls behind ends its streams; the next one goes on where this one stopped.
-            let Ok(Some(answer)) = answer else { break };
-            after = after.max(answer.index);
-            for event in &answer.events {
+            // A manager that stops or falls behind closes its streams. The next one resumes from `after`.
+            let Ok(Some(response)) = response else { break };
+            after = after.max(response.index);
+            for event in &response.events {
                 let line = render(event, app.global.format.unwrap_or(Format::Table));
-                let line = line.ok_or("an event of no known kind");
-                app.print(&line.or_refuse(Code::Unsupported, "events", "update this program")?)?;
+                let line = line.ok_or("received an event of an unknown kind");
+                app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
             }
-            if answer.index >= end {
+            if response.index >= end {
                 return Ok(Exit::Done);
             }
         }
-        tokio::time::sleep(crate::wait::POLL).await;
+        tokio::time::sleep(crate::wait::POLL_INTERVAL).await;
     }
 }
 
-/// One event as a line; nothing for an object of an unknown kind.
+/// Formats an event as a line. Returns `None` for an object of an unknown kind.
 fn render(event: &Event, format: Format) -> Option<String> {
     let (action, kind, id, object) = match event.change.as_ref()? {
         event::Change::Put(object) => {
             let object = object.object.as_ref()?;
-            let is_new = object.meta().is_some_and(|it| it.version == it.created_index);
+            let is_new = object
+                .meta()
+                .is_some_and(|meta| meta.version == meta.created_index);
             let action = if is_new { "created" } else { "changed" };
             (action, object.kind(), object.id(), Some(object))
         }
@@ -83,7 +85,7 @@ fn render(event: &Event, format: Format) -> Option<String> {
     let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
     let name = name.unwrap_or_default();
     let detail = object.map(detail).unwrap_or_default();
-    let kind = about(kind, false)?.noun;
+    let kind = kind_info(kind, false)?.noun;
     let id = text::id(id);
     if format != Format::Table {
         return Some(json_line(&json!({
@@ -100,7 +102,7 @@ fn render(event: &Event, format: Format) -> Option<String> {
 fn detail(object: &Any) -> String {
     match object {
         Any::Node(node) => crate::node::summary(node),
-        Any::Ticket(ticket) => format!("{} uses left", ticket.uses_left),
+        Any::JoinToken(join_token) => format!("{} uses left", join_token.uses_left),
         Any::Task(task) => {
             let status = task.status.as_ref();
             let message = status.map_or("", |status| &status.message);
@@ -117,7 +119,7 @@ mod tests {
     use bulkhead_proto::wire::{Meta, Object, ObjectRef, Secret};
 
     #[test]
-    fn an_event_says_what_when_and_who() {
+    fn event_shows_change_time_and_actor() {
         let event = |change| Event {
             index: 7,
             at: 1_000,

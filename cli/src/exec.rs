@@ -1,4 +1,5 @@
-//! `exec`: runs a program in a running task, connected to this command's stdin and stdout, and exits with its exit code.
+//! `exec`: runs a command in a running task, connected to the CLI's stdin and stdout, and exits with its exit
+//! code.
 
 use std::io::{IsTerminal as _, Read as _};
 
@@ -16,53 +17,58 @@ use tonic::Status;
 
 use crate::app::App;
 use crate::command::variable;
-use crate::connection::{Connection, Control, Effect, Patience};
-use crate::refusal::{Code, Exit, Refusal, from_status};
+use crate::connection::{Connection, Control, Effect, RequestTimeouts};
+use crate::refusal::{CliError, Code, Exit, from_status};
 
-/// Parts of the input that wait to be sent.
-const PARTS: usize = 4;
-/// Bytes of one part.
-const PART_BYTES: usize = 32 << 10;
-/// What a terminal is called where the program's image knows only the usual ones.
-const TERM: &str = "TERM=xterm";
-/// What a shell adds to a signal's number when it says that a program ended by it.
-const SIGNALLED: i32 = 128;
+/// Maximum number of input chunks queued for sending.
+const INPUT_QUEUE_LEN: usize = 4;
+/// Size of one input chunk.
+const INPUT_CHUNK_BYTES: usize = 32 << 10;
+/// Default terminal type, which nearly every image supports.
+const DEFAULT_TERM: &str = "TERM=xterm";
+/// Offset that a shell adds to a signal's number to report that the signal killed a process.
+const SIGNAL_EXIT_OFFSET: i32 = 128;
 
 /// Flags of `exec`.
 #[derive(Debug, Args)]
 pub(crate) struct Exec {
-    /// A service, of which any running task will do, one task of it (web.2), or a task's id
+    /// A service (any of its running tasks), a specific task (web.2), or a task id
     target: String,
-    /// Program and arguments
+    /// Command and arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
-    /// Sets a variable, in place of the task's
+    /// Set an environment variable, overriding the task's
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<String>,
-    /// Name or number of a user of the image, optionally with a group [default: the task's]
+    /// User name or id in the image, optionally with a group [default: the task's]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
-    /// Folder to begin in [default: the task's]
+    /// Working directory [default: the task's]
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Gives the program no terminal, even if this command runs in one
+    /// Do not allocate a terminal, even if the CLI runs in one
     #[arg(short = 'T', long, conflicts_with = "terminal")]
     no_terminal: bool,
-    /// Fails unless this command runs in a terminal; if it does, the program gets one even without this flag
+    /// Require a terminal; without this flag, one is allocated whenever the CLI runs in a terminal
     #[arg(short, long = "tty", visible_alias = "terminal", id = "terminal")]
     terminal: bool,
-    /// Has no effect: stdin is always passed on to the program
+    /// No effect: stdin is always forwarded to the command
     #[arg(short, long, hide = true)]
     interactive: bool,
 }
 
-/// Runs the program to its end, and leaves its exit code.
-pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> {
+/// Runs the command until it exits, and records its exit code in `app`.
+pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError> {
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
-    let here = stdin.is_terminal() && stdout.is_terminal();
-    if exec.terminal && !here {
-        let help = "leave out -t: the program then reads and writes as in a pipe";
-        return Err(Refusal::new(Code::BadField, "-t", "this is no terminal", help));
+    let is_terminal = stdin.is_terminal() && stdout.is_terminal();
+    if exec.terminal && !is_terminal {
+        let help = "omit -t to connect the command through pipes";
+        return Err(CliError::new(
+            Code::BadField,
+            "-t",
+            "stdin or stdout is not a terminal",
+            help,
+        ));
     }
     let size = || {
         let size = rustix::termios::tcgetwinsize(std::io::stdin()).ok()?;
@@ -71,10 +77,14 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
             columns: size.ws_col.into(),
         })
     };
-    let terminal = if here && !exec.no_terminal { size() } else { None };
+    let terminal = if is_terminal && !exec.no_terminal {
+        size()
+    } else {
+        None
+    };
     let mut environment = exec.env;
     if terminal.is_some() && !environment.iter().any(|entry| entry.starts_with("TERM=")) {
-        environment.insert(0, TERM.to_owned());
+        environment.insert(0, DEFAULT_TERM.to_owned());
     }
     let place = format!("task {}", exec.target);
     let start = ExecStart {
@@ -90,28 +100,31 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
         volume: String::new(),
     };
     let (up, mut outputs) = open(&mut app.connect()?, &place, start).await?;
-    let raw = terminal.map(|_| Raw::begin()).transpose().map_err(unheard)?;
-    let mut resized = signal(SignalKind::window_change()).map_err(unheard)?;
-    read_stdin(up.clone());
+    let raw = terminal
+        .map(|_| RawModeGuard::enable())
+        .transpose()
+        .map_err(terminal_error)?;
+    let mut resized = signal(SignalKind::window_change()).map_err(terminal_error)?;
+    forward_stdin(up.clone());
     let end = loop {
         let output = tokio::select! {
             biased;
             output = outputs.message() => output,
             _ = resized.recv(), if raw.is_some() => {
                 if let Some(size) = size() {
-                    drop(up.try_send(said(Up::Resize(size)))); // the next one tells as much
+                    drop(up.try_send(input_message(Up::Resize(size)))); // if the queue is full, the next resize supersedes this one
                 }
                 continue;
             }
         };
-        let written = match next(output, &place)? {
+        let written = match unwrap_output(output, &place)? {
             Some(Down::Output(bytes)) => app.out.write_all(&bytes).and_then(|()| app.out.flush()),
             Some(Down::ErrorOutput(bytes)) => app.err.write_all(&bytes).and_then(|()| app.err.flush()),
             Some(Down::End(end)) => break end,
             Some(Down::Stream(_)) => Ok(()),
             None => break ExecEnd::default(),
         };
-        // Who reads this command's output may leave before the end, as `head` does: then the program ends, too.
+        // The reader of our output may exit early, as `head` does. The command is then terminated too.
         if written.is_err() {
             break ExecEnd {
                 signal: Some(nix::sys::signal::Signal::SIGPIPE as i32),
@@ -120,81 +133,87 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
         }
     };
     drop(raw);
-    app.program_ended = Some(code(&end, &place)?);
+    app.remote_exit_code = Some(shell_exit_code(&end, &place)?);
     Ok(Exit::Done)
 }
 
-/// The message that came from a program's stream; nothing at its end.
-pub(crate) fn next(output: Result<Option<ExecOutput>, Status>, place: &str) -> Result<Option<Down>, Refusal> {
+/// Unwraps a message from the command's output stream. Returns `None` at the end of the stream.
+pub(crate) fn unwrap_output(
+    output: Result<Option<ExecOutput>, Status>,
+    place: &str,
+) -> Result<Option<Down>, CliError> {
     let output = output.map_err(|status| from_status(&status, place))?;
-    Ok(output.and_then(|it| it.message))
+    Ok(output.and_then(|output| output.message))
 }
 
-/// What a program writes, as it comes.
-pub(crate) type Stream = tonic::Streaming<ExecOutput>;
+/// The output stream of a command.
+pub(crate) type ExecOutputStream = tonic::Streaming<ExecOutput>;
 
-/// Begins a program or a copy: where its input goes, and what it writes.
+/// Starts a command or a copy. Returns the sender for its input and the stream of its output.
 pub(crate) async fn open(
     connection: &mut Connection,
     place: &str,
     start: ExecStart,
-) -> Result<(mpsc::Sender<ExecInput>, Stream), Refusal> {
-    let start = said(Up::Start(start));
+) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), CliError> {
+    let start = input_message(Up::Start(start));
     let begin = async |mut control: Control| {
-        let (up, parts) = mpsc::channel(PARTS);
-        drop(up.try_send(start.clone())); // the first one has room
-        let answer = control.exec(ReceiverStream::new(parts)).await?;
-        Ok(answer.map(|outputs| (up, outputs)))
+        let (up, parts) = mpsc::channel(INPUT_QUEUE_LEN);
+        drop(up.try_send(start.clone())); // the new channel has capacity
+        let response = control.exec(ReceiverStream::new(parts)).await?;
+        Ok(response.map(|outputs| (up, outputs)))
     };
     connection
-        .call(Effect::Once, Patience::default(), place, begin)
+        .call(Effect::Once, RequestTimeouts::default(), place, begin)
         .await
 }
 
-/// The exit code of a command that ran the program itself.
-pub(crate) fn code(end: &ExecEnd, place: &str) -> Result<u8, Refusal> {
-    let signalled = end.signal.map(|signal| SIGNALLED + signal);
+/// Returns the exit code that a shell would report for the command.
+pub(crate) fn shell_exit_code(end: &ExecEnd, place: &str) -> Result<u8, CliError> {
+    let signalled = end.signal.map(|signal| SIGNAL_EXIT_OFFSET + signal);
     let code = end.exit_code.or(signalled);
     if let Some(code) = code.and_then(|code| u8::try_from(code).ok()) {
         return Ok(code);
     }
-    let help = "name a program that the task's image has, by its path or as its PATH finds it";
+    let help = "specify a command that exists in the task's image, by its path or on the image's PATH";
     let (reason, help) = match end.error.as_str() {
-        "" => ("the connection ended before the program did", "try again"),
+        "" => ("the connection closed before the command exited", "try again"),
         reason => (reason, help),
     };
-    Err(Refusal::new(Code::NotExecuted, place, reason, help))
+    Err(CliError::new(Code::NotExecuted, place, reason, help))
 }
 
-/// Sends what this command reads, from a thread that nobody waits for: a read cannot be broken off.
-fn read_stdin(up: mpsc::Sender<ExecInput>) {
+/// Forwards stdin from a detached thread, because a blocking read cannot be canceled.
+fn forward_stdin(up: mpsc::Sender<ExecInput>) {
     std::thread::spawn(move || {
-        let mut buffer = vec![0; PART_BYTES];
+        let mut buffer = vec![0; INPUT_CHUNK_BYTES];
         while let Ok(read @ 1..) = std::io::stdin().read(&mut buffer) {
-            if up.blocking_send(said(Up::Data(buffer[..read].to_vec()))).is_err() {
+            if up
+                .blocking_send(input_message(Up::Data(buffer[..read].to_vec())))
+                .is_err()
+            {
                 return;
             }
         }
-        drop(up.blocking_send(said(Up::EndOfInput(EndOfInput {})))); // the program may have ended
+        drop(up.blocking_send(input_message(Up::EndOfInput(EndOfInput {})))); // the command may have exited
     });
 }
 
-pub(crate) fn said(message: Up) -> ExecInput {
+pub(crate) fn input_message(message: Up) -> ExecInput {
     ExecInput {
         message: Some(message),
     }
 }
 
-fn unheard(error: std::io::Error) -> Refusal {
+fn terminal_error(error: std::io::Error) -> CliError {
     let help = "try again with --no-terminal";
-    Refusal::new(Code::Internal, "terminal", error.to_string(), help)
+    CliError::new(Code::Internal, "terminal", error.to_string(), help)
 }
 
-/// This terminal while each key goes to the program; it is as before when this is dropped.
-struct Raw(Termios);
+/// Guard that keeps the terminal in raw mode and restores its settings on drop.
+struct RawModeGuard(Termios);
 
-impl Raw {
-    fn begin() -> std::io::Result<Self> {
+impl RawModeGuard {
+    fn enable() -> std::io::Result<Self> {
         let before = tcgetattr(std::io::stdin())?;
         let mut raw = before.clone();
         cfmakeraw(&mut raw);
@@ -203,7 +222,7 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         let _ = tcsetattr(std::io::stdin(), SetArg::TCSADRAIN, &self.0); // the terminal is gone
     }
@@ -214,20 +233,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_ends_as_the_program_did() {
+    fn exit_code_matches_the_remote_command() {
         let end = |exit_code, signal, error: &str| ExecEnd {
             exit_code,
             signal,
             error: error.into(),
         };
-        assert_eq!(code(&end(Some(0), None, ""), "x"), Ok(0));
-        assert_eq!(code(&end(Some(7), None, ""), "x"), Ok(7));
-        assert_eq!(code(&end(None, Some(15), ""), "x"), Ok(143));
-        let refusal = code(&end(None, None, "no such file"), "x").expect_err("it never ran");
+        assert_eq!(shell_exit_code(&end(Some(0), None, ""), "x"), Ok(0));
+        assert_eq!(shell_exit_code(&end(Some(7), None, ""), "x"), Ok(7));
+        assert_eq!(shell_exit_code(&end(None, Some(15), ""), "x"), Ok(143));
+        let refusal = shell_exit_code(&end(None, None, "no such file"), "x").expect_err("it never ran");
         assert_eq!(
             (refusal.code(), refusal.reason()),
             (Code::NotExecuted, "no such file")
         );
-        assert!(code(&end(None, None, ""), "x").is_err());
+        assert!(shell_exit_code(&end(None, None, ""), "x").is_err());
     }
 }

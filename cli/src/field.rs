@@ -1,94 +1,100 @@
-//! The small grammars of a service's flags: labels, ports, constraints and environment.
+//! Parsers for the values of service flags: labels, ports, constraints and environment variables.
 //!
-//! Managers check again; a mistake found here is found while the operator still looks at the line.
+//! Managers validate these again. Checking them here gives the user an immediate error.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use bulkhead_proto::limits::{ENVIRONMENT_ENTRIES, ENVIRONMENT_ENTRY_BYTES, LABEL_CHARS};
+use bulkhead_proto::limits::{MAX_ENVIRONMENT_ENTRIES, MAX_ENVIRONMENT_ENTRY_BYTES, MAX_LABEL_CHARS};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::selector;
-use bulkhead_proto::text::{is_made_of, variable_name};
+use bulkhead_proto::text::{is_alphanumeric_or, variable_name};
 use bulkhead_proto::wire::{
     Constraint, FailureAction, Label, Overlap, PublishMode, PublishedPort, RestartCondition, Sandbox,
 };
 
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// Bytes of an environment file: every entry at its limit would be an accident, not a configuration.
-pub(crate) const ENVIRONMENT_FILE_BYTES: usize = 1 << 20;
+/// Maximum size of an environment file. Far below the sum of the per-entry limits, which no real file
+/// approaches.
+pub(crate) const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
-pub(crate) fn refuse(place: &str, reason: String, help: &str) -> Refusal {
-    Refusal::new(Code::BadField, place, reason, help)
+pub(crate) fn field_error(place: &str, reason: String, help: &str) -> CliError {
+    CliError::new(Code::BadField, place, reason, help)
 }
 
-/// What reads a text, as clap wants it.
-pub(crate) fn flag<T: 'static>(
-    read: fn(&str) -> Result<T, Refusal>,
+/// Adapts a parser to the signature of a clap value parser.
+pub(crate) fn clap_parser<T: 'static>(
+    read: fn(&str) -> Result<T, CliError>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| read(text).map_err(|refusal| refusal.one_line())
 }
 
-/// The words for what a message has as a number. Where none is for 0, which is the default, it is the last one.
+/// The keywords for the values of a protobuf enum. If no keyword maps to 0, the last one is the default.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Words(&'static [(&'static str, i32)]);
+pub(crate) struct EnumKeywords(&'static [(&'static str, i32)]);
 
-pub(crate) const RESTART_CONDITION: Words = Words(&[
+pub(crate) const RESTART_CONDITION: EnumKeywords = EnumKeywords(&[
     ("none", RestartCondition::None as i32),
     ("on-failure", RestartCondition::OnFailure as i32),
     ("any", RestartCondition::Any as i32),
 ]);
-pub(crate) const FAILURE_ACTION: Words = Words(&[
+pub(crate) const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
     ("pause", FailureAction::Unspecified as i32),
     ("continue", FailureAction::Continue as i32),
     ("rollback", FailureAction::Rollback as i32),
 ]);
-/// Whether the new task comes first.
-pub(crate) const UPDATE_ORDER: Words = Words(&[("stop-first", 0), ("start-first", 1)]);
-pub(crate) const OVERLAP: Words = Words(&[
+/// Whether an update stops the old task or starts the new task first.
+pub(crate) const UPDATE_ORDER: EnumKeywords = EnumKeywords(&[("stop-first", 0), ("start-first", 1)]);
+pub(crate) const OVERLAP: EnumKeywords = EnumKeywords(&[
     ("skip", Overlap::Unspecified as i32),
     ("wait", Overlap::Wait as i32),
     ("replace", Overlap::Replace as i32),
 ]);
-pub(crate) const SANDBOX: Words = Words(&[
+pub(crate) const SANDBOX: EnumKeywords = EnumKeywords(&[
     ("restricted", Sandbox::Restricted as i32),
     ("baseline", Sandbox::Baseline as i32),
 ]);
 
-impl Words {
-    /// What is due where one of them is.
-    pub(crate) fn due(self) -> String {
+impl EnumKeywords {
+    /// Describes the accepted keywords, for error messages.
+    pub(crate) fn expected(self) -> String {
         let words: Vec<&str> = self.0.iter().map(|(word, _)| *word).collect();
         format!("one of {}", words.join(", "))
     }
 
     pub(crate) fn number(self, text: &str) -> Result<i32, String> {
         let known = self.0.iter().find(|(word, _)| *word == text);
-        known.map(|(_, number)| *number).ok_or_else(|| self.due())
+        known.map(|(_, number)| *number).ok_or_else(|| self.expected())
     }
 
     pub(crate) fn word(self, number: i32) -> &'static str {
-        let of = |number: i32| self.0.iter().find(|(_, it)| *it == number);
+        let of = |number: i32| self.0.iter().find(|(_, value)| *value == number);
         let known = of(number).or(of(0)).or(self.0.last());
         known.map_or("", |(word, _)| word)
     }
 
-    /// [`Words::number`] as clap wants it.
+    /// Returns [`EnumKeywords::number`] as a clap value parser.
     pub(crate) fn parser(self) -> impl Fn(&str) -> Result<i32, String> + Clone + Send + Sync + 'static {
         move |text| self.number(text)
     }
 }
 
-/// Reads `key=value`; `key` alone has an empty value.
-pub(crate) fn label(text: &str) -> Result<Label, Refusal> {
+/// Parses `key=value`. A bare `key` has an empty value.
+pub(crate) fn label(text: &str) -> Result<Label, CliError> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    if key.is_empty() || !is_made_of(key, "._-/") {
-        let help = "write key=value, the key of letters, digits, '.', '_', '-' and '/'";
-        return Err(refuse("label", format!("'{key}' is not a label's key"), help));
+    if key.is_empty() || !is_alphanumeric_or(key, "._-/") {
+        let help = "use key=value, where the key consists of letters, digits, '.', '_', '-' and '/'";
+        return Err(field_error(
+            "label",
+            format!("'{key}' is not a valid label key"),
+            help,
+        ));
     }
-    if key.len() > LABEL_CHARS || value.chars().count() > LABEL_CHARS {
-        let reason = format!("key and value have at most {LABEL_CHARS} characters each");
-        return Err(Refusal::new(Code::OverLimit, "label", reason, "shorten it"));
+    if key.len() > MAX_LABEL_CHARS || value.chars().count() > MAX_LABEL_CHARS {
+        let reason =
+            format!("label key or value is too long (the limit is {MAX_LABEL_CHARS} characters each)");
+        return Err(CliError::new(Code::OverLimit, "label", reason, "shorten it"));
     }
     Ok(Label {
         key: key.to_owned(),
@@ -96,7 +102,7 @@ pub(crate) fn label(text: &str) -> Result<Label, Refusal> {
     })
 }
 
-/// Labels from names with texts.
+/// Converts a map to labels.
 pub(crate) fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
     let label = |(key, value): (&String, &String)| Label {
         key: key.clone(),
@@ -105,26 +111,26 @@ pub(crate) fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
     texts.iter().map(label).collect()
 }
 
-/// [`label`] as clap wants it.
+/// Wraps [`label`] as a clap value parser.
 pub(crate) fn label_value(text: &str) -> Result<Label, String> {
-    flag(label)(text)
+    clap_parser(label)(text)
 }
 
-/// Published ports as somebody wrote them: one, or several in a row.
+/// A published port or port range, as the user wrote it.
 #[derive(Debug, Default)]
-pub(crate) struct Publish {
-    /// Of the workers; nothing where none is said.
+pub(crate) struct PublishSpec {
+    /// The port on the workers, if specified.
     pub(crate) host: Option<String>,
-    /// Of the tasks.
+    /// The port in the tasks.
     pub(crate) target: Option<String>,
-    /// Of the workers, the one at which it answers.
+    /// The worker address to listen on.
     pub(crate) address: Option<String>,
     pub(crate) udp: bool,
     pub(crate) mode: PublishMode,
 }
 
-impl Publish {
-    /// Reads `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
+impl PublishSpec {
+    /// Parses `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
     pub(crate) fn short(text: &str) -> Result<Self, String> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let mut parts = ports.rsplitn(3, ':').map(str::to_owned);
@@ -137,7 +143,7 @@ impl Publish {
         })
     }
 
-    /// Reads `published=8080,target=80,mode=host`.
+    /// Parses `published=8080,target=80,mode=host`.
     fn long(text: &str) -> Result<Self, String> {
         let mut all = Self::default();
         for part in text.split(',') {
@@ -152,17 +158,17 @@ impl Publish {
                 Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
                 Some(("mode", "host")) => all.mode = PublishMode::Host,
                 Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
-                _ => return Err(format!("'{part}' is not understood")),
+                _ => return Err(format!("unknown option '{part}'")),
             }
         }
         Ok(all)
     }
 
-    /// Each port of the workers with that of the tasks to which it leads; 0 where none is said.
+    /// Pairs each host port with its target port. An unspecified host port is 0.
     pub(crate) fn ports(&self) -> Result<Vec<PublishedPort>, String> {
         let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
         let hosts = self.host.as_deref().map(range).transpose()?;
-        if hosts.as_ref().is_some_and(|it| it.len() != targets.len()) {
+        if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
             return Err("the two port ranges differ in length".to_owned());
         }
         let mut like = PublishedPort {
@@ -171,7 +177,7 @@ impl Publish {
             ..PublishedPort::default()
         };
         if let Some(text) = &self.address {
-            like = like.on(address(text)?);
+            like = like.with_listen_address(address(text)?);
         }
         let one = |(host, target)| PublishedPort {
             host,
@@ -191,34 +197,35 @@ fn is_udp(protocol: &str) -> Result<bool, String> {
     }
 }
 
-/// Reads a port as `--publish` has it, in its short or long form. Of the workers it is the same one unless said.
-pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, Refusal> {
+/// Parses the short or long form of `--publish`. The host port defaults to the target port.
+pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError> {
     let read = match text.contains('=') {
-        true => Publish::long(text),
-        false => Publish::short(text),
+        true => PublishSpec::long(text),
+        false => PublishSpec::short(text),
     };
-    let ports = read.and_then(|mut it| {
-        it.host = it.host.or_else(|| it.target.clone());
-        it.ports()
+    let ports = read.and_then(|mut publish| {
+        publish.host = publish.host.or_else(|| publish.target.clone());
+        publish.ports()
     });
     let help =
         "write PORT:TASK_PORT, like 8080:80, 127.0.0.1:8080:80 or 53:53/udp, or published=8080,target=80";
-    ports.map_err(|reason| refuse("publish", reason, help))
+    ports.map_err(|reason| field_error("publish", reason, help))
 }
 
-/// An address, of IPv6 with brackets or without.
+/// Parses an IP address. Brackets around an IPv6 address are optional.
 fn address(text: &str) -> Result<IpAddr, String> {
-    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let address = bare.unwrap_or(text).parse();
     match address.map_err(|_| format!("'{text}' is not an IP address"))? {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
-            "'{text}' is not one address: leave it out, and have the workers publish on it with --publish-address"
+            "'{text}' is not a specific address: omit it, and start the workers with --publish-address to \
+             publish on it"
         )),
         address => Ok(address),
     }
 }
 
-/// One port, or several in a row like `6000-6002`.
+/// Parses a port or a range such as `6000-6002`.
 fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
     let port = |number: &str| match number.parse::<u16>() {
         Ok(port) if port > 0 && number.bytes().all(|b| b.is_ascii_digit()) => Ok(u32::from(port)),
@@ -232,7 +239,7 @@ fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
     }
 }
 
-/// Reads `53` or `53/udp`.
+/// Parses `53` or `53/udp`.
 pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
     let port = text.strip_suffix("/udp").unwrap_or(text);
     match port.strip_suffix("/tcp").unwrap_or(port).parse() {
@@ -243,59 +250,60 @@ pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
     }
 }
 
-/// Reads what a node must meet, like `node.labels.zone==eu`.
-pub(crate) fn constraint(text: &str) -> Result<Constraint, Refusal> {
+/// Parses a placement constraint such as `node.labels.zone==eu`.
+pub(crate) fn constraint(text: &str) -> Result<Constraint, CliError> {
     let help = "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME";
     let read = text.parse::<bulkhead_proto::constraint::Constraint>();
-    let read = read.map_err(|error| refuse("constraint", error.to_string(), help))?;
+    let read = read.map_err(|error| field_error("constraint", error.to_string(), help))?;
     Ok((&read).into())
 }
 
-/// A path from `/`, without detours, as something can be mounted there.
-pub(crate) fn plain_path(place: &str, path: &str, help: &str) -> Result<String, Refusal> {
+/// Validates a mount path: absolute, with no empty, `.` or `..` components.
+pub(crate) fn validate_mount_path(place: &str, path: &str, help: &str) -> Result<String, CliError> {
     let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
     if path.starts_with('/') && path[1..].split('/').all(is_name) {
         return Ok(path.to_owned());
     }
-    let reason = format!("'{path}' is not a plain absolute path");
-    Err(refuse(place, reason, help))
+    let reason = format!("'{path}' is not a normalized absolute path");
+    Err(field_error(place, reason, help))
 }
 
-/// The name of a service or network that is there, those of applications included.
+/// Validates the name of an existing service or network, including those of stacks.
 pub(crate) fn member_name(text: &str) -> Result<String, String> {
-    match selector::member_name(text) {
+    match selector::validate_member_name(text) {
         Ok(()) => Ok(text.to_owned()),
         Err(error) => Err(format!("{error}; {}", error.hint())),
     }
 }
 
-/// The name of a secret or volume.
-pub(crate) fn file_name(text: &str) -> Result<String, Refusal> {
-    match selector::new_file_name(text) {
+/// Validates the name of a secret or volume.
+pub(crate) fn file_name(text: &str) -> Result<String, CliError> {
+    match selector::validate_new_file_name(text) {
         Ok(()) => Ok(text.to_owned()),
-        Err(error) => Err(refuse("name", error.to_string(), error.hint())),
+        Err(error) => Err(field_error("name", error.to_string(), error.hint())),
     }
 }
 
-/// Checks `NAME=value`. A bare name is refused: what it takes from the operator's own environment is a leak.
-pub(crate) fn environment_entry(text: &str) -> Result<String, Refusal> {
-    let help = "write NAME=value; for what must stay secret use a secret";
+/// Validates `NAME=value`. A bare name is rejected, because it would leak a value from the operator's own
+/// environment.
+pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
+    let help = "use NAME=value; store sensitive values in a secret";
     let Some(name) = variable_name(text).filter(|_| !text.contains('\0')) else {
-        // The value may be what the operator should not have typed; it is not repeated.
-        return Err(refuse("env", "an entry is not NAME=value".into(), help));
+        // Do not echo the entry: it may contain a secret.
+        return Err(field_error("env", "an entry is not NAME=value".into(), help));
     };
-    if text.len() > ENVIRONMENT_ENTRY_BYTES {
-        let reason = format!("'{name}' is over {ENVIRONMENT_ENTRY_BYTES} bytes");
+    if text.len() > MAX_ENVIRONMENT_ENTRY_BYTES {
+        let reason = format!("'{name}' exceeds the limit of {MAX_ENVIRONMENT_ENTRY_BYTES} bytes");
         let help = "pass a file in the image, or a secret";
-        return Err(Refusal::new(Code::OverLimit, "env", reason, help));
+        return Err(CliError::new(Code::OverLimit, "env", reason, help));
     }
     Ok(text.to_owned())
 }
 
-/// Reads an environment file: one `NAME=value` on a line, `#` comments, values taken as they stand.
-pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, Refusal> {
+/// Parses an environment file: one `NAME=value` per line, `#` comments, and literal values.
+pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, CliError> {
     let help = "is it the right file?";
-    let binary = |_| refuse("env-file", "the file is not UTF-8".into(), help);
+    let binary = |_| field_error("env-file", "the file is not UTF-8".into(), help);
     let text = std::str::from_utf8(content).map_err(binary)?;
     let mut entries = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -304,19 +312,23 @@ pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, Refusal> {
             continue;
         }
         let place = format!("env-file, line {}", number + 1);
-        let on_line = |it: Refusal| Refusal::new(it.code(), place, it.one_line(), "correct that line");
+        let on_line =
+            |error: CliError| CliError::new(error.code(), place, error.one_line(), "correct that line");
         entries.push(environment_entry(line).map_err(on_line)?);
     }
-    if entries.len() > ENVIRONMENT_ENTRIES {
-        let reason = format!("{} entries; the limit is {ENVIRONMENT_ENTRIES}", entries.len());
-        return Err(Refusal::new(Code::OverLimit, "env-file", reason, "pass fewer"));
+    if entries.len() > MAX_ENVIRONMENT_ENTRIES {
+        let reason = format!(
+            "{} entries; the limit is {MAX_ENVIRONMENT_ENTRIES}",
+            entries.len()
+        );
+        return Err(CliError::new(Code::OverLimit, "env-file", reason, "pass fewer"));
     }
     Ok(entries)
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::port::before_port;
+    use bulkhead_proto::port::format_url_host;
 
     use super::*;
 
@@ -324,10 +336,13 @@ mod tests {
     fn ports_have_a_short_and_a_long_form() {
         use PublishMode::Host;
         let read = |text: &str| {
-            let one = |it: PublishedPort| {
-                let mode = if it.mode() == Host { " here" } else { "" };
-                let at = it.at().map(|at| before_port(at) + ":").unwrap_or_default();
-                format!("{at}{}>{}{mode}", it.on_host(), it.target)
+            let one = |port: PublishedPort| {
+                let mode = if port.mode() == Host { " here" } else { "" };
+                let at = port
+                    .listen_address()
+                    .map(|at| format_url_host(at) + ":")
+                    .unwrap_or_default();
+                format!("{at}{}>{}{mode}", port.on_host(), port.target)
             };
             published_ports(text).map(|all| all.into_iter().map(one).collect::<Vec<_>>().join(" "))
         };
@@ -401,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_variable_is_not_repeated() {
+    fn invalid_variable_is_not_echoed() {
         let refusal = environment_entry("1hunter2=x").expect_err("names do not start with a digit");
         assert!(!refusal.to_string().contains("hunter2"));
         assert!(environment_entry("HOME").is_err());
@@ -409,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn an_environment_file_names_the_wrong_line() {
+    fn env_file_error_names_the_line() {
         let entries = environment_file(b"# c\n\nA=1\n  B = \n").expect_err("'B ' is not a name");
         assert!(entries.to_string().contains("line 4"), "{entries}");
         assert_eq!(

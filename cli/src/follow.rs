@@ -1,57 +1,58 @@
-//! Keeps an operator's context valid through a root rotation. The context takes over the cluster's trusted roots, has its certificate
-//! signed by the new root, and enrols again with its key if the old root is already gone. The certificate's expiry does not change.
+//! Keeps an operator's context valid through a root rotation. The context adopts the cluster's trust bundle,
+//! has its certificate signed by the new root, and re-enrolls with its key if the previous root is already
+//! gone. The certificate's expiry does not change.
 
 use std::time::Duration;
 
 use bulkhead_identity::Bundle;
-use bulkhead_identity::comeback::come_back;
-use bulkhead_identity::follow::{Due, Renewal, Told, due};
+use bulkhead_identity::comeback::reenroll;
+use bulkhead_identity::follow::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::seam::SystemEntropy;
-use bulkhead_identity::tls::Expect;
+use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_proto::wire::ClusterStatus;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::context::Context;
 
-/// A command does not wait longer for what it does not need itself.
-const CALL: Duration = Duration::from_secs(5);
+/// Time limit for a refresh, which the current command does not depend on.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Brings the context's key file up to what the cluster says; whether it changed. What fails is tried by the next
-/// command: nothing that this one does depends on it.
-pub(crate) async fn follow(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
-    let followed = timeout(CALL, brought_up(context, channel, status)).await;
+/// Updates the context's key file to match the cluster's roots, and returns whether it changed. Errors are
+/// ignored: the current command does not depend on the refresh, and the next one retries it.
+pub(crate) async fn refresh_credentials(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
+    let followed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
     matches!(followed, Ok(Ok(true)))
 }
 
-async fn brought_up(context: &Context, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
+async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
     let mut changed = false;
     let mut current = context.identity()?.current();
-    let told = Told {
+    let trust = AnnouncedRoots {
         roots: &status.roots,
         former: None,
         issuer: &status.issuer,
     };
-    if due(&current, &told) == Some(Due::Trust) {
+    if next_action(&current, &trust) == Some(RotationAction::Trust) {
         let bundle = Bundle::from_ders(status.roots.clone())?;
         current = context.replace(current.with_bundle(bundle))?;
         changed = true;
     }
-    if due(&current, &told) == Some(Due::Renew) {
-        context.replace(Renewal::new(&SystemEntropy)?.ask(channel).await?)?;
+    if next_action(&current, &trust) == Some(RotationAction::Renew) {
+        context.replace(Renewal::new(&SystemEntropy)?.send(channel).await?)?;
         changed = true;
     }
     Ok(changed)
 }
 
-/// Asks each manager in turn to take this operator back; whether one did.
-pub(crate) async fn come_back_by_key(context: &Context, addresses: &[String]) -> bool {
+/// Asks each manager in turn to re-enroll this operator. Returns whether one did.
+pub(crate) async fn reenroll_with_key(context: &Context, addresses: &[String]) -> bool {
     let Ok(identity) = context.identity() else {
         return false;
     };
     let current = identity.current();
     for address in addresses {
-        if let Ok(credentials) = come_back(&current, address, Expect::AnyManager, &SystemEntropy).await
+        if let Ok(credentials) = reenroll(&current, address, ExpectedServer::AnyManager, &SystemEntropy).await
             && context.replace(credentials).is_ok()
         {
             return true;

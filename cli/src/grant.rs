@@ -1,83 +1,83 @@
-//! `grant`: gives services access to folders, devices or the network of their hosts.
+//! `grant`: gives services access to directories, devices or the network of their hosts.
 
 use std::time::Duration;
 
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::object::Stored as _;
-use bulkhead_proto::wire::{CreateGrantRequest, Grant, Listed};
+use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::Control;
-use crate::noun::{self, Known, Shown};
+use crate::noun::{self, Identify, Printable};
 use crate::output::{Filters, text};
 use crate::quantity;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// What can be done with grants.
+/// Subcommands of `grant`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Access to a host needs two permissions: the host offers it in the file /etc/bulkhead/offers of its launcher, which nothing from the network \
-                        can change; and a grant lets a service have it. When the grant ends or is removed, the service's tasks end, and start again only \
-                        with another one."
+    after_help = "Host access requires two permissions: an entry in the host's /etc/bulkhead/allowlist, which the \
+     launcher reads and which cannot be changed remotely, and a grant for the service. When a grant \
+     expires or is revoked, the service's tasks are stopped and do not restart without a new grant."
 )]
-pub(crate) enum GrantVerb {
-    /// Grants something to the services of a stack, or to one
+pub(crate) enum GrantCommand {
+    /// Grant host access to a service or to all services of a stack
     Create(Create),
-    /// Lists the grants, and who makes use of them
+    /// List grants and the services that use them
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows grants in detail
+    /// Show detailed information on grants
     Inspect {
-        /// Ids; their first 12 characters are enough
+        /// Grant ids; the first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },
-    /// Takes grants back: tasks that make use of them end
+    /// Revoke grants and stop the tasks that use them
     #[command(visible_aliases = ["remove", "revoke"])]
     Rm {
-        /// Ids; their first 12 characters are enough
+        /// Grant ids; the first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },
 }
 
-/// What can be granted.
+/// The kinds of host access that can be granted.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum What {
-    /// A folder or file of the host, with all that is below it
-    HostFolder,
-    /// A device of the host, or a folder of them
+enum GrantKind {
+    /// A host file, or a host directory with everything below it
+    BindMount,
+    /// A host device, or a directory of devices
     Device,
-    /// The network of the host
+    /// The host's network
     HostNetwork,
 }
 
 /// Flags of `grant create`.
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// What is granted
-    #[arg(value_name = "host-folder|device|host-network")]
-    what: What,
-    /// The whole path of a folder or device on the host, like /srv/media
+    /// Kind of access to grant
+    #[arg(value_name = "bind-mount|device|host-network")]
+    what: GrantKind,
+    /// Absolute path of a directory or device on the host, like /srv/media
     path: Option<String>,
-    /// The stack whose services may have it
+    /// Grant access to all services of this stack
     #[arg(long, required_unless_present = "service", conflicts_with = "service")]
     stack: Option<String>,
-    /// The single service that may have it
+    /// Grant access to this service
     #[arg(long)]
     service: Option<String>,
-    /// Grants read access only
+    /// Grant read-only access
     #[arg(long)]
     read_only: bool,
-    /// On this node alone; otherwise wherever it is offered
+    /// Limit the grant to this node [default: every node whose allowlist permits it]
     #[arg(long)]
     node: Option<String>,
-    /// The reason, kept for later readers
+    /// Reason for the grant, stored with it
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// How long it lasts, like 30d; otherwise until it is removed
+    /// Expire the grant after this time, like 30d [default: never]
     #[arg(long, value_name = "DURATION", value_parser = lifetime)]
     ttl: Option<Duration>,
 }
@@ -89,55 +89,56 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub(crate) async fn run(verb: GrantVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: GrantCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        GrantVerb::Create(asked) => create(asked, app).await,
-        GrantVerb::Ls(filters) => noun::ls::<Grant>(app, &filters).await,
-        GrantVerb::Inspect { grants } => noun::inspect::<Grant>(app, &grants).await,
-        GrantVerb::Rm { grants } => noun::rm(app, Grant::ABOUT, &grants, false, Known::ById).await,
+        GrantCommand::Create(args) => create(args, app).await,
+        GrantCommand::Ls(filters) => noun::ls::<Grant>(app, &filters).await,
+        GrantCommand::Inspect { grants } => noun::inspect::<Grant>(app, &grants).await,
+        GrantCommand::Rm { grants } => noun::rm(app, Grant::ABOUT, &grants, false, Identify::ById).await,
     }
 }
 
-async fn create(asked: Create, app: &mut App<'_>) -> Result<(), Refusal> {
-    let host_network = matches!(asked.what, What::HostNetwork);
-    let path = asked.path.unwrap_or_default();
-    if path.is_empty() != host_network || matches!(asked.what, What::Device) != is_device(&path) {
-        let reason = "a folder needs a path, a device needs one under /dev/, and host-network takes no path";
-        let help = "write host-folder /srv/media, device /dev/ttyUSB0, or host-network";
-        return Err(Refusal::new(Code::BadField, "grant", reason, help));
+async fn create(args: Create, app: &mut App<'_>) -> Result<(), CliError> {
+    let host_network = matches!(args.what, GrantKind::HostNetwork);
+    let path = args.path.unwrap_or_default();
+    if path.is_empty() != host_network || matches!(args.what, GrantKind::Device) != is_device(&path) {
+        let reason =
+            "bind-mount needs a path, device needs a path under /dev/, and host-network takes no path";
+        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0' or 'host-network'";
+        return Err(CliError::new(Code::BadField, "grant", reason, help));
     }
     let request = CreateGrantRequest {
         request_id: text::new_id().to_vec(),
-        node: asked.node.unwrap_or_default(),
-        ttl_ms: asked.ttl.map_or(0, quantity::in_millis),
+        node: args.node.unwrap_or_default(),
+        ttl_ms: args.ttl.map_or(0, quantity::in_millis),
         grant: Some(Grant {
             id: text::new_id().to_vec(),
-            host_folder: path,
+            host_path: path,
             host_network,
-            read_only: asked.read_only,
-            stack: asked.stack.unwrap_or_default(),
-            service: asked.service.unwrap_or_default(),
-            reason: asked.reason,
+            read_only: args.read_only,
+            stack: args.stack.unwrap_or_default(),
+            service: args.service.unwrap_or_default(),
+            reason: args.reason,
             ..Grant::default()
         }),
     };
     let mut connection = app.connect()?;
-    let answer = connection.change("grant", request, Control::create_grant).await?;
-    app.print_id(&answer.id)
+    let response = connection.change("grant", request, Control::create_grant).await?;
+    app.print_id(&response.id)
 }
 
-impl Shown for Grant {
+impl Printable for Grant {
     const HEADERS: &'static [&'static str] = &["ID", "GRANTS", "TO", "ON", "ENDS", "USED BY", "REASON"];
-    const KEYS: &'static [&'static str] = &["id", "host_folder", "stack", "service", "node"];
+    const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
 
-    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
         let read_only = if self.read_only { ", read-only" } else { "" };
         vec![
             app.id_cell(&text::id(&self.id)),
-            match (self.host_network, is_device(&self.host_folder)) {
+            match (self.host_network, is_device(&self.host_path)) {
                 (true, _) => "host-network".to_owned(),
-                (false, true) => format!("device {}{read_only}", self.host_folder),
-                (false, false) => format!("host-folder {}{read_only}", self.host_folder),
+                (false, true) => format!("device {}{read_only}", self.host_path),
+                (false, false) => format!("bind-mount {}{read_only}", self.host_path),
             },
             match self.stack.is_empty() {
                 true => format!("service {}", self.service),
@@ -145,26 +146,26 @@ impl Shown for Grant {
             },
             match (self.node_id.is_empty(), more.node_name.is_empty()) {
                 (true, _) => "every node".to_owned(),
-                (false, true) => "a node that is gone".to_owned(),
+                (false, true) => "removed node".to_owned(),
                 (false, false) => more.node_name.clone(),
             },
-            text::from_now(self.ends_at),
+            text::from_now(self.expires_at),
             text::or_dash(&more.services.join(" ")),
             text::or_dash(&self.reason),
         ]
     }
 
-    fn json(&self, more: &Listed) -> Value {
+    fn json(&self, more: &ListItem) -> Value {
         json!({
             "id": text::id(&self.id),
-            "host_folder": self.host_folder,
+            "host_path": self.host_path,
             "host_network": self.host_network,
             "read_only": self.read_only,
             "stack": self.stack,
             "service": self.service,
             "node": more.node_name,
             "reason": self.reason,
-            "ends_at": text::time(self.ends_at),
+            "ends_at": text::time(self.expires_at),
             "services": more.services,
             "created_at": text::time(noun::created_at(self)),
             "created_by": noun::updated_by(self),

@@ -1,4 +1,4 @@
-//! `health`: whether one program is ready, for health checks of containers and units.
+//! `health`: checks whether a local daemon is ready, for health checks of containers and systemd units.
 
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
@@ -8,22 +8,23 @@ use serde_json::json;
 
 use crate::app::App;
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal, from_status};
+use crate::refusal::{CliError, Code, Exit, from_status};
 
-/// A health check that takes longer has failed.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+/// Time after which the health check fails.
+const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Flags of `health`.
 #[derive(Debug, Args)]
 pub(crate) struct Health {
-    /// Becomes this user first, the program's own: a container's root may not open another user's socket
+    /// Switch to this user (the daemon's) first; root in a container may be unable to open another user's
+    /// socket
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     user: Option<u32>,
 }
 
-pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, CliError> {
     options.user.map_or(Ok(()), become_user)?;
-    let status = status(&mut app.program()?.local()).await?;
+    let status = status(&mut app.connect_daemon()?.local()).await?;
     app.show(
         || format!("{}\n", printable(&verdict(&status))),
         || {
@@ -39,41 +40,43 @@ pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, Refu
         return Ok(Exit::Done);
     }
     let (code, help) = match status.phase() {
-        Phase::Locked => (Code::Locked, "give it its unlock key: 'bulkhead cluster unlock'"),
+        Phase::Locked => (Code::Locked, "unlock it with 'bulkhead cluster unlock'"),
         _ => (
             Code::NotReady,
-            "wait, or read the program's log; a program without a cluster needs 'bulkhead cluster init' or 'join'",
+            "wait, or check the daemon's log; a daemon without a cluster needs 'bulkhead cluster init' or \
+             'join'",
         ),
     };
-    Err(Refusal::new(code, "health", verdict(&status), help))
+    Err(CliError::new(code, "health", verdict(&status), help))
 }
 
-/// User, group and no other groups; for ever, before anything is asked.
-fn become_user(id: u32) -> Result<(), Refusal> {
+/// Permanently switches to user and group `id` and drops the supplementary groups. Called before any request
+/// is sent.
+fn become_user(id: u32) -> Result<(), CliError> {
     let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
     setgroups(&[])
         .and_then(|()| setresgid(group, group, group))
         .and_then(|()| setresuid(user, user, user))
         .map_err(|e| {
-            let help = "only root can become another user: call it as that user, without --user";
-            Refusal::new(Code::BadField, "--user", e.to_string(), help)
+            let help = "only root can switch users: run the command as that user, without --user";
+            CliError::new(Code::BadField, "--user", e.to_string(), help)
         })
 }
 
-/// What a program says of itself over its local socket.
+/// Requests a daemon's status over its local socket.
 pub(crate) async fn status(
     local: &mut bulkhead_proto::wire::local_client::LocalClient<tonic::transport::Channel>,
-) -> Result<LocalStatus, Refusal> {
-    match tokio::time::timeout(PATIENCE, local.get_status(GetLocalStatusRequest {})).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+) -> Result<LocalStatus, CliError> {
+    match tokio::time::timeout(STATUS_TIMEOUT, local.get_status(GetLocalStatusRequest {})).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(&status, "local socket")),
         Err(_) => {
-            let reason = format!("no answer within {} s", PATIENCE.as_secs());
-            Err(Refusal::new(
+            let reason = format!("no response within {} s", STATUS_TIMEOUT.as_secs());
+            Err(CliError::new(
                 Code::NotReady,
                 "local socket",
                 reason,
-                "read the program's log",
+                "check the daemon's log",
             ))
         }
     }
@@ -82,7 +85,7 @@ pub(crate) async fn status(
 pub(crate) fn phase(status: &LocalStatus) -> &'static str {
     match status.phase() {
         Phase::Unspecified => "unknown",
-        Phase::Uninitialised => "uninitialised",
+        Phase::Uninitialized => "uninitialized",
         Phase::Joining => "joining",
         Phase::Member => "member",
         Phase::Stopped => "stopped",

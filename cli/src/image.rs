@@ -1,4 +1,4 @@
-//! OCI images as files: made from one static program, read from a layout of any tool.
+//! OCI images as files: packs a static binary into an image, and reads layouts written by any tool.
 
 mod archive;
 mod elf;
@@ -7,11 +7,11 @@ mod pack;
 mod read;
 mod verb;
 
-pub(crate) use exchange::{provide, provide_silently};
-pub(crate) use pack::{of_root, pack_layer, tar};
-pub(crate) use verb::{ImageVerb, run, store};
+pub(crate) use exchange::{pull_if_missing, pull_if_missing_quietly};
+pub(crate) use pack::{owned_by_root, pack_layer, tar};
+pub(crate) use verb::{ImageCommand, run, store};
 
-/// Media types of the image specification 1.1 that this program reads and writes.
+/// Media types of the image specification 1.1 that the CLI reads and writes.
 mod media {
     use bulkhead_proto::Digest;
     use serde_json::{Value, json};
@@ -24,12 +24,13 @@ mod media {
     pub(super) const LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
     /// The annotation that names an image inside a layout (image-spec, annotations.md).
     pub(super) const REF_NAME: &str = "org.opencontainers.image.ref.name";
-    /// The same with its registry and repository, as `docker save` and containerd write it.
-    pub(super) const WHOLE_NAME: &str = "io.containerd.image.name";
+    /// The annotation with the full name, including registry and repository, that `docker save` and
+    /// containerd write.
+    pub(super) const FULL_NAME: &str = "io.containerd.image.name";
     /// The content of the file `oci-layout`.
     pub(super) const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 
-    /// Where a layout has a blob.
+    /// Returns the path of a blob within a layout.
     pub(super) fn path(digest: Digest) -> String {
         format!("blobs/sha256/{}", digest.hex())
     }

@@ -7,19 +7,19 @@ use std::path::Path;
 use bulkhead_proto::limits::CHUNK_BYTES;
 use zeroize::Zeroizing;
 
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// What to do about most files that cannot be read.
-pub(crate) const CHECK: &str = "check the path";
+/// Default hint for an unreadable file.
+pub(crate) const CHECK_PATH_HINT: &str = "check the path";
 
-/// What was read, and from where.
+/// The content of an input and the name of its source.
 pub(crate) struct Input {
-    pub(crate) place: String,
+    pub(crate) source: String,
     pub(crate) bytes: Zeroizing<Vec<u8>>,
 }
 
 impl Input {
-    /// What was read, as text; empty where it is none.
+    /// Returns the content as text, or an empty string if it is not UTF-8.
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.bytes).unwrap_or_default()
     }
@@ -32,47 +32,48 @@ fn open(path: &Path) -> IoResult<Box<dyn Read>> {
     })
 }
 
-fn place(path: &Path) -> String {
+fn source_name(path: &Path) -> String {
     match path.as_os_str() == "-" {
         true => "stdin".to_owned(),
         false => path.display().to_string(),
     }
 }
 
-/// Reads what may be secret: so many bytes at most, and one more, by which it shows that there are too many. `help` is for what cannot be
-/// read.
-pub(crate) fn read(path: &Path, most: usize, help: &str) -> Result<Input, Refusal> {
-    // Room for all of it at once: a buffer that grows leaves copies behind that nobody wipes.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(most + 1));
-    let read = open(path).and_then(|from| from.take(most as u64 + 1).read_to_end(&mut bytes));
-    let place = place(path);
-    read.or_refuse(Code::Unreadable, &place, help)?;
-    Ok(Input { place, bytes })
+/// Reads possibly secret input: at most `limit` + 1 bytes, so that the caller can detect oversized input.
+/// `help` is the hint for a read error.
+pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<Input, CliError> {
+    // Allocate once: a growing buffer would leave unwiped copies behind.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 1));
+    let read = open(path).and_then(|from| from.take(limit as u64 + 1).read_to_end(&mut bytes));
+    let place = source_name(path);
+    read.or_cli_error(Code::Unreadable, &place, help)?;
+    Ok(Input { source: place, bytes })
 }
 
-/// What is in a file that is no secret. A longer one is an error, and never half read.
-pub(crate) fn content(path: &Path, most: usize) -> IoResult<Vec<u8>> {
+/// Reads a non-secret file. An oversized file is an error and is never truncated.
+pub(crate) fn content(path: &Path, limit: usize) -> IoResult<Vec<u8>> {
     let mut content = Vec::new();
-    open(path)?.take(most as u64 + 1).read_to_end(&mut content)?;
-    if content.len() > most {
-        let why = format!("it has more than {most} bytes");
+    open(path)?.take(limit as u64 + 1).read_to_end(&mut content)?;
+    if content.len() > limit {
+        let why = format!("the file exceeds the limit of {limit} bytes");
         return Err(Error::new(ErrorKind::FileTooLarge, why));
     }
     Ok(content)
 }
 
-/// The same of a file without which the command ends.
-pub(crate) fn needed(path: &Path, most: usize) -> Result<Vec<u8>, Refusal> {
-    content(path, most).map_err(|error| {
+/// Like [`content`], but returns a CLI error.
+pub(crate) fn read_required(path: &Path, limit: usize) -> Result<Vec<u8>, CliError> {
+    content(path, limit).map_err(|error| {
         let code = match error.kind() {
             ErrorKind::FileTooLarge => Code::OverLimit,
             _ => Code::Unreadable,
         };
-        Refusal::new(code, place(path), error.to_string(), CHECK)
+        CliError::new(code, source_name(path), error.to_string(), CHECK_PATH_HINT)
     })
 }
 
-/// The content of a reader in pieces that fit a message. A read error ends it early, and the receiver sees that it is too short.
+/// Splits a reader's content into chunks that fit a message. A read error ends the iterator early, which the
+/// receiver detects as a short blob.
 pub(crate) fn chunks(mut from: impl Read) -> impl Iterator<Item = Vec<u8>> {
     std::iter::from_fn(move || {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -86,10 +87,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_longer_file_is_refused_and_never_half_read() {
+    fn oversized_file_is_rejected_not_truncated() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "1234").expect("written");
-        assert_eq!(needed(file.path(), 4).as_deref(), Ok(&b"1234"[..]));
-        assert_eq!(needed(file.path(), 3).map_err(|e| e.code()), Err(Code::OverLimit));
+        assert_eq!(read_required(file.path(), 4).as_deref(), Ok(&b"1234"[..]));
+        assert_eq!(
+            read_required(file.path(), 3).map_err(|e| e.code()),
+            Err(Code::OverLimit)
+        );
     }
 }

@@ -3,76 +3,79 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bulkhead_identity::join::{self, Attempts, Enrolment};
+use bulkhead_identity::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::join_token::JoinTokenError;
 use bulkhead_identity::seam::SystemClock;
 use bulkhead_identity::store::KeyFile;
-use bulkhead_identity::ticket::TicketError;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
-use bulkhead_proto::wire::{EnrolResponse, ManagerAddress};
+use bulkhead_proto::wire::{EnrollResponse, ManagerAddress};
 use bulkhead_proto::{ClusterId, Role};
 use tokio::sync::mpsc;
 
-use crate::cluster::Checklist;
+use crate::cluster::JoinChecklist;
 use crate::context::{Context, unwritable};
 use crate::output::{Progress, text};
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// Steps of joining that may wait to be shown.
-const STEPS: usize = 64;
+/// Maximum number of enrollment steps queued for display.
+const STEP_QUEUE_LEN: usize = 64;
 
 impl Context {
-    /// Who the operator is in this cluster; refused where the certificate's time is over.
-    pub(crate) fn identity(&self) -> Result<Identity, Refusal> {
+    /// Returns the operator's identity in this cluster. Fails if the certificate has expired.
+    pub(crate) fn identity(&self) -> Result<Identity, CliError> {
         let path = self.key_file();
         let file = read(&path)?;
         let (ends, now) = (file.credentials.certificate.not_after_ms(), text::now_ms());
         if ends <= now {
-            let reason = format!("your certificate ended {}", text::distance(ends, now));
+            let reason = format!("your certificate expired {}", text::relative_time(ends, now));
             let help = "have another operator issue a new one ('bulkhead operator issue'), or join with an operator \
-                        ticket; on a manager's machine --socket works without a certificate";
+             join token; on a manager's machine, --socket works without a certificate";
             let place = path.display().to_string();
-            return Err(Refusal::new(Code::CertificateTime, place, reason, help));
+            return Err(CliError::new(Code::CertificateTime, place, reason, help));
         }
-        Identity::new(file.credentials).map_err(|e| damaged(&path, &e.to_string()))
+        Identity::new(file.credentials).map_err(|e| corrupt_key_file(&path, &e.to_string()))
     }
 
-    /// The cluster, and when the operator's certificate ends, in milliseconds.
-    pub(crate) fn subject(&self) -> Result<(ClusterId, i64), Refusal> {
+    /// Returns the cluster id and the expiry of the operator's certificate, in Unix milliseconds.
+    pub(crate) fn subject(&self) -> Result<(ClusterId, i64), CliError> {
         let file = read(&self.key_file())?;
         let ends = file.credentials.certificate.not_after_ms();
         Ok((file.subject().cluster, ends))
     }
 
-    /// Keeps a key with the certificate that the cluster gave for it.
-    pub(crate) fn keep(&self, key: Key, answer: &EnrolResponse) -> Result<(), Refusal> {
-        self.keep_managers(&save(&self.key_file(), key, answer)?)
+    /// Stores a key with the certificate that the cluster issued for it.
+    pub(crate) fn save_credentials(&self, key: Key, response: &EnrollResponse) -> Result<(), CliError> {
+        self.save_managers(&save(&self.key_file(), key, response)?)
     }
 
-    /// Takes up other credentials of the same operator, and gives them.
-    pub(crate) fn replace(&self, credentials: Credentials) -> Result<Arc<Credentials>, Refusal> {
+    /// Stores new credentials of the same operator and returns them.
+    pub(crate) fn replace(&self, credentials: Credentials) -> Result<Arc<Credentials>, CliError> {
         let path = self.key_file();
         let file = read(&path)?;
         let credentials = Arc::new(credentials);
-        let fits = Identity::new(credentials.clone()).map_err(|e| damaged(&path, &e.to_string()))?;
+        let fits = Identity::new(credentials.clone()).map_err(|e| corrupt_key_file(&path, &e.to_string()))?;
         if fits.subject() != file.subject() {
-            return Err(damaged(&path, "the new certificate is another operator's"));
+            return Err(corrupt_key_file(
+                &path,
+                "the new certificate belongs to another operator",
+            ));
         }
         write(&path, credentials.clone(), file.name, file.managers)?;
         Ok(credentials)
     }
 
-    /// Takes over another operator's key file.
-    pub(crate) fn import(&self, from: &Path) -> Result<(), Refusal> {
+    /// Imports an operator's key file.
+    pub(crate) fn import(&self, from: &Path) -> Result<(), CliError> {
         let file = read(from)?;
         if file.subject().role != Role::Operator {
             let (place, reason) = (
                 from.display().to_string(),
-                format!("it is the key of a {}", file.subject().role),
+                format!("the file contains the key of a {}", file.subject().role),
             );
             let help = "import a file that 'bulkhead operator issue -o' wrote";
-            return Err(Refusal::new(Code::BadField, place, reason, help));
+            return Err(CliError::new(Code::BadField, place, reason, help));
         }
-        self.keep_managers(&write(
+        self.save_managers(&write(
             &self.key_file(),
             file.credentials,
             file.name,
@@ -80,20 +83,25 @@ impl Context {
         )?)
     }
 
-    /// Becomes an operator with a ticket.
-    pub(crate) async fn enrol(
+    /// Enrolls as an operator with a join token.
+    pub(crate) async fn enroll(
         &self,
-        ticket: &str,
+        join_token: &str,
         addresses: Vec<String>,
         name: String,
         progress: &mut Progress<'_>,
-    ) -> Result<(), Refusal> {
-        let ticket = ticket.parse().map_err(|e: TicketError| {
-            Refusal::new(Code::BadTicket, "ticket", e.to_string(), "copy the whole ticket")
+    ) -> Result<(), CliError> {
+        let join_token = join_token.parse().map_err(|e: JoinTokenError| {
+            CliError::new(
+                Code::BadJoinToken,
+                "join token",
+                e.to_string(),
+                "copy the whole token",
+            )
         })?;
-        let enrolment = Enrolment {
+        let enrollment = JoinOptions {
             require_name: false,
-            ticket,
+            join_token,
             addresses: addresses.clone(),
             role: Role::Operator,
             description: Default::default(),
@@ -101,21 +109,21 @@ impl Context {
             advertise: String::new(),
             name,
         };
-        let (sender, mut steps) = mpsc::channel(STEPS);
-        let mut checklist = Checklist::default();
+        let (sender, mut steps) = mpsc::channel(STEP_QUEUE_LEN);
+        let mut checklist = JoinChecklist::default();
         let shown = async {
             while let Some(step) = steps.recv().await {
-                checklist.take(&step, &mut |step: &str, line: &str| progress.set(step, line));
+                checklist.record(&step, &mut |step: &str, line: &str| progress.set(step, line));
             }
         };
         let clock = SystemClock::start();
-        let attempts = Attempts::default();
-        let joined = Box::pin(join::enrol(enrolment, &attempts, &clock, sender));
+        let attempts = JoinAttempts::default();
+        let joined = Box::pin(join::enroll(enrollment, &attempts, &clock, sender));
         let (joined, ()) = tokio::join!(joined, shown);
-        let joined = joined.map_err(|e| Refusal::new(e.code(), "operator join", e.to_string(), e.hint()))?;
+        let joined = joined.map_err(|e| CliError::new(e.code(), "operator join", e.to_string(), e.hint()))?;
         let credentials = Arc::new(joined.credentials);
         let managers = write(&self.key_file(), credentials, joined.name, joined.managers)?;
-        self.keep_managers(if managers.is_empty() {
+        self.save_managers(if managers.is_empty() {
             &addresses
         } else {
             &managers
@@ -123,26 +131,26 @@ impl Context {
     }
 }
 
-/// Writes a key with the certificate that the cluster gave for it; answers the managers' addresses.
-pub(crate) fn save(path: &Path, key: Key, answer: &EnrolResponse) -> Result<Vec<String>, Refusal> {
+/// Writes a key with the certificate that the cluster issued for it. Returns the managers' addresses.
+pub(crate) fn save(path: &Path, key: Key, response: &EnrollResponse) -> Result<Vec<String>, CliError> {
     let refuse = |reason: String| {
-        let help = "the manager's log says more; check that program and manager are of one version";
-        Refusal::new(Code::WrongPeer, "certificate", reason, help)
+        let help = "see the manager's log; check that the CLI and the manager have the same version";
+        CliError::new(Code::WrongPeer, "certificate", reason, help)
     };
-    let certificate = Certificate::from_der(&answer.certificate).map_err(|e| refuse(e.to_string()))?;
-    let bundle = Bundle::from_ders(answer.roots.clone()).map_err(|e| refuse(e.to_string()))?;
+    let certificate = Certificate::from_der(&response.certificate).map_err(|e| refuse(e.to_string()))?;
+    let bundle = Bundle::from_ders(response.roots.clone()).map_err(|e| refuse(e.to_string()))?;
     let credentials = Credentials {
         key,
         certificate,
-        chain: answer.chain.clone(),
+        chain: response.chain.clone(),
         bundle,
     };
-    let (name, managers) = (answer.name.clone(), answer.managers.clone());
+    let (name, managers) = (response.name.clone(), response.managers.clone());
     write(path, Arc::new(credentials), name, managers)
 }
 
-fn read(path: &Path) -> Result<KeyFile, Refusal> {
-    KeyFile::load(path).map_err(|e| damaged(path, &e.to_string()))
+fn read(path: &Path) -> Result<KeyFile, CliError> {
+    KeyFile::load(path).map_err(|e| corrupt_key_file(path, &e.to_string()))
 }
 
 fn write(
@@ -150,7 +158,7 @@ fn write(
     credentials: Arc<Credentials>,
     name: String,
     managers: Vec<ManagerAddress>,
-) -> Result<Vec<String>, Refusal> {
+) -> Result<Vec<String>, CliError> {
     let addresses = managers
         .iter()
         .map(|m| m.address.clone())
@@ -168,7 +176,7 @@ fn write(
     Ok(addresses)
 }
 
-fn damaged(path: &Path, reason: &str) -> Refusal {
-    let help = "make the context again: 'bulkhead context rm', then 'operator join' or 'context import'";
-    Refusal::new(Code::Unreadable, path.display().to_string(), reason, help)
+fn corrupt_key_file(path: &Path, reason: &str) -> CliError {
+    let help = "recreate the context: 'bulkhead context rm', then 'operator join' or 'context import'";
+    CliError::new(Code::Unreadable, path.display().to_string(), reason, help)
 }

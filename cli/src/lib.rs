@@ -1,7 +1,7 @@
-//! The `bulkhead` command: what an operator types, and what it answers.
+//! The `bulkhead` command-line client.
 //!
-//! Results go to stdout, everything else to stderr; the exit code says how it ended ([`Exit`]) and each refusal
-//! carries a stable code ([`Code`]). What decides is pure and tested without a cluster.
+//! Results go to stdout and everything else to stderr. The exit code reports the outcome ([`Exit`]), and each
+//! error carries a stable code ([`Code`]). The decision logic is pure and tested without a cluster.
 
 pub mod command;
 pub mod complete;
@@ -50,4 +50,4 @@ mod task;
 mod volume;
 mod wait;
 
-pub use refusal::{Code, Exit, Refusal};
+pub use refusal::{CliError, Code, Exit};

@@ -5,16 +5,18 @@ use std::process::ExitCode;
 use bulkhead_cli::command::{CommandLine, run};
 use clap::Parser;
 
-/// Memory is wiped when it is freed: a secret passes through buffers of TLS, HTTP/2 and protobuf that no type of ours owns.
+/// Zeroizes memory when it is freed, because secrets pass through TLS, HTTP/2 and protobuf buffers that we do
+/// not own.
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
     zeroizing_alloc::ZeroAlloc(std::alloc::System);
 
 fn main() -> ExitCode {
-    bulkhead_cli::complete::answer();
-    if let Err(error) = bulkhead_cli::scrub::ticket(std::env::args_os()) {
+    bulkhead_cli::complete::complete_if_requested();
+    if let Err(error) = bulkhead_cli::scrub::hide_join_token(std::env::args_os()) {
         eprintln!(
-            "bulkhead: cannot restart itself to hide the ticket from its command line: {error}; use --ticket-file"
+            "bulkhead: cannot re-execute to hide the join token from the command line: {error}; use \
+             --token-file"
         );
         return ExitCode::FAILURE;
     }

@@ -1,18 +1,18 @@
-//! What a service mounts: `--volume`, `--mount`, `--tmpfs` and `--device`, as people write them for Docker.
+//! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{HostFolder, ServiceSpec, TmpfsMount, VolumeMount};
+use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
 
-use crate::field::{plain_path, refuse};
+use crate::field::{field_error, validate_mount_path};
 use crate::quantity::size;
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
-const VOLUME: &str =
-    "write NAME:/path or NAME:/path:ro; a path alone is a folder that is deleted with its task";
-const MOUNT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
+const VOLUME_HINT: &str =
+    "use NAME:/path or NAME:/path:ro; a path alone is an anonymous volume that is deleted with its task";
+const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
-/// Stands in a volume's name for the number of the replica.
+/// Placeholder for the replica's slot number in a volume name.
 pub(crate) const SLOT: &str = "{{.Task.Slot}}";
 
 /// One `--mount`.
@@ -20,7 +20,7 @@ pub(crate) const SLOT: &str = "{{.Task.Slot}}";
 pub(crate) enum Mount {
     Volume(VolumeMount),
     Tmpfs(TmpfsMount),
-    Host(HostFolder),
+    Host(BindMount),
 }
 
 impl Mount {
@@ -33,47 +33,52 @@ impl Mount {
     }
 
     pub(crate) fn host(source: &str, path: &str, read_only: bool) -> Self {
-        Self::Host(HostFolder {
+        Self::Host(BindMount {
             source: source.to_owned(),
             path: path.to_owned(),
             read_only,
         })
     }
 
-    /// Adds it to what tasks have, in place of what was there.
+    /// Adds the mount to `spec`, replacing any mount at the same path.
     pub(crate) fn add_to(self, spec: &mut ServiceSpec) {
         let path = match &self {
-            Mount::Volume(it) => &it.path,
-            Mount::Tmpfs(it) => &it.path,
-            Mount::Host(it) => &it.path,
+            Mount::Volume(mount) => &mount.path,
+            Mount::Tmpfs(mount) => &mount.path,
+            Mount::Host(mount) => &mount.path,
         };
         clear(spec, path);
         match self {
-            Mount::Volume(it) => spec.volumes.push(it),
-            Mount::Tmpfs(it) => spec.tmpfs.push(it),
-            Mount::Host(it) => spec.host_folders.push(it),
+            Mount::Volume(mount) => spec.volumes.push(mount),
+            Mount::Tmpfs(mount) => spec.tmpfs.push(mount),
+            Mount::Host(mount) => spec.bind_mounts.push(mount),
         }
     }
 }
 
-/// Takes away what tasks have at this path.
+/// Removes any mount at `path` from `spec`.
 pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
-    spec.volumes.retain(|it| it.path != path);
-    spec.tmpfs.retain(|it| it.path != path);
-    spec.host_folders.retain(|it| it.path != path);
+    spec.volumes.retain(|mount| mount.path != path);
+    spec.tmpfs.retain(|mount| mount.path != path);
+    spec.bind_mounts.retain(|mount| mount.path != path);
 }
 
-/// A folder of the host, which the cluster has to grant.
-fn of_host(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, Refusal> {
-    const HELP: &str = "a folder of the host needs an absolute path, like /srv/media; for storage that the cluster manages, name a volume: NAME:/path";
+/// Validates a bind mount, which requires a grant.
+fn bind_mount(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
+    const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
+     a volume: NAME:/path";
     if source != "/" {
-        plain_path(place, source, HELP)?;
+        validate_mount_path(place, source, HELP)?;
     }
-    Ok(Mount::host(source, &plain_path(place, path, HELP)?, read_only))
+    Ok(Mount::host(
+        source,
+        &validate_mount_path(place, path, HELP)?,
+        read_only,
+    ))
 }
 
-/// Reads `NAME:/path`, with `:ro` or `:rw`, or `/path`.
-pub(crate) fn volume(text: &str) -> Result<Mount, Refusal> {
+/// Parses `NAME:/path`, optionally with `:ro` or `:rw`, or `/path`.
+pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
     let place = "volume";
     let parts: Vec<&str> = text.split(':').collect();
     let (source, path, options) = match parts[..] {
@@ -81,40 +86,52 @@ pub(crate) fn volume(text: &str) -> Result<Mount, Refusal> {
         [path, options] if path.starts_with('/') && !options.starts_with('/') => ("", path, options),
         [source, path] => (source, path, ""),
         [source, path, options] => (source, path, options),
-        _ => return Err(refuse(place, format!("'{text}' has too many parts"), VOLUME)),
+        _ => {
+            return Err(field_error(
+                place,
+                format!("'{text}' has too many parts"),
+                VOLUME_HINT,
+            ));
+        }
     };
     let read_only = match options {
         "" | "rw" => false,
         "ro" => true,
-        other => return Err(refuse(place, format!("'{other}' is neither ro nor rw"), VOLUME)),
+        other => {
+            return Err(field_error(
+                place,
+                format!("'{other}' is neither ro nor rw"),
+                VOLUME_HINT,
+            ));
+        }
     };
     if source.starts_with(['/', '.', '~']) {
-        return of_host(place, source, path, read_only);
+        return bind_mount(place, source, path, read_only);
     }
     Ok(Mount::volume(
         source,
-        &plain_path(place, path, VOLUME)?,
+        &validate_mount_path(place, path, VOLUME_HINT)?,
         read_only,
     ))
 }
 
-/// Reads `/path` or `/path:size=64m`.
-pub(crate) fn tmpfs(text: &str) -> Result<Mount, Refusal> {
+/// Parses `/path` or `/path:size=64m`.
+pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
     let help = "write an absolute path, like /cache or /cache:size=64m";
     let (path, option) = text.split_once(':').unwrap_or((text, ""));
-    let path = plain_path("tmpfs", path, help)?;
+    let path = validate_mount_path("tmpfs", path, help)?;
     let size_bytes = match option.strip_prefix("size=") {
         Some(text) => size(text)?,
         None if option.is_empty() => limits::TASK_TMP_BYTES,
-        None => return Err(refuse("tmpfs", format!("'{option}' is not an option"), help)),
+        None => return Err(field_error("tmpfs", format!("'{option}' is not an option"), help)),
     };
     Ok(Mount::Tmpfs(TmpfsMount { path, size_bytes }))
 }
 
-/// Reads `type=volume,source=NAME,target=/path,readonly` and its like.
-pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
+/// Parses a `--mount` value such as `type=volume,source=NAME,target=/path,readonly`.
+pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
     let place = "mount";
-    let wrong = |reason| refuse(place, reason, MOUNT);
+    let wrong = |reason| field_error(place, reason, MOUNT_HINT);
     let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
     for part in text.split(',') {
         match part.split_once('=').unwrap_or((part, "true")) {
@@ -124,15 +141,15 @@ pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
             ("readonly" | "ro", "true" | "1") => read_only = true,
             ("readonly" | "ro", "false" | "0") => read_only = false,
             ("tmpfs-size", value) => size = Some(value),
-            _ => return Err(wrong(format!("'{part}' is not understood"))),
+            _ => return Err(wrong(format!("unknown option '{part}'"))),
         }
     }
     match kind {
         "volume" if size.is_none() => {
-            let path = plain_path(place, target, MOUNT)?;
+            let path = validate_mount_path(place, target, MOUNT_HINT)?;
             if source.starts_with(['/', '.', '~']) {
-                let reason = format!("'{source}' is a path, and no volume's name");
-                return Err(refuse(place, reason, "for a folder of the host write type=bind"));
+                let reason = format!("'{source}' is a path, not a volume name");
+                return Err(field_error(place, reason, "use type=bind for a host directory"));
             }
             Ok(Mount::volume(source, &path, read_only))
         }
@@ -140,15 +157,15 @@ pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
             let size = size.map_or_else(String::new, |size| format!(":size={size}"));
             tmpfs(&format!("{target}{size}"))
         }
-        "bind" if size.is_none() => of_host(place, source, target, read_only),
+        "bind" if size.is_none() => bind_mount(place, source, target, read_only),
         "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes the options of two types"))),
-        other => Err(wrong(format!("there is no type '{other}'"))),
+        other => Err(wrong(format!("unknown mount type '{other}'"))),
     }
 }
 
-/// Reads `/dev/ttyUSB0`, with another path in the tasks or rights behind it, as for Docker.
+/// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
 pub(crate) fn device(text: &str) -> Result<Mount, String> {
-    const HELP: &str = "write /dev/NAME, /dev/NAME:/dev/OTHER, or with :r for one that is only read";
+    const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
     let (mut source, mut path, mut read_only) = (None, None, false);
     for part in text.split(':') {
         match part {
@@ -176,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_as_for_docker() {
+    fn volume_flag_uses_docker_syntax() {
         for (text, want) in [
             ("data:/data", of("data", "/data", false)),
             ("db_data:/var/lib/db:ro", of("db_data", "/var/lib/db", true)),
@@ -189,18 +206,18 @@ mod tests {
             assert_eq!(volume(text), Ok(Mount::Volume(want)), "{text}");
         }
         for (text, part) in [
-            ("./x:/srv", "not a plain absolute path"),
-            ("~/x:/srv", "not a plain absolute path"),
-            ("/srv/../etc:/srv", "not a plain absolute path"),
-            ("data:data", "not a plain absolute path"),
-            ("data:/", "not a plain absolute path"),
-            ("data:/a/../b", "not a plain absolute path"),
+            ("./x:/srv", "not a normalized absolute path"),
+            ("~/x:/srv", "not a normalized absolute path"),
+            ("/srv/../etc:/srv", "not a normalized absolute path"),
+            ("data:data", "not a normalized absolute path"),
+            ("data:/", "not a normalized absolute path"),
+            ("data:/a/../b", "not a normalized absolute path"),
             ("data:/a:z", "neither ro nor rw"),
             ("a:/b:ro:c", "too many parts"),
-            ("", "not a plain absolute path"),
+            ("", "not a normalized absolute path"),
         ] {
-            let refused = volume(text).expect_err(text).to_string();
-            assert!(refused.contains(part), "{text}: {refused}");
+            let error = volume(text).expect_err(text).to_string();
+            assert!(error.contains(part), "{text}: {error}");
         }
     }
 
@@ -211,7 +228,9 @@ mod tests {
             size_bytes: 1 << 20,
         };
         assert_eq!(tmpfs("/cache:size=1m"), Ok(Mount::Tmpfs(want)));
-        assert!(matches!(tmpfs("/var/x"), Ok(Mount::Tmpfs(it)) if it.size_bytes == limits::TASK_TMP_BYTES));
+        assert!(
+            matches!(tmpfs("/var/x"), Ok(Mount::Tmpfs(mount)) if mount.size_bytes == limits::TASK_TMP_BYTES)
+        );
         for bad in [
             "",
             "/",
@@ -227,8 +246,8 @@ mod tests {
     }
 
     #[test]
-    fn devices_as_for_docker() {
-        let of = |path: &str, read_only| HostFolder {
+    fn device_flag_uses_docker_syntax() {
+        let of = |path: &str, read_only| BindMount {
             source: "/dev/a".into(),
             path: path.into(),
             read_only,
@@ -254,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_as_for_docker() {
+    fn mount_flag_uses_docker_syntax() {
         for (text, want) in [
             ("type=volume,source=data,target=/data", of("data", "/data", false)),
             ("src=data,dst=/data,readonly", of("data", "/data", true)),
@@ -263,7 +282,7 @@ mod tests {
             assert_eq!(mount(text), Ok(Mount::Volume(want)), "{text}");
         }
         let host = |source: &str, read_only| {
-            Mount::Host(HostFolder {
+            Mount::Host(BindMount {
                 source: source.into(),
                 path: "/media".into(),
                 read_only,
@@ -280,18 +299,18 @@ mod tests {
             Ok(Mount::Tmpfs(memory))
         );
         for (text, part) in [
-            ("type=volume,source=/srv,target=/srv", "no volume's name"),
-            ("type=bind,source=srv,target=/srv", "not a plain absolute path"),
-            ("type=npipe,target=/x", "no type 'npipe'"),
-            ("type=volume,source=a,target=/x,tmpfs-size=1m", "two types"),
-            ("type=volume,source=a", "not a plain absolute path"),
+            ("type=volume,source=/srv,target=/srv", "not a volume name"),
             (
-                "source=a,target=/x,colour=blue",
-                "'colour=blue' is not understood",
+                "type=bind,source=srv,target=/srv",
+                "not a normalized absolute path",
             ),
+            ("type=npipe,target=/x", "unknown mount type 'npipe'"),
+            ("type=volume,source=a,target=/x,tmpfs-size=1m", "two types"),
+            ("type=volume,source=a", "not a normalized absolute path"),
+            ("source=a,target=/x,colour=blue", "unknown option 'colour=blue'"),
         ] {
-            let refused = mount(text).expect_err(text).to_string();
-            assert!(refused.contains(part), "{text}: {refused}");
+            let error = mount(text).expect_err(text).to_string();
+            assert!(error.contains(part), "{text}: {error}");
         }
     }
 }

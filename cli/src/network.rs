@@ -1,30 +1,30 @@
-//! `network`: manages networks. Services in the same network may call each other.
+//! `network`: manages networks. Services in the same network may connect to each other.
 
 use bulkhead_proto::object::Stored as _;
-use bulkhead_proto::wire::{Label, Listed, Network};
+use bulkhead_proto::wire::{Label, ListItem, Network};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::field;
-use crate::noun::{self, Known, Named, Shown};
+use crate::noun::{self, Identify, Printable, Selectors};
 use crate::output::{Filters, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 use crate::secret::name;
 
-/// What can be done with networks.
+/// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Services of one network may call each other on every port, by their names. A stack file brings networks of its own; \
-                        one that is made here can be named by several stacks, as 'external: true'."
+    after_help = "Services in the same network can connect to each other by name, on any port. A stack file defines \
+     its own networks; a network created here can be shared by several stacks with 'external: true'."
 )]
-pub(crate) enum NetworkVerb {
-    /// Makes a network
+pub(crate) enum NetworkCommand {
+    /// Create a network
     Create {
-        /// Its name
+        /// Name of the network
         #[arg(value_parser = name)]
         name: String,
-        /// A label, key=value
+        /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
         /// Accepted for compatibility with Docker: there is one kind of network
@@ -34,19 +34,19 @@ pub(crate) enum NetworkVerb {
         #[arg(long, hide = true)]
         attachable: bool,
     },
-    /// Lists the networks, and who is in them
+    /// List networks and their services
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows networks in detail
-    Inspect(Named<Network>),
-    /// Removes networks that no service is in
+    /// Show detailed information on networks
+    Inspect(Selectors<Network>),
+    /// Remove networks that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Named<Network>),
+    Rm(Selectors<Network>),
 }
 
-pub(crate) async fn run(verb: NetworkVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        NetworkVerb::Create { name, label, .. } => {
+        NetworkCommand::Create { name, label, .. } => {
             let network = Network {
                 id: text::new_id().to_vec(),
                 name,
@@ -56,23 +56,25 @@ pub(crate) async fn run(verb: NetworkVerb, app: &mut App<'_>) -> Result<(), Refu
             let id = app.connect()?.create(network).await?;
             app.print_id(&id)
         }
-        NetworkVerb::Ls(filters) => noun::ls::<Network>(app, &filters).await,
-        NetworkVerb::Inspect(it) => noun::inspect::<Network>(app, &it.selectors).await,
-        NetworkVerb::Rm(it) => noun::rm(app, Network::ABOUT, &it.selectors, false, Known::ByName).await,
+        NetworkCommand::Ls(filters) => noun::ls::<Network>(app, &filters).await,
+        NetworkCommand::Inspect(args) => noun::inspect::<Network>(app, &args.selectors).await,
+        NetworkCommand::Rm(args) => {
+            noun::rm(app, Network::ABOUT, &args.selectors, false, Identify::ByName).await
+        }
     }
 }
 
-impl Shown for Network {
+impl Printable for Network {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SERVICES"];
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
-    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
         let id = app.id_cell(&text::id(&self.id));
         vec![id, self.name.clone(), more.services.join(" ")]
     }
 
-    fn json(&self, more: &Listed) -> Value {
+    fn json(&self, more: &ListItem) -> Value {
         let own = json!({ "stack": self.stack, "services": more.services });
-        noun::labelled(self, &self.name, &self.labels, own)
+        noun::with_common_fields(self, &self.name, &self.labels, own)
     }
 }

@@ -4,31 +4,31 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// Makes a file that is not there yet, mode 0600. Called before what it is to hold is made, so that this cannot be lost
-/// for want of a place.
-pub(crate) fn claim(path: &Path) -> Result<File, Refusal> {
+/// Creates a new file with mode 0600. Call this before generating the content, so that the content cannot be
+/// lost because the path is unwritable.
+pub(crate) fn create_private(path: &Path) -> Result<File, CliError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     options.open(path).map_err(|error| unwritable(path, &error))
 }
 
-/// The folder that a path is in.
-pub(crate) fn folder_of(path: &Path) -> &Path {
-    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+/// Returns the directory that contains `path`.
+pub(crate) fn parent_directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))
 }
 
-/// A file that cannot be written.
-pub(crate) fn unwritable(path: &Path, error: &std::io::Error) -> Refusal {
+/// Returns the error for a file that cannot be written.
+pub(crate) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
     let place = path.display().to_string();
-    let help = "name a new file in a writable folder with -o";
-    Refusal::new(Code::Unwritable, place, error.to_string(), help)
+    let help = "use -o to name a new file in a writable directory";
+    CliError::new(Code::Unwritable, place, error.to_string(), help)
 }
 
-/// Removes a file that was claimed and is of no use.
-pub(crate) fn give_up(path: &Path) {
-    // It was made for this alone; what stays is empty or worthless, and in the way of the next try, which says so.
+/// Removes a file from [`create_private`] that is no longer needed.
+pub(crate) fn discard(path: &Path) {
+    // Best effort: a leftover file is empty or useless, and the next attempt reports that it exists.
     let _ = std::fs::remove_file(path);
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, Kind, Label, ListRequest, Listed,
-    Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState, Ticket,
+    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, ListItem,
+    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState,
     UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
@@ -18,18 +18,18 @@ use serde_json::{Value, json};
 
 pub(crate) use self::machine::Machine;
 use crate::app::App;
-use crate::connection::{Connection, Control, Patience, removal};
+use crate::connection::{Connection, Control, RequestTimeouts, removal};
 use crate::field;
 use crate::host::ssh;
-use crate::noun::{self, Named};
+use crate::noun::{self, Selectors};
 use crate::output::{Filters, Format, Listing, Row, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 use crate::secret;
 use crate::task;
-use crate::wait::{self, Waiting};
+use crate::wait::{self, WaitOptions};
 
-/// The name of what a worker tells of a feature that its machine lacks.
-const FALLBACK: &str = "fallback";
+/// Name of the feature entries with which a worker reports that its machine lacks something.
+const FALLBACK_FEATURE: &str = "fallback";
 
 /// The columns of `node ls`.
 const HEADERS: [&str; 11] = [
@@ -46,15 +46,15 @@ const HEADERS: [&str; 11] = [
     "VERSION",
 ];
 
-/// What can be done with nodes.
+/// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NodeVerb {
-    /// Adds a server to the cluster through ssh
+pub(crate) enum NodeCommand {
+    /// Add a server to the cluster over ssh
     Add(ssh::AddOptions),
-    /// Lists the nodes
+    /// List nodes
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Lists the tasks of nodes, ended ones too
+    /// List the tasks of nodes, including stopped tasks
     Ps {
         /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "NODE")]
@@ -62,86 +62,88 @@ pub(crate) enum NodeVerb {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows nodes in detail
+    /// Show detailed information on nodes
     Inspect {
         /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Also shows which secrets they hold or held, and why
+        /// Also show which secrets the nodes hold or held, and why
         #[arg(long)]
         exposure: bool,
     },
-    /// Changes a node's labels, or clears the alarm about a manager's clone
+    /// Update a node's labels or availability, or clear a manager's clone alarm
     Update(Update),
-    /// Takes the tasks off nodes, gives them no new ones, and waits until the tasks are gone
-    Drain(Waited),
-    /// Gives nodes no new tasks
-    Pause(Named<Node>),
-    /// Lets nodes receive new tasks again
-    Activate(Named<Node>),
-    /// Cuts off nodes that are not trusted any more, and lists the secrets that they held
+    /// Move all tasks off nodes, schedule no new ones there, and wait until the tasks have stopped
+    Drain(NodesAndWait),
+    /// Stop scheduling new tasks on nodes
+    Pause(Selectors<Node>),
+    /// Resume scheduling tasks on nodes
+    Activate(Selectors<Node>),
+    /// Quarantine untrusted nodes, and list the secrets that they held
     Quarantine {
         #[command(flatten)]
-        which: Named<Node>,
-        /// Allows it for a voting manager that is lost for good
+        which: Selectors<Node>,
+        /// Allow quarantining a voting manager that is permanently lost
         #[arg(long)]
         force: bool,
-        /// Quarantines only the worker of a machine that is also a manager
+        /// Quarantine only the worker of a machine that is also a manager
         #[arg(long)]
         worker_only: bool,
     },
-    /// Makes nodes managers, and waits until they vote
+    /// Promote nodes to managers, and wait until they are voters
     Promote {
         #[command(flatten)]
-        nodes: Waited,
-        /// Starts a manager on this server through ssh, for a node that runs only a worker
+        nodes: NodesAndWait,
+        /// Start a manager on this server over ssh, for a node that runs only a worker
         #[arg(long, value_name = "[USER@]HOST", value_parser = crate::host::ssh::destination)]
         ssh: Option<String>,
     },
-    /// Turns a manager into a standby, and renews the key ring and the root that it had access to
+    /// Demote a manager to a standby, and rotate the key ring and the root CA that it had access to
     Demote {
         /// Name or id; the first 12 characters of an id are enough
         node: String,
-        /// Renews nothing: the machine is trusted to keep no copy of what it could open
+        /// Skip key rotation: trust the machine to keep no copy of what it could decrypt
         #[arg(long)]
         clean: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Admits machines that wait for approval
-    Approve(Applicants),
-    /// Rejects machines that wait for approval
-    Reject(Applicants),
-    /// Removes machines from the cluster permanently. A drained machine that is also a manager is demoted first
+    /// Approve pending join requests
+    Approve(PendingNodes),
+    /// Reject pending join requests
+    Reject(PendingNodes),
+    /// Remove machines from the cluster permanently. A drained machine that is also a manager is demoted
+    /// first
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
-        which: Named<Node>,
-        /// Removes a node even if it is ready
+        which: Selectors<Node>,
+        /// Remove a node even if it is ready
         #[arg(long)]
         force: bool,
-        /// Keeps the key ring and the root; only for a manager whose disk nobody else could read
+        /// Do not rotate the key ring and the root CA; only for a manager whose disk no third party could
+        /// read
         #[arg(long)]
         clean: bool,
-        /// Removes only the worker of a machine that is also a manager
+        /// Remove only the worker of a machine that is also a manager
         #[arg(long)]
         worker_only: bool,
     },
 }
 
-/// Nodes whose change takes a while.
+/// Arguments of a node command that waits for completion.
 #[derive(Debug, Args)]
-pub(crate) struct Waited {
+pub(crate) struct NodesAndWait {
     #[command(flatten)]
-    which: Named<Node>,
+    which: Selectors<Node>,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-/// Machines that wait for approval.
+/// Machines whose join is pending approval.
 #[derive(Debug, Args)]
-pub(crate) struct Applicants {
-    /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key will do
+pub(crate) struct PendingNodes {
+    /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key are enough
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -151,16 +153,17 @@ pub(crate) struct Applicants {
 pub(crate) struct Update {
     /// Name or id; the first 12 characters of an id are enough
     node: String,
-    /// Sets a label, key=value
+    /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label_add: Vec<Label>,
-    /// Removes a label
+    /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// active, pause or drain
+    /// Set the availability: active, pause or drain
     #[arg(long, value_parser = availability)]
     availability: Option<Availability>,
-    /// Clears a manager's alarm, once the copy of its superseded key was found or proved to be an old backup
+    /// Clear a manager's clone alarm, once the copy of its superseded key has been found or identified as an
+    /// old backup
     #[arg(long)]
     clear_alarm: bool,
 }
@@ -170,16 +173,16 @@ fn availability(text: &str) -> Result<Availability, String> {
         "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
-        _ => Err("one of active, pause, drain".into()),
+        _ => Err("expected one of active, pause, drain".into()),
     }
 }
 
-pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: NodeCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        NodeVerb::Add(options) => Box::pin(ssh::add(options, app)).await,
-        NodeVerb::Ls(filters) => ls(app, &filters).await,
-        NodeVerb::Ps { nodes, filters } => task::of_nodes(app, nodes, &filters).await,
-        NodeVerb::Inspect { nodes, exposure } => {
+        NodeCommand::Add(options) => Box::pin(ssh::add(options, app)).await,
+        NodeCommand::Ls(filters) => ls(app, &filters).await,
+        NodeCommand::Ps { nodes, filters } => task::print_for_nodes(app, nodes, &filters).await,
+        NodeCommand::Inspect { nodes, exposure } => {
             let mut connection = app.connect()?;
             let status = connection.status().await?;
             let mut found = Vec::new();
@@ -193,7 +196,7 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
             }
             app.inspect(&found)
         }
-        NodeVerb::Update(update) => {
+        NodeCommand::Update(update) => {
             let request = UpdateNodeRequest {
                 availability: update.availability.unwrap_or_default().into(),
                 label_add: update.label_add,
@@ -201,23 +204,27 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
                 clear_alarm: update.clear_alarm,
                 ..Default::default()
             };
-            change(app, &[update.node], request).await
+            update_nodes(app, &[update.node], request).await
         }
-        NodeVerb::Drain(options) => drain(app, options).await,
-        NodeVerb::Pause(which) => change(app, &which.selectors, making(Availability::Pause)).await,
-        NodeVerb::Activate(which) => change(app, &which.selectors, making(Availability::Active)).await,
-        NodeVerb::Quarantine {
+        NodeCommand::Drain(options) => drain(app, options).await,
+        NodeCommand::Pause(which) => {
+            update_nodes(app, &which.selectors, availability_update(Availability::Pause)).await
+        }
+        NodeCommand::Activate(which) => {
+            update_nodes(app, &which.selectors, availability_update(Availability::Active)).await
+        }
+        NodeCommand::Quarantine {
             which,
             force,
             worker_only,
         } => quarantine(app, which.selectors, force, worker_only).await,
-        NodeVerb::Promote { nodes, ssh } => {
+        NodeCommand::Promote { nodes, ssh } => {
             role::promote(app, nodes.which.selectors, ssh, nodes.waiting).await
         }
-        NodeVerb::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
-        NodeVerb::Approve(it) => judge(app, it.nodes, NodeChange::Approve).await,
-        NodeVerb::Reject(it) => judge(app, it.nodes, NodeChange::Reject).await,
-        NodeVerb::Rm {
+        NodeCommand::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
+        NodeCommand::Approve(args) => decide_pending_joins(app, args.nodes, NodeChange::Approve).await,
+        NodeCommand::Reject(args) => decide_pending_joins(app, args.nodes, NodeChange::Reject).await,
+        NodeCommand::Rm {
             which,
             force,
             clean,
@@ -226,40 +233,42 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
     }
 }
 
-/// The secrets that a node holds or held.
-async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, Refusal> {
+/// Returns the secrets that a node holds or held.
+async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, CliError> {
     let place = format!("node {node}");
     let node = node.to_owned();
     let secret = String::new();
     let request = GetExposureRequest { node, secret };
-    let exposure = connection.ask(&place, request, Control::get_exposure).await?;
+    let exposure = connection.query(&place, request, Control::get_exposure).await?;
     Ok(exposure.secrets)
 }
 
-/// A manager could open everything: what the cluster does about that, and what is left to do.
-async fn exposed_by_manager(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
-    app.say("the other managers no longer accept it; its host keeps a copy of the state until it is wiped");
-    app.say(
-        "it could open every secret and the root's key: the key ring and the root are renewed by themselves",
+/// Tells the user what a former manager could decrypt, what the cluster does about it, and what remains to be
+/// done.
+async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    app.info("the other managers no longer accept it; its host keeps a copy of the state until it is wiped");
+    app.info(
+        "it could decrypt every secret and the root key: the key ring and the root CA are rotated \
+         automatically",
     );
-    app.say("('bulkhead cluster status' and 'bulkhead cluster ca status' show how far)");
+    app.info("('bulkhead cluster status' and 'bulkhead cluster ca status' show the progress)");
     let secrets: Vec<Secret> = connection.all().await?;
     if !secrets.is_empty() {
-        let names = Vec::from_iter(secrets.into_iter().map(|it| it.name)).join(", ");
-        app.say(&format!(
+        let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
+        app.info(&format!(
             "if the host cannot be trusted, change these secrets at their source: {names}"
         ));
     }
     Ok(())
 }
 
-/// Changes what a node is to the cluster; its id.
-async fn tell(
+/// Changes a node's role or membership, and returns its id.
+async fn send_node_change(
     connection: &mut Connection,
     selector: &str,
     change: NodeChange,
     (force, clean): (bool, bool),
-) -> Result<String, Refusal> {
+) -> Result<String, CliError> {
     let request = NodeRequest {
         request_id: text::new_id().to_vec(),
         change: change.into(),
@@ -268,30 +277,34 @@ async fn tell(
         clean,
     };
     let place = format!("node {selector}");
-    // Whoever is let in gets a certificate.
-    let changed = connection.change_within(Patience::SIGNING, &place, request, Control::change_node);
+    // Admitting a node issues a certificate.
+    let changed = connection.change_within(RequestTimeouts::SIGNING, &place, request, Control::change_node);
     Ok(text::id(&changed.await?.id))
 }
 
-/// Lets those in who wait for approval, or turns them away.
-async fn judge(app: &mut App<'_>, nodes: Vec<String>, change: NodeChange) -> Result<(), Refusal> {
+/// Approves or rejects pending joins.
+async fn decide_pending_joins(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    change: NodeChange,
+) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     for selector in nodes {
-        let id = tell(&mut connection, &selector, change, (false, false)).await?;
+        let id = send_node_change(&mut connection, &selector, change, (false, false)).await?;
         app.print(&format!("{id}\n"))?;
     }
     Ok(())
 }
 
-/// Removes nodes for ever, and says what they may still know.
+/// Removes nodes permanently, and reports which keys they may still have.
 async fn remove(
     app: &mut App<'_>,
     nodes: Vec<String>,
     force: bool,
     clean: bool,
     worker_only: bool,
-) -> Result<(), Refusal> {
-    app.confirm(&format!("Remove {} for ever?", nodes.join(", ")))?;
+) -> Result<(), CliError> {
+    app.confirm(&format!("Permanently remove {}?", nodes.join(", ")))?;
     let mut connection = app.connect()?;
     for selector in nodes {
         let place = format!("node {selector}");
@@ -313,59 +326,64 @@ async fn remove(
         app.print_id(&node.id)?;
         match (is_demoted || machine.manager().role() == Role::Manager, clean) {
             (false, _) => {}
-            (true, true) => app.say(
-                "nothing is renewed: whoever has its disk and its key file can still open every secret and the root's key",
+            (true, true) => app.info(
+                "no keys are rotated: anyone with its disk and its key file can still decrypt every \
+                 secret and the root key",
             ),
-            (true, false) => exposed_by_manager(&mut connection, app).await?,
+            (true, false) => report_manager_exposure(&mut connection, app).await?,
         }
     }
     Ok(())
 }
 
-/// Cuts nodes off, and says which secrets are no secrets any more.
+/// Quarantines nodes, and reports which secrets are exposed.
 async fn quarantine(
     app: &mut App<'_>,
     nodes: Vec<String>,
     force: bool,
     worker_only: bool,
-) -> Result<(), Refusal> {
-    app.confirm(&format!("Cut off {} for ever?", nodes.join(", ")))?;
+) -> Result<(), CliError> {
+    app.confirm(&format!("Permanently quarantine {}?", nodes.join(", ")))?;
     for selector in nodes {
         let mut connection = app.connect()?;
         let machine = Machine::get(&mut connection, &selector)
             .await?
             .narrow(worker_only)?;
         let node = &machine.node;
-        // By its id: see [`removal`]. The manager's id selects the whole machine.
+        // Select by id: see [`removal`]. The manager's id selects the whole machine.
         let id = text::id(&machine.manager().id);
-        tell(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
+        send_node_change(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
         app.print_id(&node.id)?;
         let held = held_secrets(&mut connection, &selector).await?;
-        let names: BTreeSet<String> = held.into_iter().map(|it| it.secret_name).collect();
-        app.say(&match Vec::from_iter(names).join(", ").as_str() {
-            "" => format!("node {selector} is cut off; it held no secret, as far as the cluster knows"),
+        let names: BTreeSet<String> = held.into_iter().map(|exposed| exposed.secret_name).collect();
+        app.info(&match Vec::from_iter(names).join(", ").as_str() {
+            "" => format!("node {selector} is quarantined; it held no secret, as far as the cluster knows"),
             names => format!(
-                "node {selector} is cut off; it held: {names}\nchange each where it comes from, and then here: \
-                 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
+                "node {selector} is quarantined; it held: {names}\nchange each at its source, then update \
+                 it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
             ),
         });
         if machine.companion.is_some() && machine.manager().role() == Role::Manager {
-            exposed_by_manager(&mut connection, app).await?;
+            report_manager_exposure(&mut connection, app).await?;
         }
     }
     Ok(())
 }
 
-/// The update that sets the availability and nothing else.
-fn making(availability: Availability) -> UpdateNodeRequest {
+/// Returns an update that sets only the availability.
+fn availability_update(availability: Availability) -> UpdateNodeRequest {
     UpdateNodeRequest {
         availability: availability.into(),
         ..Default::default()
     }
 }
 
-/// Makes the same update to each of these nodes.
-async fn change(app: &mut App<'_>, nodes: &[String], mut update: UpdateNodeRequest) -> Result<(), Refusal> {
+/// Applies the same update to each of these nodes.
+async fn update_nodes(
+    app: &mut App<'_>,
+    nodes: &[String],
+    mut update: UpdateNodeRequest,
+) -> Result<(), CliError> {
     for selector in nodes {
         update.request_id = text::new_id().to_vec();
         update.selector.clone_from(selector);
@@ -378,16 +396,16 @@ async fn change(app: &mut App<'_>, nodes: &[String], mut update: UpdateNodeReque
 }
 
 /// Drains nodes, and waits until no task runs on them.
-async fn drain(app: &mut App<'_>, Waited { which, waiting }: Waited) -> Result<(), Refusal> {
+async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait) -> Result<(), CliError> {
     let nodes = &which.selectors;
-    change(app, nodes, making(Availability::Drain)).await?;
+    update_nodes(app, nodes, availability_update(Availability::Drain)).await?;
     if waiting.detach {
         return Ok(());
     }
     let mut connection = app.connect()?;
     let mut progress = app.progress();
     let poll = async {
-        let mut pause = wait::POLL / 8; // most are gone in a moment
+        let mut pause = wait::POLL_INTERVAL / 8; // most tasks stop quickly
         loop {
             let mut left = 0;
             for node in nodes {
@@ -396,9 +414,11 @@ async fn drain(app: &mut App<'_>, Waited { which, waiting }: Waited) -> Result<(
                     ..ListRequest::of(Kind::Task)
                 };
                 let tasks = connection.list(request).await?;
-                let state = |it: &Task| it.status.as_ref().map_or(0, |status| status.state);
-                let tasks = tasks.iter().filter_map(Listed::of);
-                let count = tasks.filter(|it| state(it) < TaskState::Complete.into()).count();
+                let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
+                let tasks = tasks.iter().filter_map(ListItem::of);
+                let count = tasks
+                    .filter(|task| state(task) < TaskState::Complete.into())
+                    .count();
                 progress.set(node, &format!("{count} tasks left"));
                 left += count;
             }
@@ -406,48 +426,53 @@ async fn drain(app: &mut App<'_>, Waited { which, waiting }: Waited) -> Result<(
                 return Ok(());
             }
             tokio::time::sleep(pause).await;
-            pause = wait::POLL.min(pause * 2);
+            pause = wait::POLL_INTERVAL.min(pause * 2);
         }
     };
-    let help = "the tasks go on leaving; 'bulkhead node ls' and 'bulkhead task ls' show how far it is";
-    wait::bounded(waiting.patience, "node drain", help, poll).await
+    let help = "the drain continues; 'bulkhead node ls' and 'bulkhead task ls' show its progress";
+    wait::with_timeout(waiting.patience, "node drain", help, poll).await
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     let nodes: Vec<Node> = connection.all().await?;
-    let tickets: Vec<Ticket> = connection.all().await?;
+    let join_tokens: Vec<JoinToken> = connection.all().await?;
     let now = text::now_ms();
     let mut rows: Vec<Row> = Machine::group(&nodes)
         .iter()
         .map(|machine| row(app, machine, &status))
         .collect();
-    let waiting = tickets.iter().filter(|it| it.expires_at > now);
-    let waiting = waiting.flat_map(|ticket| ticket.waiting.iter().map(move |who| (ticket, who)));
-    rows.extend(waiting.clone().map(|(ticket, who)| waiting_row(app, ticket, who)));
+    let waiting = join_tokens.iter().filter(|token| token.expires_at > now);
+    let waiting = waiting.flat_map(|join_token| join_token.waiting.iter().map(move |who| (join_token, who)));
+    rows.extend(
+        waiting
+            .clone()
+            .map(|(join_token, who)| pending_join_row(app, join_token, who)),
+    );
     let listing = Listing {
         headers: &HEADERS,
         keys: &["id", "name", "role", "state", "availability", "leader", "address"],
         rows,
     };
     app.list(listing, filters)?;
-    if !app.global.quiet && app.global.format.is_none_or(|it| it == Format::Table) {
+    if !app.global.quiet && app.global.format.is_none_or(|format| format == Format::Table) {
         for node in nodes.iter().filter(|node| node.status() == NodeStatus::NotReady) {
-            app.say(&format!(
+            app.info(&format!(
                 "{} cannot start tasks: {}",
                 node.name, node.status_reason
             ));
         }
         for warning in nodes.iter().filter_map(clone_warning) {
-            app.say(&warning);
+            app.info(&warning);
         }
         for (_, who) in waiting {
             let name = &who.name;
             let from = or_unknown(&who.seen);
             let key = hex(&who.key_id);
-            app.say(&format!(
-                "{name} waits for 'bulkhead node approve {name}' or 'node reject {name}': from {from}, key {key}"
+            app.info(&format!(
+                "{name} is waiting for 'bulkhead node approve {name}' or 'node reject {name}': from \
+                 {from}, key {key}"
             ));
         }
     }
@@ -459,7 +484,10 @@ fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
     let id = text::id(&node.id);
     let json = machine.json(status);
     let simulated = if is_simulated(node) { ", simulated" } else { "" };
-    let version = node.description.as_ref().map(|it| it.program_version.clone());
+    let version = node
+        .description
+        .as_ref()
+        .map(|description| description.binary_version.clone());
     let cells = vec![
         app.id_cell(&id),
         node.name.clone(),
@@ -468,7 +496,7 @@ fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
         availability_word(node).into(),
         machine.manager().address.clone(),
         if json["leader"] == true { "leader" } else { "" }.into(),
-        clock(node),
+        format_clock_offset(node),
         text::from_now(issued_at(node)),
         text::from_now(not_after(node)),
         version.unwrap_or_default(),
@@ -476,59 +504,69 @@ fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
     Row { id, cells, json }
 }
 
-/// What a node's sandbox has to do without, as its worker found it.
-pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, Refusal> {
+/// Returns the sandbox features that a node's worker reports as unavailable.
+pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, CliError> {
     let nodes: Vec<Node> = app.connect()?.all().await?;
     let about = nodes.into_iter().find(|node| node.name == name);
-    let features = about.and_then(|it| it.description).unwrap_or_default().features;
-    let fallbacks = features.into_iter().filter(|it| it.name == FALLBACK);
-    Ok(fallbacks.map(|it| it.state).collect())
+    let features = about
+        .and_then(|node| node.description)
+        .unwrap_or_default()
+        .features;
+    let fallbacks = features
+        .into_iter()
+        .filter(|feature| feature.name == FALLBACK_FEATURE);
+    Ok(fallbacks.map(|feature| feature.state).collect())
 }
 
-/// What an operator has to know and do where somebody has a copy of a node's key.
+/// Returns the warning for a node whose key has been cloned.
 fn clone_warning(node: &Node) -> Option<String> {
     let clone = node.clone_seen.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));
     let at = text::date(clone.at);
     let next = match node.quarantined_at {
         0 => format!(
-            "it is a manager, and not put into quarantine by itself: see docs/operations/lost-and-untrusted-nodes.md, \
-             then 'bulkhead node update --clear-alarm {name}'"
+            "managers are not quarantined automatically: see docs/operations/lost-and-untrusted-nodes.md, \
+             then run 'bulkhead node update --clear-alarm {name}'"
         ),
-        _ => format!("it is in quarantine: 'bulkhead node inspect --exposure {name}' lists what it held"),
+        _ => format!(
+            "the node is quarantined: 'bulkhead node inspect --exposure {name}' lists the secrets that it held"
+        ),
     };
     Some(format!(
-        "somebody at {from} showed a superseded key of {name} at {at}: a copy of it, or an old backup; {next}"
+        "a client at {from} presented a superseded key of {name} at {at}: a clone or an old backup; {next}"
     ))
 }
 
-/// Who waits for approval, as a node that is not one yet.
-fn waiting_row(app: &App<'_>, ticket: &Ticket, who: &wire::Waiting) -> Row {
-    let id = text::id(&who.node_id);
+/// Returns the `node ls` row for a pending join.
+fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::PendingJoin) -> Row {
+    let id = text::id(&pending.node_id);
     let json = json!({
         "id": id,
-        "name": who.name,
-        "role": text::role(ticket.role()),
+        "name": pending.name,
+        "role": text::role(join_token.role()),
         "state": "waiting",
-        "address": who.seen,
-        "advertised": who.address,
-        "key_id": hex(&who.key_id),
-        "ticket": text::id(&ticket.id),
-        "since": text::time(who.since),
-        "until": text::time(ticket.expires_at),
+        "address": pending.seen,
+        "advertised": pending.address,
+        "key_id": hex(&pending.key_id),
+        "token": text::id(&join_token.id),
+        "since": text::time(pending.since),
+        "until": text::time(join_token.expires_at),
     });
-    let version = who.description.as_ref().map(|it| it.program_version.clone());
+    let version = pending
+        .description
+        .as_ref()
+        .map(|description| description.binary_version.clone());
     let cells = vec![
         app.id_cell(&id),
-        who.name.clone(),
-        text::role(ticket.role()).into(),
+        pending.name.clone(),
+        text::role(join_token.role()).into(),
         "waiting".into(),
         "-".into(),
-        who.seen.clone(),
+        pending.seen.clone(),
         String::new(),
         "-".into(),
         "-".into(),
-        text::from_now(ticket.expires_at),
+        text::from_now(join_token.expires_at),
         version.unwrap_or_default(),
     ];
     Row { id, cells, json }
@@ -538,12 +576,12 @@ fn or_unknown(address: &str) -> &str {
     text::or(address, "an unknown address")
 }
 
-/// When the newest certificate ends. An older one may end later, where they are made to last shorter.
+/// Returns the expiry of the newest certificate. An older one may expire later if the validity was shortened.
 fn not_after(node: &Node) -> i64 {
     node.keys.last().map_or(0, |key| key.not_after)
 }
 
-/// When the newest certificate was issued; it starts a little before.
+/// Returns when the newest certificate was issued. Its validity is backdated slightly.
 fn issued_at(node: &Node) -> i64 {
     let issued = |key: &wire::NodeKey| {
         key.not_before
@@ -552,7 +590,7 @@ fn issued_at(node: &Node) -> i64 {
     node.keys.last().map_or(0, issued)
 }
 
-/// Whether nothing runs there but what is pretended.
+/// Returns whether the node is a simulated worker.
 fn is_simulated(node: &Node) -> bool {
     node.description.as_ref().is_some_and(|about| about.simulated)
 }
@@ -575,14 +613,14 @@ fn availability_word(node: &Node) -> &'static str {
     }
 }
 
-/// A node in a few words, for events.
+/// Returns a short description of a node, for events.
 pub(crate) fn summary(node: &Node) -> String {
     let clone = node.clone_seen.as_ref().map_or("", |_| " with a clone");
     let role = text::role(node.role());
     format!("{role} {} {}{clone}", state(node), availability_word(node))
 }
 
-/// A node as scripts read it.
+/// Returns a node's JSON representation.
 pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
     let manager = node.role() == Role::Manager;
     let member = status.members.iter().find(|m| manager && m.node_id == node.id);
@@ -626,35 +664,35 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
             "kernel": about.kernel,
             "cpu_millis": about.cpu_millis,
             "memory_bytes": about.memory_bytes,
-            "program_version": about.program_version,
-            "offers": about.offers.iter()
-                .map(|it| json!({ "path": it.path, "read_only": it.read_only })).collect::<Vec<_>>(),
-            "offers_network": about.offers_network,
+            "program_version": about.binary_version,
+            "offers": about.allowed_paths.iter()
+                .map(|entry| json!({ "path": entry.path, "read_only": entry.read_only })).collect::<Vec<_>>(),
+            "offers_network": about.allows_host_network,
             "resources": about.resources.iter()
-                .map(|it| (it.name.clone(), it.amount.into())).collect::<serde_json::Map<String, Value>>(),
-            "features": about.features.iter().filter(|f| f.name != FALLBACK)
+                .map(|resource| (resource.name.clone(), resource.amount.into())).collect::<serde_json::Map<String, Value>>(),
+            "features": about.features.iter().filter(|f| f.name != FALLBACK_FEATURE)
                 .map(|f| (f.name.clone(), Value::String(f.state.clone()))).collect::<serde_json::Map<_, _>>(),
-            "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK).map(|f| &f.state).collect::<Vec<_>>(),
+            "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK_FEATURE).map(|f| &f.state).collect::<Vec<_>>(),
         })),
         "created_at": text::time(noun::created_at(node)),
     })
 }
 
-/// How a node's clock goes, as its manager measured it last.
-fn clock(node: &Node) -> String {
+/// Formats a node's clock offset, as last measured by its manager.
+fn format_clock_offset(node: &Node) -> String {
     let apart = Duration::from_millis(node.clock_ahead_ms.unsigned_abs());
     match node.clock_measured_at {
         0 => "-".into(),
-        _ if apart < limits::CLOCK_MOVED => "ok".into(),
+        _ if apart < limits::CLOCK_UPDATE_THRESHOLD => "ok".into(),
         _ => {
             let sign = if node.clock_ahead_ms < 0 { '-' } else { '+' };
-            let note = if apart > limits::CLOCK_SKEW { "!" } else { "" };
-            format!("{sign}{}{note}", text::rough(apart))
+            let note = if apart > limits::MAX_CLOCK_SKEW { "!" } else { "" };
+            format!("{sign}{}{note}", text::rough_duration(apart))
         }
     }
 }
 
-/// Bytes as hex, for digests and key ids.
+/// Formats bytes as hex, for digests and key ids.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -664,18 +702,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_waits_has_its_version_under_that_header() {
-        let who = wire::Waiting {
+    fn pending_join_shows_version_in_version_column() {
+        let who = wire::PendingJoin {
             description: Some(wire::NodeDescription {
-                program_version: "1.2".into(),
+                binary_version: "1.2".into(),
                 ..Default::default()
             }),
             ..Default::default()
         };
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let app = App::new(Default::default(), &mut out, &mut err);
-        let cells = waiting_row(&app, &Ticket::default(), &who).cells;
-        let cell = HEADERS.iter().zip(cells).find(|it| *it.0 == "VERSION");
-        assert_eq!(cell.map(|it| it.1).as_deref(), Some("1.2"));
+        let cells = pending_join_row(&app, &JoinToken::default(), &who).cells;
+        let cell = HEADERS.iter().zip(cells).find(|pair| *pair.0 == "VERSION");
+        assert_eq!(cell.map(|pair| pair.1).as_deref(), Some("1.2"));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use bulkhead_proto::object::KindOfObject;
-use bulkhead_proto::wire::{self, ListRequest, Listed};
+use bulkhead_proto::object::KindInfo;
+use bulkhead_proto::wire::{self, ListItem, ListRequest};
 use clap::{Args, Subcommand};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value as Field};
@@ -11,25 +11,25 @@ use serde_json::{Map, Value, json};
 
 use crate::app::App;
 use crate::events::kind;
-use crate::noun::{self, Known};
+use crate::noun::{self, Identify};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
-/// What can be done with objects of every kind.
+/// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ObjectVerb {
-    /// Lists the objects of a kind
+pub(crate) enum ObjectCommand {
+    /// List the objects of a kind
     #[command(visible_alias = "list")]
     Ls {
         /// The kind, like network
         #[arg(value_parser = kind)]
-        kind: KindOfObject,
+        kind: KindInfo,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows objects in detail
+    /// Show detailed information on objects
     Inspect(Objects),
-    /// Removes objects that nothing uses
+    /// Remove unused objects
     #[command(visible_alias = "remove")]
     Rm(Objects),
 }
@@ -39,34 +39,36 @@ pub(crate) enum ObjectVerb {
 pub(crate) struct Objects {
     /// The kind, like network
     #[arg(value_parser = kind)]
-    kind: KindOfObject,
+    kind: KindInfo,
     /// Names or ids; the first 12 characters of an id are enough
     #[arg(required = true)]
     objects: Vec<String>,
 }
 
-pub(crate) async fn run(verb: ObjectVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: ObjectCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        ObjectVerb::Ls { kind, filters } => {
+        ObjectCommand::Ls { kind, filters } => {
             let all = app.connect()?.list(ListRequest::of(kind.kind)).await?;
             let listing = Listing {
                 headers: &["ID", "NAME", "CHANGED"],
                 keys: &["id", "name"],
-                rows: all.iter().filter_map(|it| row(app, it)).collect(),
+                rows: all.iter().filter_map(|item| row(app, item)).collect(),
             };
             app.list(listing, &filters)
         }
-        ObjectVerb::Inspect(Objects { kind, objects }) => {
-            noun::inspect_as(app, kind, &objects, async |_, _, it| {
-                Ok(it.object.as_ref().map(shown))
+        ObjectCommand::Inspect(Objects { kind, objects }) => {
+            noun::inspect_as(app, kind, &objects, async |_, _, item| {
+                Ok(item.object.as_ref().map(object_json))
             })
             .await
         }
-        ObjectVerb::Rm(Objects { kind, objects }) => noun::rm(app, kind, &objects, false, Known::ById).await,
+        ObjectCommand::Rm(Objects { kind, objects }) => {
+            noun::rm(app, kind, &objects, false, Identify::ById).await
+        }
     }
 }
 
-fn row(app: &App<'_>, listed: &Listed) -> Option<Row> {
+fn row(app: &App<'_>, listed: &ListItem) -> Option<Row> {
     let whole = listed.object.as_ref()?;
     let object = whole.object.as_ref()?;
     let id = text::id(object.id());
@@ -78,48 +80,50 @@ fn row(app: &App<'_>, listed: &Listed) -> Option<Row> {
             text::from_now(changed),
         ],
         id,
-        json: shown(whole),
+        json: object_json(whole),
     })
 }
 
-/// An object by the names that its fields have in `object.proto`; what is not set is left out.
-fn shown(object: &wire::Object) -> Value {
-    static ALL: LazyLock<DescriptorPool> =
-        LazyLock::new(|| DescriptorPool::decode(wire::DESCRIPTORS).expect("compiled with this program"));
+/// Converts an object to JSON with the field names of `object.proto`. Unset fields are omitted.
+fn object_json(object: &wire::Object) -> Value {
+    static ALL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+        DescriptorPool::decode(wire::DESCRIPTORS).expect("the embedded descriptors are valid")
+    });
     let described = ALL.get_message_by_name("bulkhead.v1.Object");
-    let described = described.expect("object.proto has it");
+    let described = described.expect("object.proto defines Object");
     let read = DynamicMessage::decode(described, &*object.encode_to_vec()).expect("encoded just now");
     let whole = read.fields().next();
-    whole.map_or(Value::Null, |(field, it)| value(&field, it))
+    whole.map_or(Value::Null, |(field, content)| value(&field, content))
 }
 
-fn value(field: &FieldDescriptor, it: &Field) -> Value {
-    match it {
-        Field::Bool(it) => json!(it),
-        Field::I32(it) => json!(it),
-        Field::I64(it) => json!(it),
-        Field::U32(it) => json!(it),
-        Field::U64(it) => json!(it),
-        Field::F32(it) => json!(it),
-        Field::F64(it) => json!(it),
-        Field::String(it) => json!(it),
-        Field::Bytes(it) => json!(text::id(it)),
+fn value(field: &FieldDescriptor, content: &Field) -> Value {
+    match content {
+        Field::Bool(content) => json!(content),
+        Field::I32(content) => json!(content),
+        Field::I64(content) => json!(content),
+        Field::U32(content) => json!(content),
+        Field::U64(content) => json!(content),
+        Field::F32(content) => json!(content),
+        Field::F64(content) => json!(content),
+        Field::String(content) => json!(content),
+        Field::Bytes(content) => json!(text::id(content)),
         Field::EnumNumber(number) => {
             let kind = field.kind();
-            let word = kind.as_enum().and_then(|it| it.get_value(*number));
-            word.map_or_else(|| json!(number), |it| json!(it.name()))
+            let word = kind.as_enum().and_then(|content| content.get_value(*number));
+            word.map_or_else(|| json!(number), |content| json!(content.name()))
         }
-        Field::Message(it) => {
-            let named = |(field, it): (FieldDescriptor, _)| (field.name().to_owned(), value(&field, it));
-            it.fields().map(named).collect()
+        Field::Message(content) => {
+            let named =
+                |(field, content): (FieldDescriptor, _)| (field.name().to_owned(), value(&field, content));
+            content.fields().map(named).collect()
         }
         Field::List(all) if field.name() == "labels" => {
-            let labels = all.iter().map(|it| value(field, it));
-            let pair = |it: Value| Some((it["key"].as_str()?.to_owned(), it["value"].clone()));
+            let labels = all.iter().map(|content| value(field, content));
+            let pair = |content: Value| Some((content["key"].as_str()?.to_owned(), content["value"].clone()));
             Value::Object(labels.filter_map(pair).collect::<Map<_, _>>())
         }
-        Field::List(all) => all.iter().map(|it| value(field, it)).collect(),
-        Field::Map(_) => Value::Null, // no message of ours has one
+        Field::List(all) => all.iter().map(|content| value(field, content)).collect(),
+        Field::Map(_) => Value::Null, // our messages have no map fields
     }
 }
 
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_shown_by_its_message() {
+    fn any_kind_is_printed_by_its_protobuf_fields() {
         let label = Label {
             key: "team".into(),
             value: "web".into(),
@@ -143,11 +147,11 @@ mod tests {
             ..Default::default()
         };
         let want = json!({ "id": "a".repeat(26), "name": "front", "labels": { "team": "web" } });
-        assert_eq!(shown(&network.into_object()), want);
+        assert_eq!(object_json(&network.into_object()), want);
         let node = Node {
             role: Role::Worker.into(),
             ..Default::default()
         };
-        assert_eq!(shown(&node.into_object()), json!({ "role": "ROLE_WORKER" }));
+        assert_eq!(object_json(&node.into_object()), json!({ "role": "ROLE_WORKER" }));
     }
 }

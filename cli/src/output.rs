@@ -1,4 +1,4 @@
-//! How results are printed: tables, JSON, ids. Written once, so that every noun prints alike.
+//! Prints results as tables, JSON or ids, in the same way for every resource.
 //!
 //! Only ids in tables are ever shortened, and only to a length that is still a unique prefix in practice.
 
@@ -10,43 +10,43 @@ use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
 use serde_json::Value;
 
-use crate::app::Global;
-use crate::refusal::{Code, Refusal};
+use crate::app::GlobalOptions;
+use crate::refusal::{CliError, Code};
 
 pub(crate) use progress::{Progress, ProgressKind};
 
-/// How results are printed.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// For people
+    /// Human-readable text
     Table,
-    /// One document
+    /// One JSON document
     Json,
-    /// One object on each line
+    /// One JSON object per line
     Jsonl,
-    /// Fields of each object, as `{{.Name}}`; results that are no objects of the cluster are JSON on a line
+    /// A template such as `{{.Name}}`; results that are not cluster objects are printed as one line of JSON
     Template(&'static str),
 }
 
-/// Reads `--format`.
+/// Parses `--format`.
 pub(crate) fn format(text: &str) -> Result<Format, String> {
     match text {
         "table" => Ok(Format::Table),
         "json" => Ok(Format::Json),
         "jsonl" => Ok(Format::Jsonl),
-        // There is one, and it is needed until the command ends.
+        // Leaking is fine: there is one template, and it is needed until the process exits.
         text if text.contains("{{") => Ok(Format::Template(Box::leak(text.into()))),
-        _ => Err("write table, json, jsonl, or a template for each line, like '{{.Name}}'".into()),
+        _ => Err("expected table, json, jsonl, or a template for each line, like '{{.Name}}'".into()),
     }
 }
 
-/// Which rows of a list are shown.
+/// Flags that select the rows of a list.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Filters {
-    /// Shows only rows that have this value; with several filters, all must match
+    /// Show only rows with this value; if repeated, all filters must match
     #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     filters: Vec<(String, String)>,
-    /// Prints the list again each second, until Ctrl-C
+    /// Refresh the list every second, until Ctrl-C
     #[arg(long)]
     pub(crate) watch: bool,
 }
@@ -66,11 +66,11 @@ fn filter(text: &str) -> Result<(String, String), String> {
 /// One object of a list.
 #[derive(Debug, Clone)]
 pub(crate) struct Row {
-    /// What `-q` prints.
+    /// The id that `-q` prints.
     pub(crate) id: String,
-    /// What the table shows.
+    /// The table cells.
     pub(crate) cells: Vec<String>,
-    /// What JSON shows; its scalar fields can be filtered by.
+    /// The JSON representation. Filters match its scalar fields.
     pub(crate) json: Value,
 }
 
@@ -79,27 +79,31 @@ pub(crate) struct Row {
 pub(crate) struct Listing {
     /// The table's columns.
     pub(crate) headers: &'static [&'static str],
-    /// The fields that a filter may name, beside `label`.
+    /// The fields that a filter may use, in addition to `label`.
     pub(crate) keys: &'static [&'static str],
     /// The rows.
     pub(crate) rows: Vec<Row>,
 }
 
-/// A list as text.
-pub(crate) fn listing(listing: Listing, filters: &Filters, style: &Global) -> Result<String, Refusal> {
+/// Filters, sorts and formats a list.
+pub(crate) fn listing(
+    listing: Listing,
+    filters: &Filters,
+    style: &GlobalOptions,
+) -> Result<String, CliError> {
     for (key, _) in &filters.filters {
         if key != "label" && !listing.keys.contains(&key.as_str()) {
-            let reason = format!("'{key}' is not a key");
+            let reason = format!("unknown filter key '{key}'");
             let help = format!("keys: {}, label", listing.keys.join(", "));
-            return Err(Refusal::new(Code::BadField, "--filter", reason, help));
+            return Err(CliError::new(Code::BadField, "--filter", reason, help));
         }
     }
     let fits = |row: &Row| {
         let mut wanted = filters.filters.iter();
-        wanted.all(|(key, value)| holds(&row.json, key, value))
+        wanted.all(|(key, value)| matches_filter(&row.json, key, value))
     };
     let mut rows: Vec<Row> = listing.rows.into_iter().filter(fits).collect();
-    rows.sort_by_cached_key(|row| natural(row.json["name"].as_str().unwrap_or_default()));
+    rows.sort_by_cached_key(|row| natural_sort_key(row.json["name"].as_str().unwrap_or_default()));
     if style.quiet {
         return Ok(rows.iter().map(|row| format!("{}\n", row.id)).collect());
     }
@@ -111,8 +115,8 @@ pub(crate) fn listing(listing: Listing, filters: &Filters, style: &Global) -> Re
     })
 }
 
-/// A name by which others are sorted as people count: `web.2` before `web.10`.
-fn natural(name: &str) -> Vec<(String, u64)> {
+/// Returns a key for natural sort order: `web.2` before `web.10`.
+fn natural_sort_key(name: &str) -> Vec<(String, u64)> {
     let mut parts = Vec::new();
     let mut rest = name;
     while !rest.is_empty() {
@@ -126,8 +130,9 @@ fn natural(name: &str) -> Vec<(String, u64)> {
     parts
 }
 
-/// Whether an object has a value: ids by prefix, names by part, labels by key or pair, the rest exactly.
-fn holds(json: &Value, key: &str, value: &str) -> bool {
+/// Returns whether an object matches a filter: ids by prefix, names by substring, labels by key or pair,
+/// other fields exactly.
+fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
     let text = |v: &Value| match v {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -144,10 +149,18 @@ fn holds(json: &Value, key: &str, value: &str) -> bool {
     }
 }
 
-/// Inspected objects as text: a tree for people on a terminal, JSON otherwise.
-pub(crate) fn inspected(values: &[Value], style: &Global, terminal: bool) -> Result<String, Refusal> {
-    let people = style.pretty || terminal;
-    let default = if people { Format::Table } else { Format::Json };
+/// Formats inspected objects: as a tree on a terminal, and as JSON otherwise.
+pub(crate) fn format_inspected(
+    values: &[Value],
+    style: &GlobalOptions,
+    terminal: bool,
+) -> Result<String, CliError> {
+    let human_readable = style.pretty || terminal;
+    let default = if human_readable {
+        Format::Table
+    } else {
+        Format::Json
+    };
     Ok(match style.format.unwrap_or(default) {
         Format::Table => Vec::from_iter(values.iter().map(|value| tree(value, 0))).join("\n"),
         Format::Json => document(&values.into(), Format::Json),
@@ -156,7 +169,7 @@ pub(crate) fn inspected(values: &[Value], style: &Global, terminal: bool) -> Res
     })
 }
 
-/// One object that is no list: a table for people is the caller's.
+/// Formats a single object as JSON. The caller handles human-readable output.
 pub(crate) fn document(value: &Value, format: Format) -> String {
     match format {
         Format::Json => printable_json(&format!("{value:#}\n")),
@@ -164,12 +177,13 @@ pub(crate) fn document(value: &Value, format: Format) -> String {
     }
 }
 
-/// One object on a line of its own.
+/// Formats an object as one line of JSON.
 pub(crate) fn json_line(value: &Value) -> String {
     printable_json(&format!("{value}\n"))
 }
 
-/// Columns as wide as their widest cell, two spaces between, nothing after the last.
+/// Formats a table. Columns are as wide as their widest cell and separated by two spaces, with no trailing
+/// space.
 pub(crate) fn table(headers: &[impl ToString], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
     for cell in rows.iter_mut().flatten() {
@@ -190,12 +204,12 @@ pub(crate) fn table(headers: &[impl ToString], rows: impl IntoIterator<Item = Ve
     rows.iter().map(line).collect()
 }
 
-/// Lines for people. Text from elsewhere cannot break one of them in two.
+/// Joins lines of text, escaping them so that untrusted text cannot inject a line break.
 pub(crate) fn lines(lines: &[String]) -> String {
     lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
-/// An object as indented `key: value` lines; what is empty is left out.
+/// Formats an object as indented `key: value` lines, omitting empty values.
 fn tree(value: &Value, depth: usize) -> String {
     let indent = "  ".repeat(depth);
     let scalar = |v: &Value| match v {
@@ -236,8 +250,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn plain() -> Global {
-        Global::default()
+    fn plain() -> GlobalOptions {
+        GlobalOptions::default()
     }
 
     fn nodes() -> Listing {
@@ -253,7 +267,7 @@ mod tests {
         }
     }
 
-    fn shown(filters: &[&str], style: &Global) -> Result<String, Code> {
+    fn render(filters: &[&str], style: &GlobalOptions) -> Result<String, Code> {
         let filters = filters.iter().map(|f| filter(f).expect("a pair")).collect();
         let filters = Filters {
             filters,
@@ -263,21 +277,21 @@ mod tests {
     }
 
     #[test]
-    fn a_table_aligns_and_has_no_trailing_space() {
+    fn table_is_aligned_without_trailing_space() {
         let want = "ID  NAME      STATE\naa  server-1  ready\nab  w2        ready\n";
-        assert_eq!(shown(&[], &plain()).as_deref(), Ok(want));
+        assert_eq!(render(&[], &plain()).as_deref(), Ok(want));
     }
 
     #[test]
-    fn names_are_sorted_as_people_count() {
+    fn names_are_in_natural_order() {
         let mut names = ["web.10", "web.2", "api.1", "web", "web.2b"];
-        names.sort_by_cached_key(|name| natural(name));
+        names.sort_by_cached_key(|name| natural_sort_key(name));
         assert_eq!(names, ["api.1", "web", "web.2", "web.2b", "web.10"]);
     }
 
     #[test]
-    fn filters_choose_rows_and_unknown_keys_are_refused() {
-        let quiet = &Global {
+    fn filters_select_rows_and_reject_unknown_keys() {
+        let quiet = &GlobalOptions {
             quiet: true,
             ..plain()
         };
@@ -289,24 +303,24 @@ mod tests {
             (&["state=ready", "id=ab"], "abbb\n"),
             (&["state=down"], ""),
         ] {
-            assert_eq!(shown(filters, quiet).as_deref(), Ok(want), "{filters:?}");
+            assert_eq!(render(filters, quiet).as_deref(), Ok(want), "{filters:?}");
         }
-        assert_eq!(shown(&["colour=red"], quiet), Err(Code::BadField));
+        assert_eq!(render(&["colour=red"], quiet), Err(Code::BadField));
     }
 
     #[test]
     fn json_is_one_document_and_jsonl_a_line_each() {
-        let json = &Global {
+        let json = &GlobalOptions {
             format: Some(Format::Json),
             ..plain()
         };
-        let parsed: Value = serde_json::from_str(&shown(&[], json).expect("rows")).expect("one document");
+        let parsed: Value = serde_json::from_str(&render(&[], json).expect("rows")).expect("one document");
         assert_eq!(parsed[1]["name"], "w2");
-        let lines = &Global {
+        let lines = &GlobalOptions {
             format: Some(Format::Jsonl),
             ..plain()
         };
-        let text = shown(&[], lines).expect("rows");
+        let text = render(&[], lines).expect("rows");
         assert_eq!(text.lines().count(), 2);
         assert!(
             text.lines()
@@ -315,11 +329,11 @@ mod tests {
     }
 
     #[test]
-    fn an_inspected_object_is_json_unless_a_person_looks() {
+    fn inspect_prints_json_unless_on_a_terminal() {
         let value = [
             json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k": "v\u{1b}" } }),
         ];
-        let shown = |terminal| inspected(&value, &plain(), terminal).expect("no template");
+        let shown = |terminal| format_inspected(&value, &plain(), terminal).expect("no template");
         assert!(shown(false).starts_with("[\n"));
         let want = "id: x\nlist:\n  - a: 1\n    b: 2\n  - s\nmap:\n  k: v\\u{1b}\n";
         assert_eq!(shown(true), want);

@@ -1,91 +1,93 @@
-//! `policy`: which requests others may send to a service.
+//! `policy`: controls which requests clients may send to a service.
 //!
-//! The file is a list of permissions as people read them: `[{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]`.
+//! A policy file is a JSON list of permissions: `[{"permission": {"method": "GET", "resource": "/user"},
+//! "allow": ["web"]}]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::policy::{self, Access, Say};
-use bulkhead_proto::wire::{AccessPolicy, Listed, Permission, SeenCall, Service, ServiceSpec};
+use bulkhead_proto::policy::{self, Access, InboundPolicy};
+use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 use crate::{calls, input, service};
 
-/// What can be done with policies.
+/// Subcommands of `policy`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum PolicyVerb {
-    /// Says which requests others may send to a service. Its tasks run on
+pub(crate) enum PolicyCommand {
+    /// Set which requests clients may send to a service, without restarting its tasks
     ///
-    /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*"}, "allow": ["web"]}]. The resource is a regular
-    /// expression for the whole path. A service that a permission names may call, and send what its permissions allow, nothing else.
-    /// '@outside' stands for whoever comes by a published port; the method CONNECT with a resource like tcp/5432 allows everything on
-    /// that port.
+    /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*"}, "allow": ["web"]}]. The
+    /// resource is a regular expression that must match the whole path. A service listed in a permission may
+    /// connect, and may send only the requests that its permissions allow. '@outside' matches clients of a
+    /// published port. The method CONNECT with a resource like tcp/5432 allows all traffic on that port.
     Set {
         /// Name or id
         service: String,
-        /// File with the permissions, '-' for stdin. Without it the service keeps those that it has
+        /// File with the permissions, '-' for stdin [default: keep the current permissions]
         file: Option<String>,
-        /// Refuses no request, and counts what would be refused: 'bulkhead calls --refused' shows it. Every service that --allow-from
-        /// or a permission names may send anything meanwhile
+        /// Deny no request, and count those that would be denied; see 'bulkhead traffic --denied'. Meanwhile,
+        /// every service listed in --allow-from or in a permission may send any request
         #[arg(long)]
         audit: bool,
     },
-    /// Prints the permissions of a service, as 'policy set' reads them
+    /// Print the permissions of a service in the format of 'policy set'
     Show {
         /// Name or id
         service: String,
     },
-    /// Lists the services that have a policy
+    /// List the services that have a policy
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Removes the policy of services: callers in --allow-from may then send any request, and callers that only the policy named may no longer call
+    /// Remove the policy of services: clients in --allow-from may then send any request, and clients listed
+    /// only in the policy may no longer connect
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or ids
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Says whether a file of permissions allows a request; exits with 8 if not
+    /// Check whether a policy file allows a request; exits with 8 if not
     Test {
         /// The permissions, '-' for stdin
         file: String,
-        /// The caller: a service, or @outside
+        /// The client: a service, or @outside
         caller: String,
         #[command(flatten)]
         request: Request,
     },
-    /// Says whether a service lets another one send a request, and why; exits with 8 if not
+    /// Explain whether a service allows a client's request; exits with 8 if not
     Why {
-        /// The caller: a service, or @outside
+        /// The client: a service, or @outside
         caller: String,
-        /// The service that is called
+        /// The destination service
         service: String,
         #[command(flatten)]
         request: Request,
     },
-    /// Suggests permissions for the requests that a service has received; review them before 'policy set'
+    /// Suggest permissions for the requests that a service has received; review them before 'policy set'
     Suggest {
         /// Name or id
         service: String,
     },
 }
 
-/// The request that a question is about.
+/// The request to evaluate.
 #[derive(Debug, Args)]
 pub(crate) struct Request {
-    /// Like GET
+    /// HTTP method, like GET
     #[arg(value_parser = method)]
     method: String,
-    /// Like /user/7
+    /// Request path, like /user/7
     path: String,
     /// The service's port; it matters if a CONNECT permission allows everything on one port
     #[arg(long)]
@@ -97,79 +99,79 @@ fn method(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(crate) async fn run(verb: PolicyVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: PolicyCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
     match verb {
-        PolicyVerb::Set { service, file, audit } => {
+        PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
             let spec = service::apply(&mut app.connect()?, &service, change).await?;
             app.print(&format!("{}\n", spec.name))?;
-            app.say(
+            app.info(
                 &match (audit, spec.policy.unwrap_or_default().permissions.len()) {
-                    (true, _) => "in audit: no request is refused".to_owned(),
+                    (true, _) => "audit mode: no request is denied".to_owned(),
                     (false, 1) => "enforced: one permission".to_owned(),
                     (false, count) => format!("enforced: {count} permissions"),
                 },
             );
         }
-        PolicyVerb::Show { service } => {
-            let policy = of(app, &service).await?.policy.unwrap_or_default();
+        PolicyCommand::Show { service } => {
+            let policy = fetch_spec(app, &service).await?.policy.unwrap_or_default();
             if policy.audit {
-                app.say("in audit: no request is refused");
+                app.info("audit mode: no request is denied");
             }
-            app.print(&written(&policy.permissions))?;
+            app.print(&format_policy_file(&policy.permissions))?;
         }
-        PolicyVerb::Ls { filters } => ls(app, &filters).await?,
-        PolicyVerb::Rm { services } => {
+        PolicyCommand::Ls { filters } => ls(app, &filters).await?,
+        PolicyCommand::Rm { services } => {
             let mut connection = app.connect()?;
             for service in services {
                 let spec = service::apply(&mut connection, &service, remove).await?;
                 app.print(&format!("{}\n", spec.name))?;
             }
         }
-        PolicyVerb::Test {
+        PolicyCommand::Test {
             file,
             caller,
             request,
         } => {
-            let (exit, why) = tested(read(&file)?, &caller, &request);
+            let (exit, why) = evaluate_file(read(&file)?, &caller, &request);
             app.print(&format!("{file}: {why}\n"))?;
             return Ok(exit);
         }
-        PolicyVerb::Why {
+        PolicyCommand::Why {
             caller,
             service,
             request,
         } => {
-            let (exit, why) = why(app, &service, &caller, &request).await?;
+            let (exit, why) = evaluate_in_cluster(app, &service, &caller, &request).await?;
             app.print(&format!("{service}: {why}\n"))?;
             return Ok(exit);
         }
-        PolicyVerb::Suggest { service } => suggest(app, service).await?,
+        PolicyCommand::Suggest { service } => suggest(app, service).await?,
     }
     Ok(Exit::Done)
 }
 
-/// The newest spec of a service.
-async fn of(app: &App<'_>, service: &str) -> Result<ServiceSpec, Refusal> {
+/// Fetches the newest spec of a service.
+async fn fetch_spec(app: &App<'_>, service: &str) -> Result<ServiceSpec, CliError> {
     Ok(service::newest(&app.connect()?.get(service).await?))
 }
 
-fn remove(spec: &mut ServiceSpec) -> Result<(), Refusal> {
+fn remove(spec: &mut ServiceSpec) -> Result<(), CliError> {
     let place = format!("service {}", spec.name);
-    let help = "'bulkhead policy ls' shows which have one";
-    let none = || Refusal::new(Code::NotFound, place, "it has no policy", help);
+    let help = "'bulkhead policy ls' lists the services that have a policy";
+    let none = || CliError::new(Code::NotFound, place, "the service has no policy", help);
     spec.policy.take().map(drop).ok_or_else(none)
 }
 
-fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool) -> Result<(), Refusal> {
-    let known = spec.policy.take().map(|it| it.permissions);
+fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool) -> Result<(), CliError> {
+    let known = spec.policy.take().map(|policy| policy.permissions);
     let permissions = permissions.or(known).unwrap_or_default();
     if permissions.is_empty() && !audit {
         let place = format!("service {}", spec.name);
         let why = "the service has no permissions, and no file with permissions was given";
-        let help = "name a file with permissions, or let requests be looked at first with --audit";
-        return Err(Refusal::new(Code::BadField, place, why, help));
+        let help = "specify a file with permissions, or record requests first with --audit";
+        return Err(CliError::new(Code::BadField, place, why, help));
     }
     spec.policy = Some(AccessPolicy { permissions, audit });
     Ok(())
@@ -178,37 +180,38 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
-    permission: Requests,
+    permission: RequestPattern,
     allow: Vec<String>,
 }
 
 impl Entry {
-    fn of(it: &Permission) -> Self {
-        let (method, resource) = (it.method.clone(), it.resource.clone());
+    fn of(permission: &Permission) -> Self {
+        let (method, resource) = (permission.method.clone(), permission.resource.clone());
         Self {
-            permission: Requests { method, resource },
-            allow: it.allow.clone(),
+            permission: RequestPattern { method, resource },
+            allow: permission.allow.clone(),
         }
     }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Requests {
+struct RequestPattern {
     method: String,
     resource: String,
 }
 
-fn read(file: &str) -> Result<Vec<Permission>, Refusal> {
-    let text = input::needed(Path::new(file), limits::SPEC_BYTES)?;
+fn read(file: &str) -> Result<Vec<Permission>, CliError> {
+    let text = input::read_required(Path::new(file), limits::MAX_SPEC_BYTES)?;
     let text = String::from_utf8(text);
-    let text = text.map_err(|_| Refusal::new(Code::Unreadable, file, "it is not UTF-8", "check the path"))?;
+    let text =
+        text.map_err(|_| CliError::new(Code::Unreadable, file, "it is not UTF-8", "check the path"))?;
     parse(file, &text)
 }
 
-/// Reads permissions, and says all that is wrong with them at once.
-fn parse(place: &str, text: &str) -> Result<Vec<Permission>, Refusal> {
-    let bad = |reason: String, help: &str| Refusal::new(Code::BadField, place, reason, help);
+/// Parses permissions, and reports all validation errors together.
+fn parse(place: &str, text: &str) -> Result<Vec<Permission>, CliError> {
+    let bad = |reason: String, help: &str| CliError::new(Code::BadField, place, reason, help);
     let shape = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
     let entries: Vec<Entry> = serde_json::from_str(text).map_err(|error| bad(error.to_string(), shape))?;
     let wrong = entries.iter().zip(1..).filter_map(|(entry, number)| {
@@ -219,115 +222,142 @@ fn parse(place: &str, text: &str) -> Result<Vec<Permission>, Refusal> {
     if let Some(hint) = hints.first() {
         return Err(bad(reasons.join("; "), hint));
     }
-    let permission = |it: Entry| Permission {
-        method: it.permission.method,
-        resource: it.permission.resource,
-        allow: it.allow,
+    let permission = |entry: Entry| Permission {
+        method: entry.permission.method,
+        resource: entry.permission.resource,
+        allow: entry.allow,
     };
     Ok(entries.into_iter().map(permission).collect())
 }
 
-/// Permissions as scripts read them, which is as a file has them.
+/// Returns permissions as JSON, in the format of a policy file.
 pub(crate) fn json(permissions: &[Permission]) -> Value {
-    permissions.iter().map(|it| json!(Entry::of(it))).collect()
+    permissions
+        .iter()
+        .map(|permission| json!(Entry::of(permission)))
+        .collect()
 }
 
-/// Permissions as a file has them: one on each line.
-fn written(permissions: &[Permission]) -> String {
-    let line = |it: &Permission| serde_json::to_string(&Entry::of(it)).expect("text makes JSON");
-    let lines: Vec<_> = permissions.iter().map(|it| format!("  {}", line(it))).collect();
+/// Formats permissions as a policy file, one per line.
+fn format_policy_file(permissions: &[Permission]) -> String {
+    let line = |permission: &Permission| {
+        serde_json::to_string(&Entry::of(permission)).expect("strings serialize to JSON")
+    };
+    let lines: Vec<_> = permissions
+        .iter()
+        .map(|permission| format!("  {}", line(permission)))
+        .collect();
     match lines.is_empty() {
         true => "[]\n".into(),
         false => format!("[\n{}\n]\n", lines.join(",\n")),
     }
 }
 
-/// What a service says to another one's request.
-async fn why(app: &App<'_>, service: &str, caller: &str, request: &Request) -> Result<Verdict, Refusal> {
-    let spec = of(app, service).await?;
-    let say = Say::new(&spec.callers, spec.policy.as_ref());
-    if caller == policy::OUTSIDE {
-        return Ok(verdict(&say, caller, request));
+/// Evaluates a client's request against a service's current configuration.
+async fn evaluate_in_cluster(
+    app: &App<'_>,
+    service: &str,
+    caller: &str,
+    request: &Request,
+) -> Result<Verdict, CliError> {
+    let spec = fetch_spec(app, service).await?;
+    let inbound = InboundPolicy::new(&spec.allow_from, spec.policy.as_ref());
+    if caller == policy::EXTERNAL_CLIENT {
+        return Ok(verdict(&inbound, caller, request));
     }
-    let caller = of(app, caller).await?;
-    Ok(match verdict(&say, &caller.name, request) {
-        (Exit::Done, _) if !caller.calls.iter().any(|it| it.service == spec.name) => {
+    let caller = fetch_spec(app, caller).await?;
+    Ok(match verdict(&inbound, &caller.name, request) {
+        (Exit::Done, _)
+            if !caller
+                .upstreams
+                .iter()
+                .any(|upstream| upstream.service == spec.name) =>
+        {
             let caller = &caller.name;
             let name = &spec.name;
-            let why = format!("'{name}' would allow it, but '{caller}' has no --calls {name}");
-            (Exit::Denied, format!("refused: {why}"))
+            let why = format!("'{name}' would allow it, but '{caller}' has no --upstream {name}");
+            (Exit::Denied, format!("denied: {why}"))
         }
         judged => judged,
     })
 }
 
-/// What a file says to a request, whatever else the service has.
-fn tested(permissions: Vec<Permission>, caller: &str, request: &Request) -> Verdict {
+/// Evaluates a request against the permissions alone, ignoring the service's other settings.
+fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &Request) -> Verdict {
     let policy = AccessPolicy {
         permissions,
         audit: false,
     };
-    let say = Say::new(&[], Some(&policy));
-    if caller != policy::OUTSIDE && !say.names(caller) {
-        let why = "it may send anything if the service has it in --allow-from, and otherwise nothing";
+    let inbound = InboundPolicy::new(&[], Some(&policy));
+    if caller != policy::EXTERNAL_CLIENT && !inbound.has_permissions_for(caller) {
+        let why = "it may send any request if the service lists it in --allow-from, and none otherwise";
         return (Exit::Denied, format!("no permission names '{caller}': {why}"));
     }
-    verdict(&say, caller, request)
+    verdict(&inbound, caller, request)
 }
 
 /// Whether a request is allowed, as an exit code, and why.
 type Verdict = (Exit, String);
 
-fn verdict(say: &Say, caller: &str, request: &Request) -> Verdict {
+fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict {
     let Request { method, path, port } = request;
     let whole = method == policy::CONNECT;
     let place = match whole {
         true => path.clone(),
-        false => policy::place(port.unwrap_or(0), false),
+        false => policy::port_resource(port.unwrap_or(0), false),
     };
     let access = match caller {
-        policy::OUTSIDE => say.outside(&place),
-        caller => say.access(caller, &place),
+        policy::EXTERNAL_CLIENT => inbound.external_access(&place),
+        caller => inbound.access(caller, &place),
     };
     let allowed = |why: String| (Exit::Done, format!("allowed{why}"));
-    let refused = |why: String| (Exit::Denied, format!("refused{why}"));
-    if !say.names(caller) {
+    let denied = |why: String| (Exit::Denied, format!("denied{why}"));
+    if !inbound.has_permissions_for(caller) {
         return match access {
-            Access::Refused => refused(format!(": '{caller}' may not call it at all")),
-            _ if caller == policy::OUTSIDE => {
-                allowed(": no permission is for those that come by a published port".into())
+            Access::Denied => denied(format!(": '{caller}' may not connect to it")),
+            _ if caller == policy::EXTERNAL_CLIENT => {
+                allowed(": no permission restricts clients of a published port".into())
             }
-            _ => allowed(": its --allow-from lets this service send anything".into()),
+            _ => allowed(": its --allow-from permits any request from this service".into()),
         };
     }
     let resource = match whole {
         true => Ok(path.clone().into_bytes()),
         false => policy::resource(path.split('?').next().unwrap_or_default()),
     };
-    let by = resource.as_ref().ok().and_then(|it| say.lets(caller, method, it));
-    let ports = say.whole_ports(caller).join(", ");
+    let by = resource
+        .as_ref()
+        .ok()
+        .and_then(|path| inbound.find_permission(caller, method, path));
+    let ports = inbound.connect_resources(caller).join(", ");
     match (access, by, resource) {
-        (Access::Watched, Some(by), _) => {
-            allowed(format!(" by permission {}; the policy is in audit", by + 1))
+        (Access::Audited, Some(by), _) => {
+            allowed(format!(" by permission {}; the policy is in audit mode", by + 1))
         }
-        (Access::Watched, None, _) => allowed(" while the policy is in audit; no permission lets it".into()),
+        (Access::Audited, None, _) => {
+            allowed(" while the policy is in audit mode; no permission matches".into())
+        }
         (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
         (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {place}")),
-        (_, None, Err(error)) => refused(format!(": the path cannot be judged, {error}")),
-        (..) if !whole && port.is_none() && !ports.is_empty() => refused(format!(
-            ", except on {ports}, where '{caller}' may send anything; --port asks about one"
+        (_, None, Err(error)) => denied(format!(": the path cannot be evaluated, {error}")),
+        (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
+            ", except on {ports}, where '{caller}' may send anything; use --port to check one"
         )),
-        (..) => refused(format!(": no permission lets '{caller}' {method} {path}")),
+        (..) => denied(format!(": no permission allows '{caller}' to {method} {path}")),
     }
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
     let services = service::all(app).await?;
-    let row = |summary: &Listed| {
+    let row = |summary: &ListItem| {
         let (service, spec) = (summary.of::<Service>()?, service::spec_of(summary));
         let policy = spec.policy.as_ref()?;
         let mode = if policy.audit { "audit" } else { "enforced" };
-        let callers: BTreeSet<&String> = policy.permissions.iter().flat_map(|it| &it.allow).collect();
+        let callers: BTreeSet<&String> = policy
+            .permissions
+            .iter()
+            .flat_map(|permission| &permission.allow)
+            .collect();
         let callers: Vec<&str> = callers.into_iter().map(String::as_str).collect();
         let callers = callers.join(" ");
         let permissions = policy.permissions.len();
@@ -345,48 +375,57 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     app.list(listing, filters)
 }
 
-async fn suggest(app: &mut App<'_>, service: String) -> Result<(), Refusal> {
-    let name = of(app, &service).await?.name;
-    let answer = calls::ask(app, name.clone()).await?;
-    let permissions = suggested(&name, &answer.calls);
-    let to_it = || answer.calls.iter().filter(|it| it.called == name);
-    if to_it().any(|it| it.request == "…") {
-        app.say("some callers sent requests of more kinds than can be recorded separately: add permissions for those");
+async fn suggest(app: &mut App<'_>, service: String) -> Result<(), CliError> {
+    let name = fetch_spec(app, &service).await?.name;
+    let response = calls::fetch_stats(app, name.clone()).await?;
+    let permissions = suggest_permissions(&name, &response.stats);
+    let inbound_stats = || response.stats.iter().filter(|stats| stats.destination == name);
+    if inbound_stats().any(|stats| stats.request == "…") {
+        app.info(
+            "some clients sent more kinds of requests than can be recorded separately: add permissions for \
+         those",
+        );
     }
     if permissions.is_empty() {
-        let help = format!("let its callers work for a while after 'bulkhead policy set {name} --audit'");
+        let help =
+            format!("run 'bulkhead policy set {name} --audit' and let its clients send traffic for a while");
         let (place, why) = (
             format!("service {name}"),
             "no request to the service has been recorded",
         );
-        return Err(Refusal::new(Code::NotFound, place, why, help));
+        return Err(CliError::new(Code::NotFound, place, why, help));
     }
-    for call in to_it().filter(|it| is_beside_requests(it, to_it())) {
-        let (caller, port) = (&call.caller, call.port);
-        app.say(&format!(
-            "'{caller}' also used another protocol than HTTP on port {port}: that is left out, since a permission for it would allow any request"
+    for call in inbound_stats().filter(|stats| is_opaque_on_http_port(stats, inbound_stats())) {
+        let (caller, port) = (&call.source, call.port);
+        app.info(&format!(
+            "'{caller}' also used a protocol other than HTTP on port {port}: it is omitted, because a \
+             permission for it would allow any request"
         ));
     }
-    let mut allowed = permissions.iter().flat_map(|it| &it.allow);
-    if allowed.any(|it| it == policy::OUTSIDE) {
-        app.say("published ports accept only what permissions for '@outside' allow; with no such permission, they accept everything");
+    let mut allowed = permissions.iter().flat_map(|permission| &permission.allow);
+    if allowed.any(|client| client == policy::EXTERNAL_CLIENT) {
+        app.info("published ports accept only what permissions for '@outside' allow; with no such permission, they accept everything");
     }
-    for missing in &answer.missing {
-        app.say(&format!("no answer from: {missing}"));
+    for missing in &response.missing {
+        app.info(&format!("no response from: {missing}"));
     }
-    app.print(&written(&permissions))
+    app.print(&format_policy_file(&permissions))
 }
 
-/// Permissions for what a service was sent and did not refuse: each kind of request, for all that sent it.
-fn suggested(service: &str, seen: &[SeenCall]) -> Vec<Permission> {
+/// Derives permissions from the requests that a service accepted: one per kind of request, for all clients
+/// that sent it.
+fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> {
     let mut callers: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
-    let seen = || seen.iter().filter(|it| it.called == service && it.passed > 0);
-    for call in seen().filter(|it| !is_beside_requests(it, seen())) {
-        let Some((method, resource)) = permitting(call) else {
+    let seen = || {
+        seen.iter()
+            .filter(|stats| stats.destination == service && stats.allowed > 0)
+    };
+    for call in seen().filter(|stats| !is_opaque_on_http_port(stats, seen())) {
+        let Some((method, resource)) = permission_for(call) else {
             continue;
         };
-        let caller = match call.caller.as_str() {
-            "" => policy::OUTSIDE,
+        let caller = match call.source.as_str() {
+            "" => policy::EXTERNAL_CLIENT,
             caller => caller,
         };
         let allowed = callers.entry((resource, method)).or_default();
@@ -400,9 +439,10 @@ fn suggested(service: &str, seen: &[SeenCall]) -> Vec<Permission> {
     callers.into_iter().map(permission).collect()
 }
 
-/// Method and resource of a permission for such calls; nothing where nobody looked at what was said.
-fn permitting(call: &SeenCall) -> Option<(String, String)> {
-    let datagrams = || policy::place(call.port.try_into().unwrap_or(0), true);
+/// Returns the method and resource of a permission for this traffic, or `None` if its requests were not
+/// inspected.
+fn permission_for(call: &TrafficStats) -> Option<(String, String)> {
+    let datagrams = || policy::port_resource(call.port.try_into().unwrap_or(0), true);
     let (method, resource) = match call.request.split_once(' ') {
         Some((policy::CONNECT, place)) => (policy::CONNECT, place.to_owned()),
         Some((method, shape)) => (method, policy::pattern(shape)),
@@ -412,18 +452,20 @@ fn permitting(call: &SeenCall) -> Option<(String, String)> {
     Some((method.to_owned(), resource))
 }
 
-/// Whether a caller said something else on a port to which it sends HTTP requests as well. A permission for that would let it send any request.
-fn is_beside_requests<'a>(call: &SeenCall, mut seen: impl Iterator<Item = &'a SeenCall>) -> bool {
-    let is_whole = |it: &SeenCall| it.request.starts_with(policy::CONNECT);
-    let is_request = |it: &SeenCall| it.request.contains(' ') && !is_whole(it);
-    is_whole(call) && seen.any(|it| (&it.caller, it.port) == (&call.caller, call.port) && is_request(it))
+/// Returns whether a client sent non-HTTP traffic to a port to which it also sends HTTP requests. A
+/// permission for that traffic would allow any request.
+fn is_opaque_on_http_port<'a>(call: &TrafficStats, mut seen: impl Iterator<Item = &'a TrafficStats>) -> bool {
+    let is_whole = |stats: &TrafficStats| stats.request.starts_with(policy::CONNECT);
+    let is_request = |stats: &TrafficStats| stats.request.contains(' ') && !is_whole(stats);
+    is_whole(call)
+        && seen.any(|stats| (&stats.source, stats.port) == (&call.source, call.port) && is_request(stats))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// As it stands on the slide of the talk "Orchestrating Least Privilege", line ends and all.
+    /// The policy from a slide of the talk "Orchestrating Least Privilege", with its original line breaks.
     const SLIDE: &str = r#"[ { "permission":
     { "method": "GET", "resource": "/user" },
     "allow": [ "web", "fulfillment", "payments" ] },
@@ -435,75 +477,75 @@ mod tests {
     "allow": [ "web" ]
   } ]"#;
 
-    fn ask(say: &Say, line: &str) -> (Exit, String) {
+    fn evaluate(inbound: &InboundPolicy, line: &str) -> (Exit, String) {
         let [caller, method, path] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("three words");
         };
         let [method, path] = [method, path].map(str::to_owned);
         let port = None;
-        verdict(say, caller, &Request { method, path, port })
+        verdict(inbound, caller, &Request { method, path, port })
     }
 
     #[test]
-    fn a_policy_is_read_as_it_is_written_and_answers_questions() {
+    fn policy_round_trips_and_evaluates_requests() {
         let permissions = parse("policy.json", SLIDE).expect("permissions");
         assert_eq!(
-            parse("again", &written(&permissions)).expect("permissions"),
+            parse("again", &format_policy_file(&permissions)).expect("permissions"),
             permissions
         );
         let policy = AccessPolicy {
             permissions,
             audit: false,
         };
-        let say = Say::new(&["old".into()], Some(&policy));
+        let inbound = InboundPolicy::new(&["old".into()], Some(&policy));
         for (line, exit, why) in [
             ("web GET /user?page=2", Exit::Done, "allowed by permission 1"),
             ("web DELETE /user/7", Exit::Done, "allowed by permission 3"),
             (
                 "payments DELETE /user/7",
                 Exit::Denied,
-                "refused: no permission lets 'payments' DELETE /user/7",
+                "denied: no permission allows 'payments' to DELETE /user/7",
             ),
             (
                 "stranger GET /user",
                 Exit::Denied,
-                "refused: 'stranger' may not call it at all",
+                "denied: 'stranger' may not connect to it",
             ),
             (
                 "old PUT /x",
                 Exit::Done,
-                "allowed: its --allow-from lets this service send anything",
+                "allowed: its --allow-from permits any request from this service",
             ),
             (
                 "@outside PUT /x",
                 Exit::Done,
-                "allowed: no permission is for those that come by a published port",
+                "allowed: no permission restricts clients of a published port",
             ),
             (
                 "web GET /a/../user",
                 Exit::Denied,
-                "refused: the path cannot be judged, it has '.' or '..' in place of a name",
+                "denied: the path cannot be evaluated, it has a '.' or '..' segment",
             ),
         ] {
-            assert_eq!(ask(&say, line), (exit, why.to_owned()), "{line}");
+            assert_eq!(evaluate(&inbound, line), (exit, why.to_owned()), "{line}");
         }
     }
 
     #[test]
-    fn a_caller_of_a_whole_port_may_not_send_requests_elsewhere() {
+    fn connect_permission_applies_only_to_its_port() {
         let text = SLIDE.replacen(
             "} ]",
             r#"}, {"permission": {"method": "CONNECT", "resource": "tcp/5432"}, "allow": ["web"]}]"#,
             1,
         );
         let permissions = parse("policy.json", &text).expect("permissions");
-        let asked = |port| Request {
+        let request = |port| Request {
             method: "PUT".into(),
             path: "/x".into(),
             port,
         };
         for (caller, port, exit, why) in [
-            ("web", None, Exit::Denied, "refused, except on tcp/5432"),
+            ("web", None, Exit::Denied, "denied, except on tcp/5432"),
             (
                 "web",
                 Some(5432),
@@ -514,25 +556,25 @@ mod tests {
                 "web",
                 Some(80),
                 Exit::Denied,
-                "refused: no permission lets 'web' PUT /x",
+                "denied: no permission allows 'web' to PUT /x",
             ),
             (
                 "billing",
                 None,
                 Exit::Denied,
-                "no permission names 'billing': it may send anything if",
+                "no permission names 'billing': it may send any request if",
             ),
         ] {
-            let (said, because) = tested(permissions.clone(), caller, &asked(port));
+            let (actual, because) = evaluate_file(permissions.clone(), caller, &request(port));
             assert!(
-                said == exit && because.starts_with(why),
+                actual == exit && because.starts_with(why),
                 "{caller} {port:?}: {because}"
             );
         }
     }
 
     #[test]
-    fn all_mistakes_are_said_at_once() {
+    fn all_validation_errors_are_reported_together() {
         let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
         let refusal = parse("policy.json", &text).expect_err("two mistakes").to_string();
         assert!(
@@ -549,12 +591,12 @@ mod tests {
     }
 
     #[test]
-    fn a_suggestion_lets_what_was_seen_and_no_more() {
-        let seen = |caller: &str, request: &str, passed| SeenCall {
-            caller: caller.into(),
-            called: "api".into(),
+    fn suggestion_allows_only_observed_traffic() {
+        let seen = |caller: &str, request: &str, passed| TrafficStats {
+            source: caller.into(),
+            destination: "api".into(),
             request: request.into(),
-            passed,
+            allowed: passed,
             ..Default::default()
         };
         let calls = [
@@ -572,6 +614,6 @@ mod tests {
   {"permission":{"method":"CONNECT","resource":"udp/0"},"allow":["dns"]}
 ]
 "#;
-        assert_eq!(written(&suggested("api", &calls)), want);
+        assert_eq!(format_policy_file(&suggest_permissions("api", &calls)), want);
     }
 }

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// A point in time, as people give it.
+/// An absolute or relative point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
-    /// So long ago.
+    /// A duration before now.
     Ago(Duration),
-    /// Then; milliseconds since 1970.
+    /// A Unix time in milliseconds.
     At(i64),
 }
 
 impl Since {
-    /// The point in milliseconds since 1970, where it is `now`.
-    pub fn before(self, now: i64) -> i64 {
+    /// Returns the Unix time in milliseconds, given the current time `now`.
+    pub fn resolve(self, now: i64) -> i64 {
         match self {
             Since::At(at) => at,
             Since::Ago(ago) => now.saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)),
@@ -23,7 +23,7 @@ impl Since {
     }
 }
 
-/// Reads a duration like `10m`, or a time like `2026-01-31T12:00:00Z`.
+/// Parses a duration like `10m`, or a time like `2026-01-31T12:00:00Z`.
 pub fn since(text: &str) -> Result<Since, String> {
     if let Ok(duration) = duration(text) {
         return Ok(Since::Ago(duration));
@@ -35,7 +35,7 @@ pub fn since(text: &str) -> Result<Since, String> {
 }
 
 /// Units of a duration in nanoseconds. `ms` before `m`: the longest unit that fits is taken.
-const TIMES: &[(&str, u128)] = &[
+const DURATION_UNITS: &[(&str, u128)] = &[
     ("ns", 1),
     ("us", 1_000),
     ("µs", 1_000),
@@ -46,11 +46,11 @@ const TIMES: &[(&str, u128)] = &[
     ("d", 86_400_000_000_000),
 ];
 
-/// A century: past it a duration is a typing mistake, and arithmetic on clocks could overflow.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// A century. A longer duration is a typo, and could overflow clock arithmetic.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Binary units, as Docker reads them: `k` and `kib` alike are 1024.
-const SIZES: &[(&str, u128)] = &[
+const SIZE_UNITS: &[(&str, u128)] = &[
     ("", 1),
     ("k", 1 << 10),
     ("m", 1 << 20),
@@ -59,12 +59,12 @@ const SIZES: &[(&str, u128)] = &[
 ];
 
 /// Digits accepted before and after the point; enough for any value in range, too few to overflow 128 bits.
-const DIGITS: usize = 18;
+const MAX_DIGITS: usize = 18;
 
-/// Reads `1m30s`, `1.5h`, `500ms` or `0`.
-pub fn duration(text: &str) -> Result<Duration, Refusal> {
+/// Parses `1m30s`, `1.5h`, `500ms` or `0`.
+pub fn duration(text: &str) -> Result<Duration, CliError> {
     let help = "write it like 90s, 1m30s, 1.5h or 500ms";
-    let refuse = |why: &str| Refusal::new(Code::BadQuantity, "duration", format!("'{text}' {why}"), help);
+    let refuse = |why: &str| CliError::new(Code::BadQuantity, "duration", format!("'{text}' {why}"), help);
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -72,10 +72,10 @@ pub fn duration(text: &str) -> Result<Duration, Refusal> {
     let mut nanos: u128 = 0;
     while !rest.is_empty() {
         let (number, after) = leading_number(rest).ok_or_else(|| refuse("lacks a number before a unit"))?;
-        let end = after.find(is_of_number).unwrap_or(after.len());
+        let end = after.find(is_number_char).unwrap_or(after.len());
         let (unit, next) = after.split_at(end);
         let no_unit = || refuse("needs a unit after each number: ns, us, ms, s, m, h or d");
-        nanos = nanos.saturating_add(number.scaled(scale(TIMES, unit).ok_or_else(no_unit)?));
+        nanos = nanos.saturating_add(number.scaled(scale(DURATION_UNITS, unit).ok_or_else(no_unit)?));
         rest = next;
     }
     if text.is_empty() {
@@ -85,12 +85,12 @@ pub fn duration(text: &str) -> Result<Duration, Refusal> {
         return Err(refuse("is too long"));
     }
     let value = u64::try_from(nanos).ok().map(Duration::from_nanos);
-    let value = value.filter(|it| *it <= LONGEST);
+    let value = value.filter(|value| *value <= MAX_DURATION);
     value.ok_or_else(|| refuse("is longer than a century"))
 }
 
-/// [`duration`] in milliseconds.
-pub(crate) fn millis(text: &str) -> Result<u64, Refusal> {
+/// Parses a [`duration`] and returns it in milliseconds.
+pub(crate) fn millis(text: &str) -> Result<u64, CliError> {
     duration(text).map(in_millis)
 }
 
@@ -98,32 +98,32 @@ pub(crate) fn in_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The number, unless it is 0, which a spec has for a value that is not set.
-pub(crate) fn above_0(number: impl Into<u64>) -> Option<u64> {
-    Some(number.into()).filter(|it| *it > 0)
+/// Returns the number, or `None` for 0, which means unset in a spec.
+pub(crate) fn nonzero(number: impl Into<u64>) -> Option<u64> {
+    Some(number.into()).filter(|number| *number > 0)
 }
 
-/// Reads `512m`, `2g`, `1.5GiB` or a plain number of bytes.
-pub fn size(text: &str) -> Result<u64, Refusal> {
+/// Parses `512m`, `2g`, `1.5GiB` or a plain number of bytes.
+pub fn size(text: &str) -> Result<u64, CliError> {
     let help = "write it like 512m, 2g, 1.5g or 4096";
-    let refuse = |why: &str| Refusal::new(Code::BadQuantity, "size", format!("'{text}' {why}"), help);
+    let refuse = |why: &str| CliError::new(Code::BadQuantity, "size", format!("'{text}' {why}"), help);
     let (number, unit) = leading_number(text).ok_or_else(|| refuse("does not start with a number"))?;
     let unit = unit.to_ascii_lowercase();
     let prefix = unit.strip_suffix("ib").or(unit.strip_suffix('b'));
-    let scale = scale(SIZES, prefix.unwrap_or(&unit));
-    let scale = scale.ok_or_else(|| refuse("has an unknown unit; there are b, k, m, g and t"))?;
+    let scale = scale(SIZE_UNITS, prefix.unwrap_or(&unit));
+    let scale = scale.ok_or_else(|| refuse("has an unknown unit; expected b, k, m, g or t"))?;
     u64::try_from(number.scaled(scale)).map_err(|_| refuse("is too large"))
 }
 
-/// The same as the value of a flag.
+/// Wraps [`size`] as a clap value parser.
 pub(crate) fn size_value(text: &str) -> Result<u64, String> {
     size(text).map_err(|refusal| refusal.one_line())
 }
 
-/// Reads a number of CPUs, `0.5` or `2`, as thousandths.
-pub fn cpus(text: &str) -> Result<u64, Refusal> {
+/// Parses a number of CPUs, such as `0.5` or `2`, into thousandths.
+pub fn cpus(text: &str) -> Result<u64, CliError> {
     let help = "write it like 0.5 or 2";
-    let refuse = |why: &str| Refusal::new(Code::BadQuantity, "CPUs", format!("'{text}' {why}"), help);
+    let refuse = |why: &str| CliError::new(Code::BadQuantity, "CPUs", format!("'{text}' {why}"), help);
     let (number, rest) = leading_number(text).ok_or_else(|| refuse("is not a number"))?;
     if !rest.is_empty() {
         return Err(refuse("has something after the number"));
@@ -147,19 +147,19 @@ impl Decimal {
 }
 
 fn scale(units: &[(&str, u128)], unit: &str) -> Option<u128> {
-    units.iter().find(|(name, _)| *name == unit).map(|it| it.1)
+    units.iter().find(|(name, _)| *name == unit).map(|entry| entry.1)
 }
 
-fn is_of_number(c: char) -> bool {
+fn is_number_char(c: char) -> bool {
     c.is_ascii_digit() || c == '.'
 }
 
 fn leading_number(text: &str) -> Option<(Decimal, &str)> {
-    let end = text.find(|c| !is_of_number(c)).unwrap_or(text.len());
+    let end = text.find(|c| !is_number_char(c)).unwrap_or(text.len());
     let (number, rest) = text.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let empty = whole.is_empty() && fraction.is_empty();
-    if empty || whole.len() > DIGITS || fraction.len() > DIGITS || fraction.contains('.') {
+    if empty || whole.len() > MAX_DIGITS || fraction.len() > MAX_DIGITS || fraction.contains('.') {
         return None;
     }
     let decimal = Decimal {
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn durations_use_go_syntax() {
         for (text, millis) in [
             ("0", 0),
             ("90s", 90_000),

@@ -1,25 +1,26 @@
-//! The errors that the command prints. Each says what went wrong and what to do next.
+//! The errors that the CLI prints. Each states what went wrong and what to do next.
 
 use std::fmt::{self, Display};
 use std::path::Path;
 
-use bulkhead_identity::local::{DialError, Refused};
+use bulkhead_identity::local::{DialError, SocketError};
 use bulkhead_proto::HINT_KEY;
 use bulkhead_proto::text::printable;
 pub use bulkhead_proto::{Code, Exit};
 use tonic::Status;
 
-/// Why a command was refused: what, where, why and the next step. Never cut when printed.
+/// An error with a code, a location, a reason and a hint. It is never truncated when printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct CliError {
     code: Code,
     place: String,
     reason: String,
     help: String,
 }
 
-impl Refusal {
-    /// A refusal at `place` (a flag, a file, an object) for `reason`; `help` is what to do next.
+impl CliError {
+    /// Creates an error. `place` is the flag, file or object concerned, and `help` is the suggested next
+    /// step.
     pub fn new(
         code: Code,
         place: impl Into<String>,
@@ -34,33 +35,33 @@ impl Refusal {
         }
     }
 
-    /// The kind of refusal.
+    /// Returns the error code.
     pub fn code(&self) -> Code {
         self.code
     }
 
-    /// Why.
+    /// Returns the reason.
     pub fn reason(&self) -> &str {
         &self.reason
     }
 
-    /// What to do next.
+    /// Returns the suggested next step.
     pub(crate) fn help(&self) -> &str {
         &self.help
     }
 
-    /// How the command ends.
+    /// Returns the exit status for this error.
     pub fn exit(&self) -> Exit {
         self.code.exit()
     }
 
-    /// The refusal on one line, for messages that stand inside another (a flag's value).
+    /// Formats the error on one line, for embedding in another message such as clap's.
     pub fn one_line(&self) -> String {
         format!("{} ({}; {})", self.reason, self.help, self.code.as_str())
     }
 }
 
-impl Display for Refusal {
+impl Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "error[{}]: {}", self.code.as_str(), self.code.title())?;
         writeln!(f, "  where: {}", printable(&self.place))?;
@@ -69,37 +70,38 @@ impl Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for CliError {}
 
-/// Turns any error into a [`Refusal`] that has the error as its reason.
-pub(crate) trait OrRefuse<T>: Sized {
-    /// Refuses with this code at `place`; `help` says what to do next.
-    fn or_refuse(self, code: Code, place: impl Display, help: &str) -> Result<T, Refusal>;
+/// Converts any error into a [`CliError`] that has the error as its reason.
+pub(crate) trait CliResultExt<T>: Sized {
+    /// Maps the error to a [`CliError`] with this code, location and hint.
+    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError>;
 
-    /// Refuses because the file at `path` cannot be read.
-    fn or_unreadable(self, path: &Path) -> Result<T, Refusal> {
-        self.or_refuse(Code::Unreadable, path.display(), crate::input::CHECK)
+    /// Maps the error to a [`CliError`] for the unreadable file at `path`.
+    fn or_unreadable(self, path: &Path) -> Result<T, CliError> {
+        self.or_cli_error(Code::Unreadable, path.display(), crate::input::CHECK_PATH_HINT)
     }
 }
 
-impl<T, E: Display> OrRefuse<T> for Result<T, E> {
-    fn or_refuse(self, code: Code, place: impl Display, help: &str) -> Result<T, Refusal> {
-        self.map_err(|error| Refusal::new(code, place.to_string(), error.to_string(), help))
+impl<T, E: Display> CliResultExt<T> for Result<T, E> {
+    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError> {
+        self.map_err(|error| CliError::new(code, place.to_string(), error.to_string(), help))
     }
 }
 
-/// A manager's refusal, or a failed connection, as ours. `place` is what the request was about.
-pub(crate) fn from_status(status: &Status, place: &str) -> Refusal {
+/// Converts a gRPC status or a connection failure to a [`CliError`]. `place` is the subject of the request.
+pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
     use tonic::Code as Grpc;
     if let Some(DialError { path, why }) = DialError::of(status) {
         let code = match why {
-            Refused::Missing | Refused::Io(_) => Code::Unreachable,
-            Refused::Unnamed => Code::BadField,
-            Refused::NoSocket(_) | Refused::Stranger { .. } | Refused::Other { .. } | Refused::Unknown(_) => {
-                Code::WrongPeer
-            }
+            SocketError::Missing | SocketError::Io(_) => Code::Unreachable,
+            SocketError::Unnamed => Code::BadField,
+            SocketError::NotSocket(_)
+            | SocketError::UntrustedUser { .. }
+            | SocketError::WrongDaemon { .. }
+            | SocketError::Unknown(_) => Code::WrongPeer,
         };
-        return Refusal::new(code, path.display().to_string(), why.to_string(), why.hint());
+        return CliError::new(code, path.display().to_string(), why.to_string(), why.hint());
     }
     let (code, help) = match status.code() {
         Grpc::NotFound => (
@@ -113,34 +115,35 @@ pub(crate) fn from_status(status: &Status, place: &str) -> Refusal {
         ),
         Grpc::Unauthenticated => (
             Code::UnknownCaller,
-            "ask for a new certificate: 'bulkhead operator issue'",
+            "request a new certificate: 'bulkhead operator issue'",
         ),
         Grpc::FailedPrecondition => (Code::InUse, "first remove whatever still uses it"),
-        Grpc::Aborted => (Code::Conflict, "look at the object and try again"),
+        Grpc::Aborted => (Code::Conflict, "inspect the object and try again"),
         Grpc::InvalidArgument => (Code::Invalid, "correct it and try again"),
-        Grpc::ResourceExhausted => (Code::OverLimit, "ask for less at once"),
+        Grpc::ResourceExhausted => (Code::OverLimit, "reduce the size of the request"),
         Grpc::Unimplemented => (
             Code::Unsupported,
-            "'bulkhead health' with the same --socket says what the program there waits for; check the versions, too",
+            "'bulkhead health' with the same --socket shows what the daemon is waiting for; also check \
+             the versions",
         ),
         Grpc::Unavailable | Grpc::DeadlineExceeded => (
             Code::NoQuorum,
             "'bulkhead cluster status' shows which managers are up",
         ),
-        _ => (Code::Internal, "the manager's log says more"),
+        _ => (Code::Internal, "see the manager's log"),
     };
     let hint = status.metadata().get_bin(HINT_KEY);
     let help = match hint.and_then(|hint| hint.to_bytes().ok()) {
         Some(hint) if !hint.is_empty() => String::from_utf8_lossy(&hint).into_owned(),
         _ => help.to_owned(),
     };
-    // What serves none of our methods at all says nothing more.
+    // A server that does not know the gRPC service sends no message.
     let why = match (status.code(), status.message()) {
-        (Grpc::Unimplemented, "") => "this program does not serve that, or not yet",
+        (Grpc::Unimplemented, "") => "the daemon does not serve that request, or not yet",
         (_, message) => message,
     };
     let code = bulkhead_proto::refusal::code(status).unwrap_or(code);
-    Refusal::new(code, place, why, help)
+    CliError::new(code, place, why, help)
 }
 
 #[cfg(test)]
@@ -150,28 +153,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_what_where_why_and_the_next_step() {
-        let refusal = Refusal::new(
+    fn error_shows_code_location_reason_and_hint() {
+        let refusal = CliError::new(
             Code::Unreadable,
             "a.tar",
-            "it is a folder\u{1b}[2J",
+            "it is a directory\u{1b}[2J",
             "name a file",
         );
         assert_eq!(
             refusal.to_string(),
-            "error[BH-E0010]: cannot read\n  where: a.tar\n  why:   it is a folder\\u{1b}[2J\n  help:  name a file"
+            "error[BH-E0010]: cannot read\n  where: a.tar\n  why:   it is a directory\\u{1b}[2J\n  help:  name a file"
         );
     }
 
     #[test]
-    fn a_program_that_does_not_serve_it_is_not_quoted_with_nothing() {
+    fn empty_unimplemented_status_gets_a_default_reason() {
         let refusal = from_status(&Status::unimplemented(""), "cluster status").to_string();
         assert!(refusal.contains("does not serve that"), "{refusal}");
         assert!(refusal.contains("bulkhead health"), "{refusal}");
     }
 
     #[test]
-    fn a_status_keeps_its_code_and_next_step() {
+    fn status_keeps_its_code_and_hint() {
         let mut status = Status::failed_precondition("service web uses it");
         status
             .metadata_mut()

@@ -1,9 +1,9 @@
-//! Accepts a ticket on the command line with a warning, and removes it from there before anything else happens.
+//! Accepts a join token on the command line with a warning, and removes it from there before anything else
+//! happens.
 //!
-//! Every user of the machine can read a command line while its program runs. A program cannot
-//! change its own line without unsafe code, so it starts itself again in the same process, with the ticket on stdin and
-//! a line without it. What the shell's history keeps, and who looked in the moment before, no program can mend: so says
-//! the warning.
+//! Every user of the machine can read a running process's command line. A process cannot change its own
+//! command line without unsafe code, so the CLI re-executes itself with the token on stdin instead. This
+//! cannot clear the shell's history or undo an earlier read of the process list, hence the warning.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
@@ -13,23 +13,25 @@ use std::process::{Command, Stdio};
 
 use bulkhead_proto::limits;
 
-/// How a ticket's text begins.
-const TICKET: &[u8] = b"BULKHEAD-";
-/// The flag that it is given with; without one, it is known by how it begins.
-const FLAG: &str = "--ticket";
+/// Prefix of a join token.
+const TOKEN_PREFIX: &[u8] = b"BULKHEAD-";
+/// The flag that passes a token. Without the flag, a token is recognized by its prefix.
+const FLAG: &str = "--token";
 
-/// What is said to whoever does it.
-const WARNING: &str = "warning: a ticket on the command line can be read by every user of this machine and stays in the \
-                       shell's history; use --ticket-file FILE, or '-' and a pipe. It has now been removed from the process list.";
+/// Warning for a token on the command line.
+const WARNING: &str = "warning: a join token on the command line can be read by every user of this machine and stays in the \
+ shell's history; use --token-file FILE, or '-' and a pipe. It has now been removed from the process \
+ list.";
 
-/// Starts this program again without the ticket, where one is on its line; else returns.
+/// Re-executes the CLI without the join token if there is one on the command line. Returns otherwise.
 ///
 /// # Errors
-/// Where it cannot be started again: then the ticket stands on the line, and nothing else must be done with it.
-pub fn ticket(line: impl Iterator<Item = OsString>) -> io::Result<()> {
+/// Fails if the CLI cannot be re-executed. The token is then still on the command line, and the caller must
+/// not continue.
+pub fn hide_join_token(line: impl Iterator<Item = OsString>) -> io::Result<()> {
     let line: Vec<OsString> = line.collect();
-    let scrubbed = if let Some(scrubbed) = without_ticket(&line) {
-        // What cannot be said is no reason to leave the ticket where it stands.
+    let scrubbed = if let Some(scrubbed) = without_token_argument(&line) {
+        // Remove the token even if the warning cannot be written.
         let _ = writeln!(io::stderr(), "{WARNING}");
         scrubbed
     } else if let Some(scrubbed) = without_join_token(&line) {
@@ -37,10 +39,10 @@ pub fn ticket(line: impl Iterator<Item = OsString>) -> io::Result<()> {
     } else {
         return Ok(());
     };
-    // A pipe holds far more than a ticket, so this write waits for nobody.
+    // A pipe's buffer is far larger than a token, so this write cannot block.
     let (reader, mut writer) = io::pipe()?;
-    let ticket = scrubbed.ticket.as_bytes();
-    writer.write_all(&ticket[..ticket.len().min(limits::TICKET_BYTES + 1)])?;
+    let join_token = scrubbed.join_token.as_bytes();
+    writer.write_all(&join_token[..join_token.len().min(limits::MAX_JOIN_TOKEN_BYTES + 1)])?;
     drop(writer);
     let mut again = Command::new(std::env::current_exe()?);
     again.args(scrubbed.rest).stdin(Stdio::from(reader));
@@ -52,31 +54,33 @@ pub fn ticket(line: impl Iterator<Item = OsString>) -> io::Result<()> {
 
 #[derive(Debug, PartialEq)]
 struct Scrubbed<'a> {
-    ticket: &'a OsStr,
+    join_token: &'a OsStr,
     rest: Vec<OsString>,
 }
 
-/// The line of a join without its ticket, if one is on it.
-fn without_ticket(line: &[OsString]) -> Option<Scrubbed<'_>> {
+/// Removes the token from the command line of `cluster join` or `operator join`, if it has one.
+fn without_token_argument(line: &[OsString]) -> Option<Scrubbed<'_>> {
     let own = line.iter().position(|word| word == "--").unwrap_or(line.len());
     let noun = line[..own]
         .iter()
         .position(|word| word == "cluster" || word == "operator")?;
     line[noun..own].iter().find(|word| *word == "join")?;
-    let (at, words, ticket) = (1..own).find_map(|at| {
+    let (at, words, join_token) = (1..own).find_map(|at| {
         let word = line[at].as_os_str();
-        if word == FLAG || (word == "--ticket-file" && line.get(at + 1).is_some_and(|next| is_ticket(next))) {
+        if word == FLAG
+            || (word == "--token-file" && line.get(at + 1).is_some_and(|next| is_join_token(next)))
+        {
             return Some((at, 2, line.get(at + 1)?.as_os_str()));
         }
-        if let Some(ticket) = word.as_bytes().strip_prefix(b"--ticket=") {
-            return Some((at, 1, OsStr::from_bytes(ticket)));
+        if let Some(join_token) = word.as_bytes().strip_prefix(b"--token=") {
+            return Some((at, 1, OsStr::from_bytes(join_token)));
         }
-        is_ticket(word).then_some((at, 1, word))
+        is_join_token(word).then_some((at, 1, word))
     })?;
     let mut rest: Vec<OsString> = line[1..at].to_vec();
-    rest.extend(["--ticket-file".into(), "-".into()]);
+    rest.extend(["--token-file".into(), "-".into()]);
     rest.extend_from_slice(&line[at + words..]);
-    Some(Scrubbed { ticket, rest })
+    Some(Scrubbed { join_token, rest })
 }
 
 /// Removes the token from `bulkhead join TOKEN`. That form is documented, so it causes no warning.
@@ -96,12 +100,12 @@ fn without_join_token(line: &[OsString]) -> Option<Scrubbed<'_>> {
     };
     let replacement = ["--token-file".into(), "-".into()];
     let rest = [&line[1..start], &replacement, &line[at + 1..]].concat();
-    let ticket = &line[at];
-    (line[command] == "join").then_some(Scrubbed { ticket, rest })
+    let join_token = &line[at];
+    (line[command] == "join").then_some(Scrubbed { join_token, rest })
 }
 
-fn is_ticket(word: &OsStr) -> bool {
-    word.as_bytes().starts_with(TICKET)
+fn is_join_token(word: &OsStr) -> bool {
+    word.as_bytes().starts_with(TOKEN_PREFIX)
 }
 
 #[cfg(test)]
@@ -111,29 +115,30 @@ mod tests {
     fn check(line: &str, want: Option<(&str, &str)>) {
         let words = |text: &str| text.split_whitespace().map(OsString::from).collect::<Vec<_>>();
         let line = words(line);
-        let want = want.map(|(ticket, rest)| (OsString::from(ticket), words(rest)));
-        let got = without_ticket(&line).map(|it| (it.ticket.to_owned(), it.rest));
+        let want = want.map(|(join_token, rest)| (OsString::from(join_token), words(rest)));
+        let got =
+            without_token_argument(&line).map(|scrubbed| (scrubbed.join_token.to_owned(), scrubbed.rest));
         assert_eq!(got, want);
     }
 
     #[test]
-    fn a_ticket_is_taken_off_the_line_of_a_join() {
-        const BARE: &str = "cluster join --ticket-file - m:1";
-        check("b cluster join --ticket T m:1", Some(("T", BARE)));
-        check("b cluster join --ticket=T m:1", Some(("T", BARE)));
+    fn token_is_removed_from_cluster_and_operator_join() {
+        const BARE: &str = "cluster join --token-file - m:1";
+        check("b cluster join --token T m:1", Some(("T", BARE)));
+        check("b cluster join --token=T m:1", Some(("T", BARE)));
         check(
             "b cluster join BULKHEAD-1-a-b m:1",
             Some(("BULKHEAD-1-a-b", BARE)),
         );
         check(
-            "b cluster join --ticket-file BULKHEAD-1-a-b m:1",
+            "b cluster join --token-file BULKHEAD-1-a-b m:1",
             Some(("BULKHEAD-1-a-b", BARE)),
         );
         check(
-            "b --context x operator -q join --ticket BULKHEAD-9 m:1 --name n",
+            "b --context x operator -q join --token BULKHEAD-9 m:1 --name n",
             Some((
                 "BULKHEAD-9",
-                "--context x operator -q join --ticket-file - m:1 --name n",
+                "--context x operator -q join --token-file - m:1 --name n",
             )),
         );
     }
@@ -154,12 +159,12 @@ mod tests {
     }
 
     #[test]
-    fn every_other_line_stays_as_it_is() {
+    fn other_command_lines_are_unchanged() {
         for line in [
             "b",
-            "b cluster join --ticket-file ticket m:1",
-            "b cluster join --ticket",
-            "b service create --name s image -- cluster join --ticket T",
+            "b cluster join --token-file token m:1",
+            "b cluster join --token",
+            "b service create --name s image -- cluster join --token T",
             "b secret create BULKHEAD-1-a-b -",
         ] {
             check(line, None);

@@ -10,9 +10,9 @@ mod settings;
 mod spec;
 pub(crate) mod value;
 
-use bulkhead_proto::object::{self, Stored as _, before, with_tasks_of};
+use bulkhead_proto::object::{self, Stored as _, rollback_target, with_task_template};
 use bulkhead_proto::wire::{
-    CreateServiceRequest, Kind, ListRequest, Listed, Service, ServiceSpec, ServiceVersion,
+    CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
     UpdateServiceRequest, UpdateState,
 };
 use clap::{Args, Subcommand};
@@ -20,26 +20,26 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::{Connection, Control, removal};
-use crate::noun::{self, Shown};
+use crate::noun::{self, Printable};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 use crate::{explain, image, task, wait};
 
-pub(crate) use crate::wait::Waiting;
+pub(crate) use crate::wait::WaitOptions;
 pub(crate) use settings::{health_json, json as spec_json};
 pub(crate) use spec::{defaults, set_image};
 
-/// Times that an update is made again on top of what the cluster itself changed meanwhile.
-const REBASES: usize = 5;
+/// Maximum number of attempts at an update that conflicts with the cluster's own changes.
+const MAX_UPDATE_ATTEMPTS: usize = 5;
 
-/// What can be done with services.
+/// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ServiceVerb {
-    /// Creates a service and waits until it runs
+pub(crate) enum ServiceCommand {
+    /// Create a service and wait until it is running
     Create(Box<spec::Create>),
-    /// Changes a service, one replica after the other. Without any change, it resumes a paused update
+    /// Perform a rolling update of a service. Without any change, resume a paused update
     Update(Box<Update>),
-    /// Rolls a service back to an earlier spec
+    /// Roll a service back to an earlier spec
     Rollback {
         /// The service's name or id; the first 12 characters of an id are enough
         service: String,
@@ -47,16 +47,16 @@ pub(crate) enum ServiceVerb {
         #[arg(long, value_name = "NUMBER")]
         to: Option<u64>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Lists the specs that a service can go back to
+    /// List the specs that a service can roll back to
     History {
         /// The service's name or id; the first 12 characters of an id are enough
         service: String,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows what changed from one spec of a service to another
+    /// Show the differences between two specs of a service
     Diff {
         /// The service's name or id; the first 12 characters of an id are enough
         service: String,
@@ -67,31 +67,32 @@ pub(crate) enum ServiceVerb {
         #[arg(long, value_name = "NUMBER")]
         to: Option<u64>,
     },
-    /// Moves tasks to nodes that run fewer tasks, for example after nodes came back. The cluster never does this by itself, since a move restarts the task
+    /// Move tasks to less loaded nodes, for example after nodes rejoin. The cluster never does this
+    /// automatically, because a move restarts the task
     Rebalance(rebalance::Rebalance),
-    /// Replaces the tasks of services, under their own rules for updates
+    /// Restart the tasks of services, following their update policies
     Restart {
         /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Sets how many replicas services have
+    /// Set the number of replicas of services
     Scale {
         /// SERVICE=REPLICAS
         #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = value::scale)]
         targets: Vec<(String, u32)>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Lists the services
+    /// List services
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Lists the tasks of services, ended ones too
+    /// List the tasks of services, including stopped tasks
     Ps {
         /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
@@ -99,26 +100,26 @@ pub(crate) enum ServiceVerb {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows all details of services
+    /// Show detailed information on services
     Inspect {
         /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Prints what the tasks of a service wrote
+    /// Fetch the logs of a service
     Logs(logs::Logs),
-    /// Runs a program in a running task, as 'bulkhead exec' does
+    /// Run a command in a running task, like 'bulkhead exec'
     Exec(crate::exec::Exec),
-    /// Removes services and their tasks, and waits until they are gone
+    /// Remove services and their tasks, and wait until they are gone
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Explains for each node whether it can take a replica, and why
+    /// Explain for each node whether it can run a replica, and why
     Explain {
         /// The service's name or id; the first 12 characters of an id are enough
         service: String,
@@ -133,64 +134,67 @@ pub(crate) struct Update {
     #[command(flatten)]
     changes: spec::Changes,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(crate) async fn run(verb: ServiceVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: ServiceCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
     match verb {
-        ServiceVerb::Create(flags) => return create(*flags, app).await,
-        ServiceVerb::Update(flags) => return Box::pin(update(*flags, app)).await,
-        ServiceVerb::Rollback { service, to, waiting } => {
+        ServiceCommand::Create(flags) => return create(*flags, app).await,
+        ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
+        ServiceCommand::Rollback { service, to, waiting } => {
             let service: Service = app.connect()?.get(&service).await?;
-            let older = back(&service, to)?;
-            let change = |spec: &mut ServiceSpec, ()| *spec = with_tasks_of(spec, &older);
+            let older = rollback_spec(&service, to)?;
+            let change = |spec: &mut ServiceSpec, ()| *spec = with_task_template(spec, &older);
             return change_each(app, vec![(text::id(&service.id), ())], change, waiting).await;
         }
-        ServiceVerb::History { service, filters } => history(app, &service, &filters).await?,
-        ServiceVerb::Diff { service, from, to } => {
+        ServiceCommand::History { service, filters } => history(app, &service, &filters).await?,
+        ServiceCommand::Diff { service, from, to } => {
             let service: Service = app.connect()?.get(&service).await?;
             return difference::print(app, &service, from, to);
         }
-        ServiceVerb::Rebalance(options) => return rebalance::run(options, app).await,
-        ServiceVerb::Restart { services, waiting } => {
+        ServiceCommand::Rebalance(options) => return rebalance::run(options, app).await,
+        ServiceCommand::Restart { services, waiting } => {
             let services = services.into_iter().map(|service| (service, ())).collect();
-            return change_each(app, services, |spec, ()| spec.forced += 1, waiting).await;
+            return change_each(app, services, |spec, ()| spec.force_update += 1, waiting).await;
         }
-        ServiceVerb::Scale { targets, waiting } => {
+        ServiceCommand::Scale { targets, waiting } => {
             return change_each(app, targets, |spec, replicas| spec.replicas = replicas, waiting).await;
         }
-        ServiceVerb::Ls { filters } => noun::ls::<Service>(app, &filters).await?,
-        ServiceVerb::Ps { services, filters } => ps(app, services, &filters).await?,
-        ServiceVerb::Inspect { services } => noun::inspect::<Service>(app, &services).await?,
-        ServiceVerb::Logs(logs) => return logs::run(logs, app).await,
-        ServiceVerb::Exec(exec) => return crate::exec::run(exec, app).await,
-        ServiceVerb::Rm { services, waiting } => return rm(app, services, waiting).await,
-        ServiceVerb::Explain { service } => explain::run(app, service, String::new()).await?,
+        ServiceCommand::Ls { filters } => noun::ls::<Service>(app, &filters).await?,
+        ServiceCommand::Ps { services, filters } => ps(app, services, &filters).await?,
+        ServiceCommand::Inspect { services } => noun::inspect::<Service>(app, &services).await?,
+        ServiceCommand::Logs(logs) => return logs::run(logs, app).await,
+        ServiceCommand::Exec(exec) => return crate::exec::run(exec, app).await,
+        ServiceCommand::Rm { services, waiting } => return rm(app, services, waiting).await,
+        ServiceCommand::Explain { service } => explain::run(app, service, String::new()).await?,
     }
     Ok(Exit::Done)
 }
 
-async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, CliError> {
     let waiting = create.waiting;
     let spec = create.spec()?;
     let mut connection = app.connect()?;
-    image::provide(&mut app.progress(), &mut connection, &spec.image_name).await?;
-    let id = send_new(&mut connection, &spec).await?;
-    // Before the wait: who stops waiting has the id.
+    image::pull_if_missing(&mut app.progress(), &mut connection, &spec.image_name).await?;
+    let id = send_create(&mut connection, &spec).await?;
+    // Print the id first, so that a user who interrupts the wait still has it.
     app.print(&format!("{}\n", text::id(&id)))?;
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
-async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     if let Some(image) = &update.changes.image {
-        image::provide(&mut app.progress(), &mut connection, image).await?;
+        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
     }
-    let spec = apply(&mut connection, &update.service, |it| update.changes.apply(it)).await?;
-    for caller in update.changes.still_named(&spec) {
+    let spec = apply(&mut connection, &update.service, |spec| {
+        update.changes.apply(spec)
+    })
+    .await?;
+    for caller in update.changes.still_permitted(&spec) {
         let command = format!("bulkhead policy show {}", spec.name);
-        app.say(&format!(
-            "'{caller}' can still call: '{command}' has permissions for it"
+        app.info(&format!(
+            "'{caller}' can still connect: '{command}' lists permissions for it"
         ));
     }
     app.print(&format!("{}\n", spec.name))?;
@@ -202,8 +206,8 @@ async fn change_each<T: Copy>(
     app: &mut App<'_>,
     services: Vec<(String, T)>,
     change: impl Fn(&mut ServiceSpec, T),
-    waiting: Waiting,
-) -> Result<Exit, Refusal> {
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let mut names = Vec::new();
     for (selector, to) in &services {
@@ -217,60 +221,66 @@ async fn change_each<T: Copy>(
     wait_for(app, &mut connection, &names, waiting).await
 }
 
-/// Prints the id of a secret or config that took the place of another one, and waits until the services that use it have moved on.
-pub(crate) async fn moved_on(
+/// Prints the id of a rotated secret or config, and waits until the services that use it have been updated.
+pub(crate) async fn wait_for_rotation(
     app: &mut App<'_>,
     connection: &mut Connection,
     (old, new): (&[u8], &[u8]),
-    waiting: Waiting,
-) -> Result<Exit, Refusal> {
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
     app.print(&format!("{}\n", text::id(new)))?;
     if old == new {
-        app.say("the value is the same as before, so nothing changes");
+        app.info("the value is the same as before, so nothing changes");
         return Ok(Exit::Done);
     }
     let uses = |id: &[u8], spec: &ServiceSpec| {
-        spec.secrets.iter().any(|it| it.secret_id == id) || spec.configs.iter().any(|it| it.config_id == id)
+        spec.secrets.iter().any(|secret| secret.secret_id == id)
+            || spec.configs.iter().any(|config| config.config_id == id)
     };
     let moved = async {
         loop {
             let all = connection.list(ListRequest::of(Kind::Service)).await?;
-            if !all.iter().any(|it| uses(old, &spec_of(it))) {
+            if !all.iter().any(|item| uses(old, &spec_of(item))) {
                 break Ok(all);
             }
-            tokio::time::sleep(wait::POLL).await;
+            tokio::time::sleep(wait::POLL_INTERVAL).await;
         }
     };
     if waiting.detach {
         return Ok(Exit::Done);
     }
-    let help = "the cluster goes on: 'bulkhead service ls' shows how far it is";
-    let all: Vec<Listed> = wait::bounded(waiting.patience, "the services", help, moved).await?;
-    let users = all.iter().map(spec_of).filter(|it| uses(new, it));
-    let names: Vec<String> = users.map(|it| it.name).collect();
+    let help = "the rotation continues: 'bulkhead service ls' shows its progress";
+    let all: Vec<ListItem> = wait::with_timeout(waiting.patience, "the services", help, moved).await?;
+    let users = all.iter().map(spec_of).filter(|spec| uses(new, spec));
+    let names: Vec<String> = users.map(|spec| spec.name).collect();
     wait_for(app, connection, &names, waiting).await
 }
 
-/// Waits until services run.
+/// Waits until the services have converged.
 pub(crate) async fn wait_for(
     app: &mut App<'_>,
     connection: &mut Connection,
     names: &[String],
-    waiting: Waiting,
-) -> Result<Exit, Refusal> {
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
     let Some(first) = names.first().filter(|_| !waiting.detach) else {
         return Ok(Exit::Done);
     };
     let place = format!("service {}", names.join(", "));
-    let help =
-        format!("the cluster goes on: 'bulkhead service ps {first}' shows how far it is, 'explain' why");
+    let help = format!(
+        "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
+         the reason for a delay"
+    );
     let mut progress = app.progress();
     let all = convergence::wait(connection, names, &mut progress);
-    wait::bounded(waiting.patience, &place, &help, all).await
+    wait::with_timeout(waiting.patience, &place, &help, all).await
 }
 
 /// Creates a service, and returns its id.
-pub(crate) async fn send_new(connection: &mut Connection, spec: &ServiceSpec) -> Result<Vec<u8>, Refusal> {
+pub(crate) async fn send_create(
+    connection: &mut Connection,
+    spec: &ServiceSpec,
+) -> Result<Vec<u8>, CliError> {
     let request = CreateServiceRequest {
         request_id: text::new_id().to_vec(),
         service_id: text::new_id().to_vec(),
@@ -281,13 +291,13 @@ pub(crate) async fn send_new(connection: &mut Connection, spec: &ServiceSpec) ->
     Ok(created.await?.id)
 }
 
-/// Changes the newest spec of a service, and returns the changed spec. The cluster itself writes to a service while it updates,
-/// so a change that lost the race is made again on top.
+/// Changes the newest spec of a service, and returns the changed spec. The cluster also writes to a service
+/// during an update, so the change is reapplied after a conflict.
 pub(crate) async fn apply(
     connection: &mut Connection,
     selector: &str,
-    change: impl Fn(&mut ServiceSpec) -> Result<(), Refusal>,
-) -> Result<ServiceSpec, Refusal> {
+    change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
+) -> Result<ServiceSpec, CliError> {
     let place = format!("service {selector}");
     let mut tries = 1;
     loop {
@@ -301,37 +311,42 @@ pub(crate) async fn apply(
             version: service.meta.as_ref().map_or(0, |m| m.version),
         };
         match connection.change(&place, request, Control::update_service).await {
-            Err(refusal) if refusal.code() == Code::Conflict && tries < REBASES => tries += 1,
-            answer => return answer.map(|_| spec),
+            Err(refusal) if refusal.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
+            response => return response.map(|_| spec),
         }
     }
 }
 
-/// The spec with this number, or the one before the newest.
-fn back(service: &Service, to: Option<u64>) -> Result<ServiceSpec, Refusal> {
+/// Returns the spec to roll back to: the one with number `to`, or the previous one.
+fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
     let place = format!("service {}", newest(service).name);
-    let state = service.update.as_ref().map(|it| it.state());
+    let state = service.update.as_ref().map(|update| update.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {
-        let why = "the service has rolled back by itself already, because its previous spec failed";
-        let help = "'bulkhead service history' lists what it can go back to, with --to NUMBER";
-        return Err(Refusal::new(Code::BadField, place, why, help));
+        let why = "the service has already rolled back automatically, because its previous spec failed";
+        let help = "choose a spec from 'bulkhead service history' with --to NUMBER";
+        return Err(CliError::new(Code::BadField, place, why, help));
     }
     let found = match to {
-        Some(to) => service.versions.iter().rev().skip(1).find(|it| it.number == to),
-        None => before(service),
+        Some(to) => service
+            .versions
+            .iter()
+            .rev()
+            .skip(1)
+            .find(|version| version.number == to),
+        None => rollback_target(service),
     };
-    found.and_then(|it| it.spec.clone()).ok_or_else(|| {
+    found.and_then(|version| version.spec.clone()).ok_or_else(|| {
         let reason = match to {
             Some(number) => format!("the service has no older spec with the number {number}"),
             None => "the service has no older spec".to_owned(),
         };
-        let help = "'bulkhead service history' lists those that are kept";
-        Refusal::new(Code::NotFound, place, reason, help)
+        let help = "'bulkhead service history' lists the retained specs";
+        CliError::new(Code::NotFound, place, reason, help)
     })
 }
 
-/// Specs are kept while tasks point to them, and the one before the newest.
-async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result<(), Refusal> {
+/// Lists the retained specs: the previous one, and any that tasks still refer to.
+async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result<(), CliError> {
     let service: Service = app.connect()?.get(selector).await?;
     let now = text::now_ms();
     let row = |version: &ServiceVersion| {
@@ -340,7 +355,7 @@ async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result
             id: version.number.to_string(),
             cells: vec![
                 version.number.to_string(),
-                text::distance(version.created_at, now),
+                text::relative_time(version.created_at, now),
                 spec.image_name.clone(),
             ],
             json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
@@ -354,12 +369,12 @@ async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result
     app.list(listing, filters)
 }
 
-/// The spec that a service should have now.
+/// Returns a service's current spec.
 pub(crate) fn newest(service: &Service) -> ServiceSpec {
-    object::newest(service).cloned().unwrap_or_default()
+    object::current_spec(service).cloned().unwrap_or_default()
 }
 
-/// Asks for the tasks of a service, ended ones too; for those of all services if the name is empty.
+/// Returns a request for all tasks of a service, including stopped ones. An empty name selects all services.
 pub(crate) fn tasks(service: &str) -> ListRequest {
     ListRequest {
         service: service.to_owned(),
@@ -369,12 +384,16 @@ pub(crate) fn tasks(service: &str) -> ListRequest {
 }
 
 /// Lists the tasks of services.
-pub(crate) async fn ps(app: &mut App<'_>, services: Vec<String>, filters: &Filters) -> Result<(), Refusal> {
-    task::print(app, services.iter().map(|it| tasks(it)), filters).await
+pub(crate) async fn ps(app: &mut App<'_>, services: Vec<String>, filters: &Filters) -> Result<(), CliError> {
+    task::print(app, services.iter().map(|service| tasks(service)), filters).await
 }
 
-/// Removes services. Their names are free once their tasks have ended.
-pub(crate) async fn rm(app: &mut App<'_>, services: Vec<String>, waiting: Waiting) -> Result<Exit, Refusal> {
+/// Removes services. Their names become available once their tasks have stopped.
+pub(crate) async fn rm(
+    app: &mut App<'_>,
+    services: Vec<String>,
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let mut ids = Vec::new();
     for selector in services {
@@ -388,34 +407,34 @@ pub(crate) async fn rm(app: &mut App<'_>, services: Vec<String>, waiting: Waitin
     if waiting.detach {
         return Ok(Exit::Done);
     }
-    let is_gone = |it: Refusal| it.code() == Code::NotFound;
+    let is_gone = |error: CliError| error.code() == Code::NotFound;
     let gone = async {
         for id in &ids {
             while !connection.one(Service::ABOUT, id).await.is_err_and(is_gone) {
-                tokio::time::sleep(wait::POLL).await;
+                tokio::time::sleep(wait::POLL_INTERVAL).await;
             }
         }
         Ok(Exit::Done)
     };
-    let help = "the cluster goes on: 'bulkhead service ls' shows what is left";
-    wait::bounded(waiting.patience, "the removal", help, gone).await
+    let help = "the removal continues: 'bulkhead service ls' shows what is left";
+    wait::with_timeout(waiting.patience, "the removal", help, gone).await
 }
 
-/// All services.
-pub(crate) async fn all(app: &App<'_>) -> Result<Vec<Listed>, Refusal> {
+/// Lists all services.
+pub(crate) async fn all(app: &App<'_>) -> Result<Vec<ListItem>, CliError> {
     app.connect()?.list(ListRequest::of(Kind::Service)).await
 }
 
-/// [`newest`] of a service in a list.
-pub(crate) fn spec_of(summary: &Listed) -> ServiceSpec {
+/// Returns the [`newest`] spec of a service in a list.
+pub(crate) fn spec_of(summary: &ListItem) -> ServiceSpec {
     summary.of().map(newest).unwrap_or_default()
 }
 
-impl Shown for Service {
+impl Printable for Service {
     const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
     const KEYS: &[&str] = &["id", "name", "image", "update"];
 
-    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
         let spec = newest(self);
         let replicas = match more.done {
             0 => format!("{}/{}", more.running, more.desired),
@@ -423,7 +442,7 @@ impl Shown for Service {
         };
         let update = match more.next_run {
             0 => update_state(self).into(),
-            at => format!("runs {}", text::distance(at, text::now_ms())),
+            at => format!("runs {}", text::relative_time(at, text::now_ms())),
         };
         let id = app.id_cell(&text::id(&self.id));
         vec![
@@ -436,11 +455,11 @@ impl Shown for Service {
         ]
     }
 
-    fn title(&self, _: &Listed) -> Value {
+    fn title(&self, _: &ListItem) -> Value {
         newest(self).name.into()
     }
 
-    fn json(&self, more: &Listed) -> Value {
+    fn json(&self, more: &ListItem) -> Value {
         let meta = self.meta.clone().unwrap_or_default();
         let spec = newest(self);
         let update = self.update.clone().unwrap_or_default();
@@ -468,7 +487,12 @@ impl Shown for Service {
 }
 
 fn update_state(service: &Service) -> &'static str {
-    match service.update.as_ref().map(|it| it.state()).unwrap_or_default() {
+    match service
+        .update
+        .as_ref()
+        .map(|update| update.state())
+        .unwrap_or_default()
+    {
         UpdateState::Unspecified => "-",
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",

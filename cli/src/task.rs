@@ -2,77 +2,81 @@
 
 use std::cmp::Reverse;
 
-use bulkhead_proto::wire::{DesiredState, Kind, ListRequest, Listed, Task, TaskState, TaskStatus};
+use bulkhead_proto::wire::{DesiredState, Kind, ListItem, ListRequest, Task, TaskState, TaskStatus};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::explain;
-use crate::noun::{self, Shown};
+use crate::noun::{self, Printable};
 use crate::output::{Filters, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 use crate::service::spec_json;
 
-/// What can be done with tasks.
+/// Subcommands of `task`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum TaskVerb {
-    /// Lists the tasks
+pub(crate) enum TaskCommand {
+    /// List tasks
     #[command(visible_alias = "list")]
     Ls(Ls),
-    /// Shows tasks in detail
+    /// Show detailed information on tasks
     Inspect {
         /// Ids or unique prefixes of ids
         #[arg(required = true, value_name = "TASK")]
         tasks: Vec<String>,
     },
-    /// Explains why a task runs on its node, or why it has none
+    /// Explain why a task runs on its node, or why it is not scheduled
     Explain {
         /// Id or unique prefix of an id
         task: String,
     },
 }
 
-/// Which tasks a list has.
+/// Flags of `task ls`.
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Also lists tasks that have ended
+    /// Also list stopped tasks
     #[arg(short, long)]
     all: bool,
-    /// Only those of this service
+    /// List only the tasks of this service
     #[arg(long)]
     service: Option<String>,
-    /// Only those of this node
+    /// List only the tasks on this node
     #[arg(long)]
     node: Option<String>,
     #[command(flatten)]
     filters: Filters,
 }
 
-/// Prints the tasks that any of these requests finds, the newest attempt of each slot first.
+/// Prints the tasks that match any of these requests, with each slot's newest attempt first.
 pub(crate) async fn print(
     app: &mut App<'_>,
     requests: impl IntoIterator<Item = ListRequest>,
     filters: &Filters,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let mut tasks = Vec::new();
     for request in requests {
         tasks.extend(connection.list(request).await?);
     }
-    tasks.sort_by_cached_key(|it| {
-        let task = it.of::<Task>();
-        let attempt = Reverse(task.map_or(0, |it| it.attempt));
-        (it.service_name.clone(), task.map_or(0, |it| it.slot), attempt)
+    tasks.sort_by_cached_key(|item| {
+        let task = item.of::<Task>();
+        let attempt = Reverse(task.map_or(0, |task| task.attempt));
+        (
+            item.service_name.clone(),
+            task.map_or(0, |task| task.slot),
+            attempt,
+        )
     });
     noun::list::<Task>(app, &tasks, filters)
 }
 
-/// Prints the tasks of nodes, ended ones too.
-pub(crate) async fn of_nodes(
+/// Prints the tasks of nodes, including stopped ones.
+pub(crate) async fn print_for_nodes(
     app: &mut App<'_>,
     nodes: Vec<String>,
     filters: &Filters,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     let request = |node| ListRequest {
         node,
         all: true,
@@ -81,7 +85,7 @@ pub(crate) async fn of_nodes(
     print(app, nodes.into_iter().map(request), filters).await
 }
 
-pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), Refusal> {
+pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), CliError> {
     let request = ListRequest {
         service: which.service.unwrap_or_default(),
         node: which.node.unwrap_or_default(),
@@ -91,21 +95,21 @@ pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), Refusal> {
     print(app, [request], &which.filters).await
 }
 
-pub(crate) async fn run(verb: TaskVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: TaskCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        TaskVerb::Ls(which) => ls(app, which).await,
-        TaskVerb::Inspect { tasks } => noun::inspect::<Task>(app, &tasks).await,
-        TaskVerb::Explain { task } => explain::run(app, String::new(), task).await,
+        TaskCommand::Ls(which) => ls(app, which).await,
+        TaskCommand::Inspect { tasks } => noun::inspect::<Task>(app, &tasks).await,
+        TaskCommand::Explain { task } => explain::run(app, String::new(), task).await,
     }
 }
 
-impl Shown for Task {
+impl Printable for Task {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "name", "service", "node", "state", "desired"];
 
-    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
         let status = self.status.as_ref();
-        let since = text::from_now(status.map_or(0, |it| it.at));
+        let since = text::from_now(status.map_or(0, |status| status.at));
         vec![
             app.id_cell(&text::id(&self.id)),
             title(more),
@@ -120,7 +124,7 @@ impl Shown for Task {
         ]
     }
 
-    fn json(&self, more: &Listed) -> Value {
+    fn json(&self, more: &ListItem) -> Value {
         let status = self.status.clone().unwrap_or_default();
         let profile: Value = serde_json::from_slice(&status.profile).unwrap_or(Value::Null);
         json!({
@@ -140,7 +144,7 @@ impl Shown for Task {
             "since": text::time(status.at),
             "reason": reason(more),
             "message": status.message,
-            "refusals": self.refusals,
+            "refusals": self.pending_reasons,
             "exit_code": status.exit_code,
             "signal": status.signal,
             "out_of_memory": status.out_of_memory,
@@ -153,18 +157,18 @@ impl Shown for Task {
         })
     }
 
-    fn title(&self, more: &Listed) -> Value {
+    fn title(&self, more: &ListItem) -> Value {
         title(more).into()
     }
 }
 
-/// What a person calls a task: its service and slot.
-pub(crate) fn title(listed: &Listed) -> String {
-    let slot = listed.of::<Task>().map_or(0, |it| it.slot);
+/// Returns a task's display name: its service and slot.
+pub(crate) fn title(listed: &ListItem) -> String {
+    let slot = listed.of::<Task>().map_or(0, |task| task.slot);
     format!("{}.{slot}", listed.service_name)
 }
 
-/// A state's word.
+/// Returns the name of a task's state.
 pub(crate) fn state(status: Option<&TaskStatus>) -> &'static str {
     match status.map(TaskStatus::state).unwrap_or_default() {
         TaskState::Unspecified | TaskState::Pending => "pending",
@@ -190,22 +194,25 @@ fn desired(desired: DesiredState) -> &'static str {
     }
 }
 
-/// Why a task is in its state: why no node fits, or how it ended.
-pub(crate) fn reason(listed: &Listed) -> String {
+/// Returns the reason for a task's state: why it cannot be scheduled, or how it exited.
+pub(crate) fn reason(listed: &ListItem) -> String {
     let Some(task) = listed.of::<Task>() else {
         return String::new();
     };
     let status = task.status.clone().unwrap_or_default();
     let state = status.state();
     if state <= TaskState::Pending {
-        return task.refusals.join("; ");
+        return task.pending_reasons.join("; ");
     }
-    // Of one that ended by itself it would hide why.
-    if !task.leaves.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
-        return task.leaves.clone();
+    // For a task that exited on its own, the eviction reason would hide the real cause.
+    if !task.eviction_reason.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
+        return task.eviction_reason.clone();
     }
-    if !task.waits_for.is_empty() && state <= TaskState::Running {
-        return format!("waits for the end of {} that make room", task.waits_for.len());
+    if !task.preempted_task_ids.is_empty() && state <= TaskState::Running {
+        return format!(
+            "waiting for {} preempted tasks to stop",
+            task.preempted_task_ids.len()
+        );
     }
     if !status.message.is_empty() {
         return status.message;
@@ -214,7 +221,7 @@ pub(crate) fn reason(listed: &Listed) -> String {
         return "out of memory: raise --limit-memory".to_owned();
     }
     match (status.signal, status.exit_code) {
-        (Some(signal), _) => format!("ended by signal {signal}"),
+        (Some(signal), _) => format!("killed by signal {signal}"),
         (None, Some(code)) if state >= TaskState::Complete => format!("exit code {code}"),
         (None, _) => String::new(),
     }
@@ -226,25 +233,25 @@ mod tests {
 
     use super::*;
 
-    fn listed(task: Task) -> Listed {
+    fn listed(task: Task) -> ListItem {
         let task = Task { slot: 2, ..task };
-        Listed {
+        ListItem {
             object: Some(task.into_object()),
             service_name: "web".into(),
             ..Default::default()
         }
     }
 
-    fn summary(status: TaskStatus, refusals: &[&str]) -> Listed {
+    fn summary(status: TaskStatus, refusals: &[&str]) -> ListItem {
         listed(Task {
             status: Some(status),
-            refusals: refusals.iter().map(|r| (*r).to_owned()).collect(),
+            pending_reasons: refusals.iter().map(|r| (*r).to_owned()).collect(),
             ..Default::default()
         })
     }
 
     #[test]
-    fn a_reason_is_what_helps_in_that_state() {
+    fn reason_depends_on_task_state() {
         let status = |state: TaskState| TaskStatus {
             state: state.into(),
             ..Default::default()
@@ -279,11 +286,15 @@ mod tests {
             ),
         ];
         let ended = listed(Task {
-            leaves: "somebody asked".into(),
-            waits_for: vec![vec![1]],
+            eviction_reason: "somebody asked".into(),
+            preempted_task_ids: vec![vec![1]],
             ..cases[2].0.of::<Task>().cloned().unwrap_or_default()
         });
-        assert_eq!(reason(&ended), "panicked", "not why it was to leave");
+        assert_eq!(
+            reason(&ended),
+            "panicked",
+            "the exit reason takes precedence over the eviction reason"
+        );
         for (task, want) in cases {
             assert_eq!(reason(&task), want);
             assert_eq!(title(&task), "web.2");

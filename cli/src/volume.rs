@@ -4,7 +4,7 @@ use std::os::fd::AsFd as _;
 
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CreateVolumeRequest, Label, Listed, Volume};
+use bulkhead_proto::wire::{CreateVolumeRequest, Label, ListItem, Volume};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -12,70 +12,71 @@ use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::copy;
 use crate::field;
-use crate::noun::{self, Known, Named, Shown};
+use crate::noun::{self, Identify, Printable, Selectors};
 use crate::output::{Filters, text};
 use crate::quantity::size_value;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 use crate::secret::file_name;
 
-/// What can be done with volumes.
+/// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A service gets one with --volume NAME:/path. A volume is on one node, and the tasks that use it run there; \
-                        one that is not there yet is made with the first of them."
+    after_help = "A service mounts a volume with --volume NAME:/path. A volume is stored on one node, and the tasks \
+     that use it run there. A volume that does not exist yet is created with the first of those tasks."
 )]
-pub(crate) enum VolumeVerb {
-    /// Creates a volume; a service also creates the volumes that it names
+pub(crate) enum VolumeCommand {
+    /// Create a volume; a service also creates the volumes that it mounts
     Create {
-        /// Its name
+        /// Name of the volume
         #[arg(value_parser = file_name)]
         name: String,
         /// The worker that stores it [default: the one that runs its first task]
         #[arg(long)]
         node: Option<String>,
-        /// Its size, like 10g, which is reserved on its node's disk [default: no limit but the disk]
+        /// Size to reserve on the node's disk, like 10g [default: limited only by the disk]
         #[arg(long, value_parser = size_value)]
         size: Option<u64>,
-        /// A label, key=value
+        /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
     },
-    /// Lists the volumes, where they are and who uses them
+    /// List volumes with their nodes and services
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows volumes in detail
-    Inspect(Named<Volume>),
-    /// Removes volumes that no service uses, and what is on them
+    /// Show detailed information on volumes
+    Inspect(Selectors<Volume>),
+    /// Remove volumes that no service uses, with their data
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
-        /// Removes them at once, even if their node does not answer; their data then stays on its disk
+        /// Remove them immediately, even if their node does not respond; their data then stays on its disk
         #[arg(short, long)]
         force: bool,
     },
-    /// Writes what is on a volume to the output, as a tar archive with owners; stop the tasks that write to it first
+    /// Write a volume's content to stdout as a tar archive that preserves ownership; first stop the tasks
+    /// that write to it
     Export {
         /// Name or id; the first 12 characters of an id are enough
         volume: String,
     },
-    /// Unpacks a tar archive from stdin into a volume, beside its files; a missing volume is created
+    /// Extract a tar archive from stdin into a volume, adding to its files; a missing volume is created
     Import {
-        /// Its name
+        /// Name of the volume
         #[arg(value_parser = file_name)]
         volume: String,
         /// The worker that stores the volume, if it has to be created
         #[arg(long)]
         node: Option<String>,
     },
-    /// Removes every volume that no service uses, and what is on it
+    /// Remove all unused volumes, with their data
     Prune,
 }
 
-pub(crate) async fn run(verb: VolumeVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: VolumeCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        VolumeVerb::Create {
+        VolumeCommand::Create {
             name,
             node,
             size,
@@ -84,28 +85,28 @@ pub(crate) async fn run(verb: VolumeVerb, app: &mut App<'_>) -> Result<(), Refus
             let request = CreateVolumeRequest {
                 size_bytes: size.unwrap_or_default(),
                 labels: label,
-                ..asked(name, node)
+                ..create_request(name, node)
             };
             app.print_id(&create(&mut app.connect()?, request).await?)
         }
-        VolumeVerb::Export { volume } => export(app, volume).await,
-        VolumeVerb::Import { volume, node } => import(app, volume, node).await,
-        VolumeVerb::Ls(filters) => noun::ls::<Volume>(app, &filters).await,
-        VolumeVerb::Inspect(it) => noun::inspect::<Volume>(app, &it.selectors).await,
-        VolumeVerb::Rm { volumes, force } => {
-            noun::rm(app, Volume::ABOUT, &volumes, force, Known::ByName).await
+        VolumeCommand::Export { volume } => export(app, volume).await,
+        VolumeCommand::Import { volume, node } => import(app, volume, node).await,
+        VolumeCommand::Ls(filters) => noun::ls::<Volume>(app, &filters).await,
+        VolumeCommand::Inspect(args) => noun::inspect::<Volume>(app, &args.selectors).await,
+        VolumeCommand::Rm { volumes, force } => {
+            noun::rm(app, Volume::ABOUT, &volumes, force, Identify::ByName).await
         }
-        VolumeVerb::Prune => {
+        VolumeCommand::Prune => {
             let mut connection = app.connect()?;
             let mut unused: Vec<Volume> = noun::unused(&mut connection).await?;
-            unused.retain(|it| !it.removing);
-            unused.sort_by_key(|it| it.name.clone());
+            unused.retain(|volume| !volume.removing);
+            unused.sort_by_key(|volume| volume.name.clone());
             noun::prune(app, &mut connection, &unused, " and everything on them").await
         }
     }
 }
 
-fn asked(name: String, node: Option<String>) -> CreateVolumeRequest {
+fn create_request(name: String, node: Option<String>) -> CreateVolumeRequest {
     CreateVolumeRequest {
         request_id: text::new_id().to_vec(),
         volume_id: text::new_id().to_vec(),
@@ -115,20 +116,20 @@ fn asked(name: String, node: Option<String>) -> CreateVolumeRequest {
     }
 }
 
-async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Result<Vec<u8>, Refusal> {
+async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Result<Vec<u8>, CliError> {
     let place = format!("volume {}", request.name);
-    let answer = connection.change(&place, request, Control::create_volume).await?;
-    Ok(answer.id)
+    let response = connection.change(&place, request, Control::create_volume).await?;
+    Ok(response.id)
 }
 
-async fn export(app: &mut App<'_>, volume: String) -> Result<(), Refusal> {
+async fn export(app: &mut App<'_>, volume: String) -> Result<(), CliError> {
     if app.environment.stdout_terminal {
         let help = "send it to a file: 'bulkhead volume export NAME > FILE'";
         let reason = "an archive cannot be written to a terminal";
-        return Err(Refusal::new(Code::BadField, "output", reason, help));
+        return Err(CliError::new(Code::BadField, "output", reason, help));
     }
     let start = copy::start(String::new(), volume, Way::Out("/".into()));
-    // By its descriptor: the stream itself is this command's for what it prints.
+    // Write through a duplicate descriptor, because the CLI holds the lock on stdout.
     let write = |mut archive| {
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
         std::io::copy(&mut archive, &mut std::fs::File::from(output)).map(drop)
@@ -136,10 +137,10 @@ async fn export(app: &mut App<'_>, volume: String) -> Result<(), Refusal> {
     copy::receive(app, &mut app.connect()?, start, write).await
 }
 
-async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<(), Refusal> {
+async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<(), CliError> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
-        return Err(Refusal::new(
+        return Err(CliError::new(
             Code::BadField,
             "input",
             "no archive was given on stdin",
@@ -147,7 +148,7 @@ async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Resu
         ));
     }
     let mut connection = app.connect()?;
-    match create(&mut connection, asked(volume.clone(), node)).await {
+    match create(&mut connection, create_request(volume.clone(), node)).await {
         Err(refusal) if refusal.code() != Code::NameTaken => return Err(refusal),
         _ => {}
     }
@@ -156,11 +157,11 @@ async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Resu
     copy::send(app, &mut connection, start, read).await
 }
 
-impl Shown for Volume {
+impl Printable for Volume {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "node"];
 
-    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
         vec![
             app.id_cell(&text::id(&self.id)),
             self.name.clone(),
@@ -179,7 +180,7 @@ impl Shown for Volume {
         ]
     }
 
-    fn json(&self, more: &Listed) -> Value {
+    fn json(&self, more: &ListItem) -> Value {
         let own = json!({
             "size_bytes": self.size_bytes,
             "node": more.node_name,
@@ -192,6 +193,6 @@ impl Shown for Volume {
             },
             "services": more.services,
         });
-        noun::labelled(self, &self.name, &self.labels, own)
+        noun::with_common_fields(self, &self.name, &self.labels, own)
     }
 }

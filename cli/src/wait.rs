@@ -6,55 +6,55 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::quantity;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// How often a waiting command looks. Twice as often shows nothing that a person could read.
-pub(crate) const POLL: Duration = Duration::from_millis(200);
+/// Polling interval of a waiting command. Faster updates would not be readable.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a command waits.
+/// The `--wait-timeout` flag.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Patience {
-    /// Stops waiting after this time; 0 waits for ever
+pub(crate) struct WaitTimeout {
+    /// Stop waiting after this time; 0 waits indefinitely
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     pub(crate) wait_timeout: Duration,
 }
 
-/// Whether and how long a command waits.
+/// Flags that control whether and how long a command waits.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Waiting {
-    /// Returns at once, instead of waiting until the cluster has carried out the change
+pub(crate) struct WaitOptions {
+    /// Exit immediately instead of waiting for the cluster to complete the change
     #[arg(short, long)]
     pub(crate) detach: bool,
     #[command(flatten)]
-    pub(crate) patience: Patience,
+    pub(crate) patience: WaitTimeout,
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
     quantity::duration(text).map_err(|e| e.one_line())
 }
 
-/// Waits for `done`, at most as long as the patience lasts; `help` says how to go on looking.
-pub(crate) async fn bounded<T>(
-    patience: Patience,
+/// Waits for `done` until the timeout or Ctrl-C. `help` tells the user how to follow the progress afterward.
+pub(crate) async fn with_timeout<T>(
+    timeout: WaitTimeout,
     place: &str,
     help: &str,
-    done: impl Future<Output = Result<T, Refusal>>,
-) -> Result<T, Refusal> {
+    done: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
     let over = async {
-        if patience.wait_timeout.is_zero() {
+        if timeout.wait_timeout.is_zero() {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(patience.wait_timeout).await;
+        tokio::time::sleep(timeout.wait_timeout).await;
     };
     tokio::select! {
         biased;
         end = done => end,
         _ = tokio::signal::ctrl_c() => {
-            Err(Refusal::new(Code::Interrupted, place, "the operation goes on in the cluster", help))
+            Err(CliError::new(Code::Interrupted, place, "the operation continues in the cluster", help))
         }
         () = over => {
-            let reason = format!("it took more than {}", crate::output::text::rough(patience.wait_timeout));
-            Err(Refusal::new(Code::NotConverged, place, reason, help))
+            let reason = format!("timed out after {}", crate::output::text::rough_duration(timeout.wait_timeout));
+            Err(CliError::new(Code::NotConverged, place, reason, help))
         }
     }
 }

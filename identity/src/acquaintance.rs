@@ -1,7 +1,8 @@
-//! Which managers a worker or a standby trusts now.
+//! Tracks which managers a worker or standby currently trusts.
 //!
-//! While the node is in touch with a manager, that manager tells it the list. After a silence the node asks a majority of the
-//! managers that it knew ([`introduction`]), because one of them may have been removed meanwhile.
+//! While the node has a session, its manager sends it the list. After losing contact, the node queries a
+//! majority of the managers that it knew ([`introduction`]), because one of them may have been removed in the
+//! meantime.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,107 +10,111 @@ use std::time::Duration;
 use bulkhead_proto::wire::ManagerAddress;
 use tokio::time::Instant;
 
-use crate::introduction::{self, Doubt, Quorum};
-use crate::tls::Expect;
-use crate::{Credentials, Known};
+use crate::introduction::{self, DiscoveryError, Quorum};
+use crate::tls::ExpectedServer;
+use crate::{Credentials, PinnedKeys};
 
-/// For how long the managers are believed whom the last session told of. One that moves to another manager needs less. Longer, and a
-/// worker comes back late to a cluster that was restored, and its tasks are started elsewhere meanwhile.
-const TOLD_FOR: Duration = Duration::from_secs(2);
-/// For how long those are believed whom the others named. Half of it, and a cluster without a quorum is asked twice as often.
-const NAMED_FOR: Duration = Duration::from_secs(30);
+/// How long the list from the last session is trusted. Failing over to another manager takes less. With a
+/// longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
+const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
+/// How long a discovered list is trusted. Halving it doubles the queries to a cluster that has no quorum.
+const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 
-/// Whom to call, and whom to believe there.
+/// The managers to connect to, and how to verify them.
 #[derive(Debug, Clone)]
-pub struct Believed {
+pub struct TrustedManagers {
     /// The managers.
     pub managers: Vec<ManagerAddress>,
-    /// What they must prove.
-    pub expect: Expect,
+    /// The identity that a server must prove.
+    pub expect: ExpectedServer,
 }
 
-impl Believed {
-    /// For who cannot tell whom to believe.
-    pub fn nobody() -> Self {
+impl TrustedManagers {
+    /// Returns an empty set, for a node that cannot determine whom to trust.
+    pub fn empty() -> Self {
         Self::of(Vec::new())
     }
 
-    /// These, by the keys that they have in the list.
+    /// Trusts these managers, pinned to their listed keys.
     pub fn of(managers: Vec<ManagerAddress>) -> Self {
         Self {
-            expect: Expect::Known(Known::of(managers.clone())),
+            expect: ExpectedServer::Pinned(PinnedKeys::from_list(managers.clone())),
             managers,
         }
     }
 }
 
-/// What a node remembers of its last contact, in this life of its program.
+/// A node's in-memory record of its last contact with the managers.
 #[derive(Debug, Default)]
-pub struct Acquaintance(Mutex<Memory>);
+pub struct ManagerDirectory(Mutex<ContactState>);
 
 #[derive(Debug, Default)]
-struct Memory {
-    touched: Option<Instant>,
-    introduced: Option<(Instant, Vec<ManagerAddress>)>,
+struct ContactState {
+    last_contact: Option<Instant>,
+    discovered: Option<(Instant, Vec<ManagerAddress>)>,
 }
 
-impl Acquaintance {
-    /// A manager that was believed serves this node now.
-    pub fn in_touch(&self) {
-        *self.memory() = Memory {
-            touched: Some(Instant::now()),
-            // What the others named before is of before.
-            introduced: None,
+impl ManagerDirectory {
+    /// Records that a trusted manager is serving this node.
+    pub fn record_contact(&self) {
+        *self.state() = ContactState {
+            last_contact: Some(Instant::now()),
+            // An earlier discovery result is now outdated.
+            discovered: None,
         };
     }
 
-    /// Whom this node believes, which knew `managers` last.
+    /// Returns the managers to trust, given the last known list `managers`.
     ///
-    /// Where too few answer, and it was in touch since its program started, it believes whoever has a manager's certificate of the
-    /// roots that it was told to trust then: those who were there are gone, and the cluster was recovered or restored. A root that
-    /// was rotated away before does not help an impostor. One that was switched off cannot tell that from a trap.
+    /// If too few respond and the node has had contact since its process started, it trusts any manager
+    /// certificate under its current roots: the old managers are gone, so the cluster must have been
+    /// recovered or restored. A root that was retired earlier does not help an impostor. A node that was
+    /// powered off cannot distinguish this case from an attack.
     ///
     /// # Errors
-    /// [`Doubt`].
-    pub async fn believed(
+    /// [`DiscoveryError`].
+    pub async fn trusted_managers(
         &self,
         current: &Credentials,
         managers: &[ManagerAddress],
-    ) -> Result<Believed, Doubt> {
-        let any_manager = || Believed {
+    ) -> Result<TrustedManagers, DiscoveryError> {
+        let any_manager = || TrustedManagers {
             managers: managers.to_vec(),
-            expect: Expect::AnyManager,
+            expect: ExpectedServer::AnyManager,
         };
-        // Kept by a version that knew no keys: the first contact brings them.
+        // Saved by a version without key pinning; the first contact supplies the keys.
         if managers.iter().all(|manager| manager.keys.is_empty()) {
             return Ok(any_manager());
         }
-        let in_touch_before = {
-            let memory = self.memory();
-            if memory.touched.is_some_and(|at| at.elapsed() < TOLD_FOR) {
-                return Ok(Believed::of(managers.to_vec()));
-            }
-            if let Some((at, introduced)) = &memory.introduced
-                && at.elapsed() < NAMED_FOR
+        let had_contact = {
+            let memory = self.state();
+            if memory
+                .last_contact
+                .is_some_and(|at| at.elapsed() < SESSION_LIST_TTL)
             {
-                return Ok(Believed::of(introduced.clone()));
+                return Ok(TrustedManagers::of(managers.to_vec()));
             }
-            memory.touched.is_some()
+            if let Some((at, introduced)) = &memory.discovered
+                && at.elapsed() < DISCOVERED_LIST_TTL
+            {
+                return Ok(TrustedManagers::of(introduced.clone()));
+            }
+            memory.last_contact.is_some()
         };
-        let known = Known::of(managers.to_vec());
-        let heard = introduction::ask(current, managers, &known, Quorum::OfManagers).await;
+        let known = PinnedKeys::from_list(managers.to_vec());
+        let responses = introduction::query_managers(current, managers, &known, Quorum::Majority).await;
         let own = current.certificate.subject().node;
-        match introduction::judge(own, managers, &heard, Quorum::OfManagers) {
+        match introduction::select_trusted(own, managers, &responses, Quorum::Majority) {
             Ok(introduced) => {
-                self.memory().introduced = Some((Instant::now(), introduced.clone()));
-                Ok(Believed::of(introduced))
+                self.state().discovered = Some((Instant::now(), introduced.clone()));
+                Ok(TrustedManagers::of(introduced))
             }
-            Err(Doubt::Few { .. }) if in_touch_before => Ok(any_manager()),
-            Err(doubt) => Err(doubt),
+            Err(DiscoveryError::TooFewResponses { .. }) if had_contact => Ok(any_manager()),
+            Err(error) => Err(error),
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn state(&self) -> MutexGuard<'_, ContactState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

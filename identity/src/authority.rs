@@ -1,4 +1,4 @@
-//! The certificate authority: makes roots and signs leaves of the profile. Only the manager has this code.
+//! The certificate authority: generates roots and issues leaf certificates. Only the manager links this code.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::bundle::{CROSS_LEVELS, Root, RootError, root_name};
+use crate::bundle::{CROSS_PATH_LENGTH, Root, RootError, root_name};
 use crate::certificate::{SERIAL_BYTES, manager_name};
 use crate::csr::PublicKey;
-use crate::order::{Difference, Order, What};
+use crate::order::{CertificateKind, CertificateTemplate, TemplateMismatchError};
 use crate::seam::{SystemEntropy, millis, random};
 use crate::{Key, Subject};
 
@@ -24,52 +24,57 @@ pub struct Authority {
     issuer: Issuer<'static, Key>,
 }
 
-/// A certificate that cannot be made.
+/// An error from issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// No key or serial number.
-    #[error("the system gave no random bytes")]
+    /// No key or serial number could be generated.
+    #[error("the system's random number generator failed")]
     Entropy,
     /// The times are out of range, or the end is not after the start.
-    #[error("a certificate's times are out of range")]
+    #[error("certificate validity period is empty or out of range")]
     Validity,
-    /// It is for another cluster than the root's.
-    #[error("this root signs for cluster {0}, and for no other")]
+    /// The certificate is for a different cluster than the root.
+    #[error("this root signs only for cluster {0}")]
     Cluster(ClusterId),
-    /// The root's certificate is not one.
-    #[error("the root certificate does not fit the profile")]
+    /// The root certificate is invalid.
+    #[error("the root certificate does not match the profile")]
     Root(#[from] RootError),
-    /// The root's key is not one, or not this root's.
-    #[error("this is not the key of the root certificate")]
+    /// The private key is invalid or does not belong to the root.
+    #[error("the private key does not match the root certificate")]
     Key,
     /// Signing failed.
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
-    /// This root cannot write what was ordered: its own name, or that of the root that follows it, in another encoding.
-    #[error("the root cannot sign the certificate as it was ordered")]
-    Differs(#[from] Difference),
+    /// The signed certificate differs from the template, because this root's or the next root's name is
+    /// encoded differently.
+    #[error("the signed certificate does not match the template")]
+    TemplateMismatch(#[from] TemplateMismatchError),
 }
 
 impl Authority {
-    /// Makes a root for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
+    /// Generates a root for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
     ///
     /// # Errors
-    /// Where the system gives no random bytes or `now_ms` is out of range.
+    /// Fails if the random number generator fails or `now_ms` is out of range.
     pub fn generate(cluster: ClusterId, now_ms: i64) -> Result<Self, IssueError> {
         let key = Key::generate().map_err(|_| IssueError::Entropy)?;
-        let validity = params(serial()?, now_ms, now_ms.saturating_add(millis(ROOT_VALIDITY)))?;
-        // Roots that follow each other have names of their own, so that a chain has one issuer.
+        let validity = base_params(
+            generate_serial()?,
+            now_ms,
+            now_ms.saturating_add(millis(ROOT_VALIDITY)),
+        )?;
+        // Successive roots have distinct names, so that a certificate's issuer is unambiguous.
         let name = format!("root {}", &key.key_id().to_string()[..16]);
-        // Below it stand the cross-certificates of the rotations that a node missed.
-        let params = authority_params(validity, &cluster.to_string(), &name, CROSS_LEVELS + 1);
+        // The path length allows for the cross-certificates of rotations that a node missed.
+        let params = authority_params(validity, &cluster.to_string(), &name, CROSS_PATH_LENGTH + 1);
         let root_der = params.self_signed(&key)?.der().to_vec();
         Self::from_parts(&root_der, key.pkcs8())
     }
 
-    /// Takes up a root that was kept.
+    /// Loads a stored root and its private key.
     ///
     /// # Errors
-    /// Where the certificate does not fit the profile or the key is not its own.
+    /// Fails if the certificate does not match the profile or the key does not belong to it.
     pub fn from_parts(root_der: &[u8], pkcs8: &[u8]) -> Result<Self, IssueError> {
         let root = Root::from_der(root_der)?;
         let key = Key::from_pkcs8(pkcs8).map_err(|_| IssueError::Key)?;
@@ -85,7 +90,7 @@ impl Authority {
         self.root.der()
     }
 
-    /// The root's key, for a sealed record.
+    /// Returns the root's private key, for encrypted storage.
     pub fn key_pkcs8(&self) -> &[u8] {
         self.issuer.key().pkcs8()
     }
@@ -95,19 +100,19 @@ impl Authority {
         self.root.cluster()
     }
 
-    /// Certifies the key of the root that follows this one, for those who know only this one yet: the cross-certificate
-    /// of a rotation. It is valid while both roots are.
+    /// Cross-signs the next root, for nodes that trust only this one so far. The cross-certificate is valid
+    /// while both roots are.
     ///
     /// # Errors
-    /// Where the other root is of another cluster, or one of them is over.
-    pub fn cross(&self, next: &Root, now_ms: i64) -> Result<Vec<u8>, IssueError> {
-        self.sign(&Order::cross(&self.root, next, now_ms)?)
+    /// Fails if `next` belongs to another cluster or either root has expired.
+    pub fn cross_sign(&self, next: &Root, now_ms: i64) -> Result<Vec<u8>, IssueError> {
+        self.sign(&CertificateTemplate::cross(&self.root, next, now_ms)?)
     }
 
-    /// Signs a leaf of the profile.
+    /// Issues a leaf certificate.
     ///
     /// # Errors
-    /// Where the subject is of another cluster or the times are out of range.
+    /// Fails if the subject belongs to another cluster or the times are out of range.
     pub fn issue(
         &self,
         subject: &Subject,
@@ -115,38 +120,48 @@ impl Authority {
         not_before_ms: i64,
         not_after_ms: i64,
     ) -> Result<Vec<u8>, IssueError> {
-        self.sign(&Order::leaf(*subject, key, not_before_ms, not_after_ms)?)
+        self.sign(&CertificateTemplate::leaf(
+            *subject,
+            key,
+            not_before_ms,
+            not_after_ms,
+        )?)
     }
 
-    /// Signs what is ordered.
+    /// Signs a certificate template.
     ///
     /// # Errors
-    /// Where it is for another cluster, its times are out of range, or it would not say what was ordered.
-    pub fn sign(&self, order: &Order) -> Result<Vec<u8>, IssueError> {
-        let params = params(order.serial(), order.not_before_ms(), order.not_after_ms())?;
-        let der = match order.what() {
-            What::Leaf { subject, key } if subject.cluster == self.cluster() => {
+    /// Fails if the template is for another cluster, its times are out of range, or the result does not match
+    /// it.
+    pub fn sign(&self, order: &CertificateTemplate) -> Result<Vec<u8>, IssueError> {
+        let params = base_params(order.serial(), order.not_before_ms(), order.not_after_ms())?;
+        let der = match order.kind() {
+            CertificateKind::Leaf { subject, key } if subject.cluster == self.cluster() => {
                 sign_leaf(node_params(params, subject)?, key, &self.issuer)?
             }
-            What::Cross(next) if next.cluster() == self.cluster() => self.crossing(params, next)?,
-            What::Leaf { .. } | What::Cross(_) => return Err(IssueError::Cluster(self.cluster())),
+            CertificateKind::Cross(next) if next.cluster() == self.cluster() => {
+                self.sign_cross_certificate(params, next)?
+            }
+            CertificateKind::Leaf { .. } | CertificateKind::Cross(_) => {
+                return Err(IssueError::Cluster(self.cluster()));
+            }
         };
         order.check(&self.root, &der)?;
         Ok(der)
     }
 
-    fn crossing(&self, params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
+    fn sign_cross_certificate(&self, params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
         let x509 = crate::certificate::parse(next.der()).map_err(RootError::from)?;
-        // A given root's name is another's to choose.
+        // An imported root can have any name.
         let [cluster, name] = root_name(&x509)?;
-        let mut params = authority_params(params, cluster, name, CROSS_LEVELS);
+        let mut params = authority_params(params, cluster, name, CROSS_PATH_LENGTH);
         params.use_authority_key_identifier_extension = true;
         let public = SubjectPublicKeyInfo::from_der(x509.public_key().raw)?;
         Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
     }
 }
 
-/// Adds the names of a node, and for a manager the right to serve.
+/// Adds a node's subject and SANs, and for a manager the `serverAuth` usage.
 fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<CertificateParams, IssueError> {
     let name = &mut params.distinguished_name;
     name.push(DnType::OrganizationName, subject.cluster.to_string());
@@ -161,7 +176,7 @@ fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<Certi
     Ok(params)
 }
 
-/// Adds what makes a certificate that of an authority, which may have `levels` further ones below it.
+/// Adds the subject and extensions of a CA with the path length `levels`.
 pub(crate) fn authority_params(
     mut params: CertificateParams,
     cluster: &str,
@@ -175,7 +190,7 @@ pub(crate) fn authority_params(
     params
 }
 
-/// Signs the certificate of a node or a task: it is no authority, and every one may call.
+/// Signs a node's or task's certificate, which is never a CA and always has the `clientAuth` usage.
 pub(crate) fn sign_leaf(
     mut params: CertificateParams,
     key: &PublicKey,
@@ -190,15 +205,15 @@ pub(crate) fn sign_leaf(
     Ok(params.signed_by(&public, issuer)?.der().to_vec())
 }
 
-/// A serial number of our own: positive, and never shorter.
-pub(crate) fn serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
+/// Generates a random serial number that is positive and always has the full length.
+pub(crate) fn generate_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     let mut serial = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
     serial[0] = serial[0] & 0x7f | 0x40;
     Ok(serial)
 }
 
-/// Parameters with this serial number, these times, and nothing else.
-pub(crate) fn params(
+/// Returns parameters with only the serial number and validity set.
+pub(crate) fn base_params(
     serial: [u8; SERIAL_BYTES],
     not_before_ms: i64,
     not_after_ms: i64,
@@ -214,7 +229,7 @@ pub(crate) fn params(
     Ok(params)
 }
 
-/// Whole seconds, as certificates count; up to the year 9999, the last one that they can write.
+/// Converts a timestamp to whole seconds, as X.509 uses. X.509 cannot represent times after the year 9999.
 fn since_1970(millis: i64) -> Result<Duration, IssueError> {
     const YEAR_10000: u64 = 253_402_300_800;
     match u64::try_from(millis).map(|millis| millis / 1000) {

@@ -1,15 +1,15 @@
-//! The file of a backup: a header in the clear, then chunks that only the recovery key opens.
+//! The backup file format: a plaintext header, followed by chunks that only the recovery key can decrypt.
 //!
 //! ```text
 //! BHBACKUP2\n  length (4)  header  encapsulated key (32)  tag (16)  SHA-256 of all before (32)
 //! { 0 or 1   length (4)   chunk and its tag (16 more) }...      1 is the last one; nothing follows it
 //! ```
 //!
-//! Each file is a conversation of its own with the recovery key (HPKE, RFC 9180, X25519, HKDF-SHA256, ChaCha20-Poly1305).
-//! Its first message is empty, with mark, length and header as associated data: a header does not go with another file's
-//! chunks. Then each chunk is a message, whose associated data is whether it is the last, so none can be moved, lost or cut
-//! off. The SHA-256 tells damage to the header where no key is at hand; it proves nothing. What the chunks hold is their
-//! writer's business.
+//! Each file has its own HPKE context for the recovery key (RFC 9180, X25519, HKDF-SHA256,
+//! ChaCha20-Poly1305). The first message is empty and has the magic, length and header as associated data,
+//! which binds the header to this file's chunks. Each chunk is then one message whose associated data is its
+//! last-chunk flag, so chunks cannot be reordered, dropped or truncated. The SHA-256 only detects accidental
+//! corruption of the header without the key. The caller defines the contents of the chunks.
 
 use std::fmt;
 
@@ -28,74 +28,71 @@ use zeroize::Zeroizing;
 use crate::recovery::{self, PublicKey, RecoveryKey};
 use crate::seam::{Entropy, EntropyError};
 
-const MARK: &[u8; 10] = b"BHBACKUP2\n";
-/// What all versions of the mark begin with.
-const ANY_MARK: &[u8; 8] = b"BHBACKUP";
+const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
+/// The prefix that the magic has in all format versions.
+const MAGIC_PREFIX: &[u8; 8] = b"BHBACKUP";
 const INFO: &[u8] = b"bulkhead backup 1";
 const LENGTH_BYTES: usize = 4;
 const ENCAPSULATED_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-const SUM_BYTES: usize = 32;
-/// Before a chunk: whether it is the last, and its length.
+const CHECKSUM_BYTES: usize = 32;
+/// Size of a chunk's prefix: the last-chunk flag and the length.
 const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
 
-/// Why no backup was begun.
+/// An error from starting a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The header does not name a key that something can be sealed to.
-    #[error("this recovery key cannot be used")]
+    /// The header's recovery key is not a usable public key.
+    #[error("the recovery key is not a valid public key")]
     Key,
     /// No random bytes.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
 }
 
-/// Why a file is not taken.
+/// An error from reading a backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// Another kind of file.
-    #[error("it does not begin as a backup")]
+    /// The file does not start with the magic.
+    #[error("the file is not a backup")]
     NotBackup,
-    /// A format of another version.
-    #[error("it is a backup of another format than version 2; use the program that made it, or a newer one")]
+    /// The format version is not supported.
+    #[error("unsupported backup format (expected version 2); use the binary that created it, or a newer one")]
     Version,
-    /// The header's sum, content or binding to the key.
-    #[error("its header is damaged")]
+    /// The header's checksum, encoding or authentication tag is invalid.
+    #[error("the backup's header is corrupt")]
     Header,
-    /// It is sealed to another key.
-    #[error("it is sealed to the recovery key {wanted}, and this key is {got}")]
+    /// The backup is encrypted to a different key.
+    #[error("the backup is encrypted to recovery key {wanted}, but the given key is {got}")]
     Key {
-        /// The header's.
+        /// Fingerprint of the key in the header.
         wanted: String,
         /// The key that was tried.
         got: String,
     },
-    /// A chunk that does not open.
-    #[error("chunk {chunk}, at byte {offset}, is damaged")]
+    /// A chunk failed to decrypt.
+    #[error("chunk {chunk}, at byte {offset}, is corrupt")]
     Chunk {
         /// Its number, from 0.
         chunk: u64,
-        /// Where it begins.
+        /// Its offset in the file.
         offset: u64,
     },
-    /// It ends before its last chunk.
-    #[error("it is cut off at byte {offset}: its last chunk is missing")]
+    /// The file ends before its last chunk.
+    #[error("the backup is truncated at byte {offset}: its last chunk is missing")]
     Truncated {
-        /// How long it is.
+        /// The length of the file.
         offset: u64,
     },
-    /// It goes on after its last chunk.
-    #[error("bytes follow its last chunk, at byte {offset}")]
-    Surplus {
-        /// Where.
+    /// The file has data after its last chunk.
+    #[error("unexpected data after the backup's last chunk, at byte {offset}")]
+    TrailingData {
+        /// The offset of that data.
         offset: u64,
     },
-    /// Larger than any backup.
-    #[error(
-        "it is larger than {} bytes, which is more than any backup",
-        limits::BACKUP_BYTES
-    )]
-    Large,
+    /// The file exceeds the size limit.
+    #[error("the backup is too large (the limit is {} bytes)", limits::MAX_BACKUP_BYTES)]
+    TooLarge,
 }
 
 /// Writes a backup, chunk by chunk.
@@ -108,7 +105,8 @@ impl fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// Begins a backup that is sealed to the header's recovery key; gives the file's first bytes.
+    /// Starts a backup that is encrypted to the header's recovery key. Returns the sealer and the first bytes
+    /// of the file.
     ///
     /// # Errors
     /// [`SealError`].
@@ -116,12 +114,14 @@ impl Sealer {
         let recipient = PublicKey::from_bytes(&header.recovery_key).map_err(|_| SealError::Key)?;
         let mut seed = Zeroizing::new([0; 32]);
         entropy.fill(seed.as_mut())?;
-        let begun = hpke::setup_sender(&OpModeS::Base, &recipient, INFO, &mut StdRng::from_seed(*seed));
-        let (encapsulated, context) = begun.map_err(|_| SealError::Key)?; // a point of small order (RFC 9180 §7.1.4)
+        let setup = hpke::setup_sender(&OpModeS::Base, &recipient, INFO, &mut StdRng::from_seed(*seed));
+        let (encapsulated, context) = setup.map_err(|_| SealError::Key)?; // a point of small order (RFC 9180 §7.1.4)
         let mut sealer = Self(context);
-        let mut bytes = MARK.to_vec();
-        bytes.extend(length(header.encoded_len()));
-        header.encode(&mut bytes).expect("a vector grows");
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(encode_length(header.encoded_len()));
+        header
+            .encode(&mut bytes)
+            .expect("encoding into a Vec cannot fail");
         let tag = sealer.seal(&[], &bytes);
         bytes.extend(encapsulated.to_bytes());
         bytes.extend(tag);
@@ -135,16 +135,16 @@ impl Sealer {
         sealed.expect("far below the cipher's bound")
     }
 
-    /// The next chunk as it is written: at most [`limits::BACKUP_CHUNK_BYTES`] of plaintext.
+    /// Encrypts and frames the next chunk, which has at most [`limits::MAX_BACKUP_CHUNK_BYTES`] of plaintext.
     pub fn chunk(&mut self, plaintext: &[u8], last: bool) -> Vec<u8> {
         let mut bytes = vec![u8::from(last)];
-        bytes.extend(length(plaintext.len() + TAG_BYTES));
+        bytes.extend(encode_length(plaintext.len() + TAG_BYTES));
         bytes.extend(self.seal(plaintext, &[u8::from(last)]));
         bytes
     }
 }
 
-fn length(bytes: usize) -> [u8; LENGTH_BYTES] {
+fn encode_length(bytes: usize) -> [u8; LENGTH_BYTES] {
     u32::try_from(bytes).expect("bounded by the limits").to_be_bytes()
 }
 
@@ -153,67 +153,67 @@ fn read_length(bytes: &[u8]) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }
 
-/// What stands before the chunks.
+/// The part of the file before the first chunk.
 #[derive(Debug)]
-struct Head {
+struct Preamble {
     header: BackupHeader,
-    /// Bytes that the file's first message is bound to.
-    bound: usize,
-    /// Bytes of it all.
+    /// Length of the prefix that the first message authenticates.
+    authenticated_len: usize,
+    /// Total length in bytes.
     bytes: usize,
 }
 
-/// The header of a file that begins with these bytes; nothing where more of them are needed.
-fn head(bytes: &[u8]) -> Result<Option<Head>, BackupError> {
-    let seen = bytes.len().min(MARK.len());
-    if bytes[..seen] != MARK[..seen] {
-        let versioned = bytes.len() > ANY_MARK.len() && bytes.starts_with(ANY_MARK);
+/// Parses the preamble at the start of `bytes`. Returns `None` if more bytes are needed.
+fn parse_preamble(bytes: &[u8]) -> Result<Option<Preamble>, BackupError> {
+    let seen = bytes.len().min(MAGIC.len());
+    if bytes[..seen] != MAGIC[..seen] {
+        let versioned = bytes.len() > MAGIC_PREFIX.len() && bytes.starts_with(MAGIC_PREFIX);
         return Err(match versioned {
             true => BackupError::Version,
             false => BackupError::NotBackup,
         });
     }
-    let start = MARK.len() + LENGTH_BYTES;
-    let Some(said) = bytes.get(MARK.len()..start) else {
+    let start = MAGIC.len() + LENGTH_BYTES;
+    let Some(header_len) = bytes.get(MAGIC.len()..start) else {
         return Ok(None);
     };
-    let said = read_length(said);
-    if said > limits::BACKUP_HEADER_BYTES {
+    let header_len = read_length(header_len);
+    if header_len > limits::MAX_BACKUP_HEADER_BYTES {
         return Err(BackupError::Header);
     }
-    let bound = start + said;
+    let bound = start + header_len;
     let summed = bound + ENCAPSULATED_BYTES + TAG_BYTES;
-    let Some(sum) = bytes.get(summed..summed + SUM_BYTES) else {
+    let Some(sum) = bytes.get(summed..summed + CHECKSUM_BYTES) else {
         return Ok(None);
     };
     if Sha256::digest(&bytes[..summed]).as_slice() != sum {
         return Err(BackupError::Header);
     }
     let header = BackupHeader::decode(&bytes[start..bound]).map_err(|_| BackupError::Header)?;
-    Ok(Some(Head {
+    Ok(Some(Preamble {
         header,
-        bound,
-        bytes: summed + SUM_BYTES,
+        authenticated_len: bound,
+        bytes: summed + CHECKSUM_BYTES,
     }))
 }
 
-/// What a backup says of itself, from its first bytes; nothing where more of them are needed. No key is needed, and
-/// nothing is proved but that it was not damaged by chance.
+/// Parses the header from the first bytes of a backup. Returns `None` if more bytes are needed. This needs no
+/// key, so it detects only accidental corruption.
 ///
 /// # Errors
 /// [`BackupError`].
 pub fn read_header(bytes: &[u8]) -> Result<Option<BackupHeader>, BackupError> {
-    Ok(head(bytes)?.map(|head| head.header))
+    Ok(parse_preamble(bytes)?.map(|head| head.header))
 }
 
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
-/// Reads a backup as its bytes come.
+/// Decrypts a backup incrementally.
 pub struct Opener<'k> {
     key: &'k RecoveryKey,
     buffer: Vec<u8>,
-    /// Bytes of the file before the buffer.
-    before: u64,
+    /// Number of bytes consumed before the buffer.
+    offset: u64,
     opened: Option<(BackupHeader, Context)>,
     /// The next chunk's number.
     next: u64,
@@ -227,35 +227,35 @@ impl fmt::Debug for Opener<'_> {
 }
 
 impl<'k> Opener<'k> {
-    /// Nothing read yet.
+    /// Creates a reader at the start of the file.
     pub fn new(key: &'k RecoveryKey) -> Self {
         Self {
             key,
             buffer: Vec::new(),
-            before: 0,
+            offset: 0,
             opened: None,
             next: 0,
             ended: false,
         }
     }
 
-    /// The header, once it was read and proved to be of this file.
+    /// Returns the header, once it has been read and authenticated.
     pub fn header(&self) -> Option<&BackupHeader> {
         self.opened.as_ref().map(|(header, _)| header)
     }
 
-    /// Takes the next bytes of the file, and gives the chunks that are whole with them. What it gave is authentic; that
-    /// it is all, only [`Opener::finish`] says.
+    /// Consumes the next bytes of the file and returns the chunks that they complete. The chunks are
+    /// authentic, but only [`Opener::finish`] confirms that none is missing.
     ///
     /// # Errors
-    /// [`BackupError`]; nothing more can be read then.
+    /// [`BackupError`], after which the reader is unusable.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Zeroizing<Vec<u8>>>, BackupError> {
-        if self.before + (self.buffer.len() + bytes.len()) as u64 > limits::BACKUP_BYTES {
-            return Err(BackupError::Large);
+        if self.offset + (self.buffer.len() + bytes.len()) as u64 > limits::MAX_BACKUP_BYTES {
+            return Err(BackupError::TooLarge);
         }
         self.buffer.extend_from_slice(bytes);
         if self.opened.is_none() {
-            let Some(head) = head(&self.buffer)? else {
+            let Some(head) = parse_preamble(&self.buffer)? else {
                 return Ok(Vec::new());
             };
             let context = self.context(&head)?;
@@ -269,15 +269,15 @@ impl<'k> Opener<'k> {
         Ok(chunks)
     }
 
-    /// The file has no more bytes.
+    /// Signals the end of the file.
     ///
     /// # Errors
-    /// [`BackupError::Truncated`] where its last chunk did not come.
+    /// [`BackupError::Truncated`] if the last chunk is missing.
     pub fn finish(self) -> Result<(), BackupError> {
         match self.ended {
             true => Ok(()),
             false => Err(BackupError::Truncated {
-                offset: self.before + self.buffer.len() as u64,
+                offset: self.offset + self.buffer.len() as u64,
             }),
         }
     }
@@ -287,11 +287,11 @@ impl<'k> Opener<'k> {
             return Ok(None);
         };
         if self.ended && !self.buffer.is_empty() {
-            return Err(BackupError::Surplus { offset: self.before });
+            return Err(BackupError::TrailingData { offset: self.offset });
         }
-        let damaged = BackupError::Chunk {
+        let corrupt = BackupError::Chunk {
             chunk: self.next,
-            offset: self.before,
+            offset: self.offset,
         };
         let Some(frame) = self.buffer.get(..FRAME_BYTES) else {
             return Ok(None);
@@ -299,16 +299,16 @@ impl<'k> Opener<'k> {
         let last = match frame[0] {
             0 => false,
             1 => true,
-            _ => return Err(damaged),
+            _ => return Err(corrupt),
         };
         let bytes = read_length(&frame[1..]);
-        if bytes > limits::BACKUP_CHUNK_BYTES + TAG_BYTES {
-            return Err(damaged);
+        if bytes > limits::MAX_BACKUP_CHUNK_BYTES + TAG_BYTES {
+            return Err(corrupt);
         }
         let Some(sealed) = self.buffer.get(FRAME_BYTES..FRAME_BYTES + bytes) else {
             return Ok(None);
         };
-        let opened = context.open(sealed, &frame[..1]).map_err(|_| damaged)?;
+        let opened = context.open(sealed, &frame[..1]).map_err(|_| corrupt)?;
         self.consume(FRAME_BYTES + bytes);
         self.next += 1;
         self.ended = last;
@@ -317,24 +317,24 @@ impl<'k> Opener<'k> {
 
     fn consume(&mut self, bytes: usize) {
         self.buffer.drain(..bytes);
-        self.before += bytes as u64;
+        self.offset += bytes as u64;
     }
 
-    fn context(&self, head: &Head) -> Result<Context, BackupError> {
+    fn context(&self, head: &Preamble) -> Result<Context, BackupError> {
         if head.header.recovery_key != self.key.public() {
             return Err(BackupError::Key {
                 wanted: recovery::fingerprint(&head.header.recovery_key),
                 got: self.key.fingerprint(),
             });
         }
-        let refused = |_| BackupError::Header;
-        let (bound, rest) = self.buffer.split_at(head.bound);
+        let invalid_header = |_| BackupError::Header;
+        let (bound, rest) = self.buffer.split_at(head.authenticated_len);
         let (encapsulated, rest) = rest.split_at(ENCAPSULATED_BYTES);
         let encapsulated =
-            <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated).map_err(refused)?;
-        let begun = hpke::setup_receiver(&OpModeR::Base, &self.key.private(), &encapsulated, INFO);
-        let mut context: Context = begun.map_err(refused)?;
-        context.open(&rest[..TAG_BYTES], bound).map_err(refused)?;
+            <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated).map_err(invalid_header)?;
+        let setup = hpke::setup_receiver(&OpModeR::Base, &self.key.private(), &encapsulated, INFO);
+        let mut context: Context = setup.map_err(invalid_header)?;
+        context.open(&rest[..TAG_BYTES], bound).map_err(invalid_header)?;
         Ok(context)
     }
 }
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_reads_back_however_its_bytes_come() {
+    fn backup_round_trips_with_any_read_size() {
         let file = file();
         assert!(!file.windows(7).any(|bytes| bytes == b"objects"));
         for step in [1, 7, 100, file.len()] {
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_told() {
+    fn truncation_and_bit_flips_are_detected() {
         let file = file();
         for length in 0..file.len() {
             let offset = length as u64;
@@ -406,11 +406,14 @@ mod tests {
         }
         let longer = [file.as_slice(), b"x"].concat();
         let offset = file.len() as u64;
-        assert_eq!(read(&longer, &key(1), 64), Err(BackupError::Surplus { offset }));
+        assert_eq!(
+            read(&longer, &key(1), 64),
+            Err(BackupError::TrailingData { offset })
+        );
     }
 
     #[test]
-    fn damage_is_told_from_a_wrong_key_and_a_foreign_file() {
+    fn corruption_wrong_key_and_wrong_format_are_distinguished() {
         let file = file();
         let wanted = BackupError::Key {
             wanted: key(1).fingerprint(),
@@ -424,7 +427,7 @@ mod tests {
         let newer = [b"BHBACKUP3\n".as_slice(), &file[10..]].concat();
         assert_eq!(read(&newer, &key(1), 64), Err(BackupError::Version));
         let mut damaged = file.clone();
-        damaged[MARK.len() + LENGTH_BYTES + 3] ^= 1;
+        damaged[MAGIC.len() + LENGTH_BYTES + 3] ^= 1;
         assert_eq!(read_header(&damaged), Err(BackupError::Header));
         let at = file.len() - 3;
         damaged = file.clone();
@@ -437,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_keep_their_place_and_their_header() {
+    fn chunks_are_bound_to_position_and_header() {
         let (mut sealer, head) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
         let (one, two) = (sealer.chunk(b"one", false), sealer.chunk(b"two", true));
         let join = |parts: &[&Vec<u8>]| {
@@ -457,17 +460,17 @@ mod tests {
                 Err(BackupError::Chunk { .. })
             ));
         }
-        // A chunk that was not the last does not become it.
+        // A chunk cannot be relabeled as the last one.
         let mut early = join(&[&head, &one]);
         early[head.len()] = 1;
         assert!(read(&early, &key(1), 64).is_err());
-        // Another header of the same key, with a sum that fits.
+        // Another header for the same key, with a valid checksum.
         let (_, other) = Sealer::begin(&header(1), &SystemEntropy).expect("sealed");
         assert!(read(&join(&[&other, &one, &two]), &key(1), 64).is_err());
         let mut forged = head.clone();
-        let at = MARK.len() + LENGTH_BYTES + 3;
+        let at = MAGIC.len() + LENGTH_BYTES + 3;
         forged[at] ^= 1;
-        let summed = forged.len() - SUM_BYTES;
+        let summed = forged.len() - CHECKSUM_BYTES;
         let sum = Sha256::digest(&forged[..summed]);
         forged[summed..].copy_from_slice(&sum);
         assert_eq!(
@@ -477,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sealed_to_what_is_no_key() {
+    fn invalid_recovery_key_is_rejected() {
         let none = BackupHeader {
             recovery_key: vec![0; 32],
             ..header(1)
@@ -491,7 +494,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(tail in proptest::collection::vec(proptest::arbitrary::any::<u8>(), 0..400)) {
-            let _ = read(&[MARK.as_slice(), &tail].concat(), &key(1), 64); // only that it returns
+            let _ = read(&[MAGIC.as_slice(), &tail].concat(), &key(1), 64); // must not panic
         }
     }
 }

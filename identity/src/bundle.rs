@@ -15,18 +15,20 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
 use crate::certificate::{self, Certificate, ProfileError, manager_name};
-use crate::succession::{NOTES, is_note};
+use crate::succession::{MAX_ROLLOVER_NOTES, is_note};
 use crate::tls::provider;
 
-/// Roots in one bundle: the old, the new, and room for a rotation that was cut short.
-pub const ROOTS: usize = 4;
-/// Certificates between leaf and root: the cross-certificates of the rotations that a node missed.
-pub(crate) const INTERMEDIATES: usize = limits::FORMER_ROOTS;
-/// Path length of a cross-certificate (RFC 5280 §4.2.1.9): below it, those of the rotations that came after its own.
-pub(crate) const CROSS_LEVELS: u8 = 3;
-const _: () = assert!(CROSS_LEVELS as usize + 1 == INTERMEDIATES);
+/// Maximum number of roots in a bundle: the old one, the new one, and spares for an interrupted rotation.
+pub const MAX_ROOTS: usize = 4;
+/// Maximum number of intermediates, which are the cross-certificates of rotations that a node missed.
+pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
+/// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for those of later rotations below
+/// it.
+pub(crate) const CROSS_PATH_LENGTH: u8 = 3;
+const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
 
-/// A root certificate that fits the profile: self-signed, of one cluster, for signing certificates.
+/// A root certificate that matches the profile: self-signed, for one cluster, and only for signing
+/// certificates.
 #[derive(Debug, Clone)]
 pub struct Root {
     der: CertificateDer<'static>,
@@ -38,37 +40,37 @@ pub struct Root {
     not_after_ms: i64,
 }
 
-/// A root certificate that is refused.
+/// An invalid root certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RootError {
-    /// It differs from what every certificate is.
+    /// It violates the rules that apply to all certificates.
     #[error(transparent)]
     Profile(#[from] ProfileError),
-    /// Its name is not that of a root.
-    #[error("a root's subject and issuer read O=<cluster id>, CN=<name>, this one's do not")]
+    /// Its subject or issuer has the wrong form.
+    #[error("a root's subject and issuer must both be O=<cluster id>, CN=<name>")]
     Name,
-    /// It is not for signing certificates.
-    #[error("a root says that it is an authority (basic constraints, critical), this one does not")]
+    /// It is not a CA certificate.
+    #[error("a root must be a CA certificate, with critical basic constraints")]
     Authority,
-    /// Nothing may stand between it and a leaf.
-    #[error("a root's path length is at least 1, this one's is 0")]
+    /// Its path length allows no intermediates.
+    #[error("a root's path length must be at least 1, but it is 0")]
     PathLength,
-    /// Below a cross-certificate stand leaves, and those of later rotations.
-    #[error("a cross-certificate's path length is {CROSS_LEVELS}, this one's is not")]
-    Levels,
-    /// It is for something else, too.
-    #[error("a root's key usage is to sign certificates (critical) and nothing else, this one's is not")]
+    /// A cross-certificate has the wrong path length.
+    #[error("a cross-certificate's path length must be {CROSS_PATH_LENGTH}")]
+    CrossPathLength,
+    /// Its key usage is not exactly `keyCertSign`.
+    #[error("a root's key usage must be critical and allow only certificate signing")]
     KeyUsage,
-    /// It did not sign itself.
-    #[error("a root is signed with its own key, this one is not")]
+    /// It is not self-signed.
+    #[error("a root must be self-signed")]
     Signature,
 }
 
 impl Root {
-    /// Reads a root and checks it.
+    /// Parses and validates a root certificate.
     ///
     /// # Errors
-    /// [`RootError`], with the first difference.
+    /// Returns the first violation found.
     pub fn from_der(der: &[u8]) -> Result<Self, RootError> {
         let x509 = certificate::parse(der)?;
         let [cluster, _] = root_name(&x509)?;
@@ -91,7 +93,7 @@ impl Root {
         })
     }
 
-    /// Whether this certificate names it as its issuer. That it signed it is for the handshake to prove.
+    /// Returns whether `certificate` names this root as its issuer. The handshake verifies the signature.
     pub fn is_issuer_of(&self, certificate: &Certificate) -> bool {
         self.name == certificate.issuer
     }
@@ -101,7 +103,7 @@ impl Root {
         &self.der
     }
 
-    /// Whose root it is.
+    /// Returns the cluster that the root belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -111,8 +113,8 @@ impl Root {
         self.key_id
     }
 
-    /// Whether another root has the same name: of a certificate nobody could say which of the two signed it.
-    pub fn is_namesake_of(&self, other: &Root) -> bool {
+    /// Returns whether `other` has the same subject, which would make the issuer of a certificate ambiguous.
+    pub fn has_same_subject(&self, other: &Root) -> bool {
         self.name == other.name
     }
 
@@ -130,13 +132,13 @@ impl Root {
 /// Bit 5 of a key usage (RFC 5280 §4.2.1.3), as x509-parser counts.
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
-/// The `O=` and `CN=` of a root's subject, which has nothing else.
+/// Returns the `O=` and `CN=` of a root's subject, which must have no other attributes.
 pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootError> {
     let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
     certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)
 }
 
-/// Whether it is an authority that signs certificates and nothing else; gives its path length.
+/// Checks that the certificate is a CA that may only sign certificates, and returns its path length.
 pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootError> {
     let (mut basic, mut usage) = (0, 0);
     let mut levels = None;
@@ -171,18 +173,18 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
 pub struct Bundle {
     roots: Arc<[Root]>,
     verifiers: Verifiers,
-    former: Option<Arc<Former>>,
+    former: Option<Arc<PreviousRoot>>,
 }
 
-/// A root that was rotated away lately: by it managers meet each other, and nobody else.
+/// A recently retired root, accepted only for connections between managers.
 #[derive(Debug)]
-struct Former {
+struct PreviousRoot {
     root: Root,
-    /// Of all roots, this one included.
+    /// Verifiers for all roots, including this one.
     verifiers: Verifiers,
 }
 
-/// What checks chains against some roots.
+/// Chain verifiers for a set of roots.
 #[derive(Debug, Clone)]
 struct Verifiers {
     servers: Arc<WebPkiServerVerifier>,
@@ -205,7 +207,7 @@ impl Verifiers {
     }
 
     /// Checks role, name, chain and validity of a server's certificate.
-    fn manager(
+    fn verify_manager(
         &self,
         leaf: Certificate,
         intermediates: &[CertificateDer<'_>],
@@ -222,27 +224,27 @@ impl Verifiers {
     }
 }
 
-/// A list of roots that is no bundle.
+/// An invalid trust bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BundleError {
     /// None, or too many.
-    #[error("a bundle has 1 to {ROOTS} roots")]
+    #[error("a trust bundle must have 1 to {MAX_ROOTS} roots")]
     Count,
-    /// One of them is no root.
+    /// One of the roots is invalid.
     #[error(transparent)]
     Root(#[from] RootError),
-    /// They are of different clusters.
-    #[error("the roots of a bundle are of one cluster")]
+    /// The roots belong to different clusters.
+    #[error("all roots of a trust bundle must belong to the same cluster")]
     Clusters,
 }
 
 impl Bundle {
-    /// Reads the roots of one cluster.
+    /// Parses the roots of one cluster.
     ///
     /// # Errors
-    /// Where there are none or too many, one is no root, or they are of different clusters.
+    /// Fails if there are no roots or too many, if one is invalid, or if they belong to different clusters.
     pub fn from_ders(ders: Vec<Vec<u8>>) -> Result<Self, BundleError> {
-        if ders.is_empty() || ders.len() > ROOTS {
+        if ders.is_empty() || ders.len() > MAX_ROOTS {
             return Err(BundleError::Count);
         }
         let roots = ders.iter().map(|der| Root::from_der(der));
@@ -257,12 +259,12 @@ impl Bundle {
         })
     }
 
-    /// These roots, and one that was rotated away lately, by which managers still meet each other: one that was off
-    /// meanwhile must count for the quorum before it can be taken back.
+    /// Sets the previous root, which managers still accept from each other. A manager that was offline during
+    /// the rotation must count toward the quorum before it can re-enroll.
     ///
     /// # Errors
-    /// Where it is no root of this cluster.
-    pub fn with_former(self, der: Option<&[u8]>) -> Result<Self, BundleError> {
+    /// Fails if `der` is not a root of this cluster.
+    pub fn with_previous_root(self, der: Option<&[u8]>) -> Result<Self, BundleError> {
         let Some(der) = der else {
             return Ok(Self { former: None, ..self });
         };
@@ -271,16 +273,16 @@ impl Bundle {
             return Err(BundleError::Clusters);
         }
         let verifiers = Verifiers::of(self.roots.iter().chain([&root]))?;
-        let former = Some(Arc::new(Former { root, verifiers }));
+        let former = Some(Arc::new(PreviousRoot { root, verifiers }));
         Ok(Self { former, ..self })
     }
 
-    /// The root that was rotated away lately.
-    pub fn former(&self) -> Option<&[u8]> {
+    /// Returns the previous root, if one is set.
+    pub fn previous_root(&self) -> Option<&[u8]> {
         self.former.as_ref().map(|former| former.root.der())
     }
 
-    /// The roots as they go over the wire and into the key file.
+    /// Returns the roots in DER, as sent on the wire and stored in the key file.
     pub fn ders(&self) -> Vec<Vec<u8>> {
         self.roots.iter().map(|root| root.der.to_vec()).collect()
     }
@@ -290,7 +292,7 @@ impl Bundle {
         &self.roots
     }
 
-    /// Whose roots they are.
+    /// Returns the cluster that the roots belong to.
     pub fn cluster(&self) -> ClusterId {
         self.roots[0].cluster
     }
@@ -305,67 +307,69 @@ impl Bundle {
         self.roots.iter().find(|root| root.is_issuer_of(certificate))
     }
 
-    /// Whether this certificate, DER, names one of these roots as its issuer.
+    /// Returns whether the DER certificate names one of these roots as its issuer.
     pub(crate) fn issued(&self, der: &[u8]) -> bool {
         let x509 = certificate::parse(der);
-        x509.is_ok_and(|it| self.roots.iter().any(|root| root.name == it.issuer().as_raw()))
+        x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
     }
 
     /// Checks the certificate of a server: chain, validity, profile, role manager, this cluster.
     ///
     /// # Errors
-    /// Where any of these does not hold; for the handshake to send and the local log to keep.
+    /// Fails if any check fails. The error is meant for the handshake and the local log.
     pub fn verify_manager(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        let (certificate, intermediates) = self.profile(leaf, intermediates)?;
-        self.verifiers.manager(certificate, &intermediates, now)
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        self.verifiers.verify_manager(certificate, &intermediates, now)
     }
 
-    /// [`Bundle::verify_manager`] for one whose certificate may have ended, or whose root may have been rotated away, a
-    /// while ago, as [`Bundle::verify_client`] says.
+    /// Like [`Bundle::verify_manager`], but accepts a recently expired certificate or the previous root, as
+    /// described at [`Bundle::verify_client`].
     ///
     /// # Errors
-    /// As there.
+    /// See [`Bundle::verify_manager`].
     pub fn verify_member(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        let (certificate, intermediates) = self.profile(leaf, intermediates)?;
-        let (verifiers, at) = self.lenient(&certificate, now);
-        verifiers.manager(certificate, &intermediates, at)
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
+        verifiers.verify_manager(certificate, &intermediates, at)
     }
 
     /// Checks the certificate of a client: chain, validity, profile, this cluster.
     ///
-    /// A manager's may have ended up to [`limits::RETURN_GRACE`] ago, or be of the [former root](Bundle::with_former):
-    /// managers that were off for long must count for the quorum before anyone can take them back. Whoever serves must
-    /// hold such a one against its time and root, and does so for all but Raft methods and enrolment.
+    /// A manager's certificate may have expired up to [`limits::REENROLL_GRACE`] ago, or come from the
+    /// [previous root](Bundle::with_previous_root), because managers that were offline must count toward the
+    /// quorum before they can re-enroll. The server must check expiry and root itself, and does so for all
+    /// methods except Raft and enrollment.
     ///
     /// # Errors
-    /// Where any of these does not hold.
+    /// Fails if any check fails.
     pub fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        let (certificate, intermediates) = self.profile(leaf, intermediates)?;
-        let (verifiers, at) = self.lenient(&certificate, now);
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
         verifiers.clients.verify_client_cert(leaf, &intermediates, at)?;
         Ok(certificate)
     }
 
-    /// Checks the certificate that a node says it holds, as it was at `at_ms`: chain, validity, profile, this cluster.
+    /// Checks a certificate that a node claims to hold, as of `at_ms`: chain, validity, profile, this
+    /// cluster.
     ///
     /// # Errors
-    /// Where any of these does not hold.
-    pub fn verify_held(
+    /// Fails if any check fails.
+    pub fn verify_at(
         &self,
         certificate: &[u8],
         chain: &[Vec<u8>],
@@ -376,33 +380,36 @@ impl Bundle {
         self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
     }
 
-    /// By which roots, and at which moment, a certificate is judged where managers meet: a manager's may be of the former root,
-    /// and one that ended lately is judged at its end.
-    fn lenient(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
+    /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the
+    /// previous root, and if it expired recently it is verified as of its expiry.
+    fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
         if certificate.subject.role != Role::Manager {
             return (&self.verifiers, now);
         }
-        let verifiers = self.former.as_ref().map_or(&self.verifiers, |it| &it.verifiers);
+        let verifiers = self
+            .former
+            .as_ref()
+            .map_or(&self.verifiers, |previous| &previous.verifiers);
         let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
         let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
-        match !late.is_zero() && late <= limits::RETURN_GRACE {
+        match !late.is_zero() && late <= limits::REENROLL_GRACE {
             true => (verifiers, UnixTime::since_unix_epoch(end)),
             false => (verifiers, now),
         }
     }
 
-    /// The leaf, if it fits the profile and this cluster, and what may stand between it and a root.
-    fn profile<'a>(
+    /// Checks the leaf's profile and cluster, and returns it with the intermediates.
+    fn check_profile<'a>(
         &self,
         leaf: &CertificateDer<'_>,
-        shown: &[CertificateDer<'a>],
+        presented: &[CertificateDer<'a>],
     ) -> Result<(Certificate, Vec<CertificateDer<'a>>), VerifyError> {
-        if shown.len() > INTERMEDIATES + NOTES {
+        if presented.len() > MAX_INTERMEDIATES + MAX_ROLLOVER_NOTES {
             return Err(VerifyError::Intermediates);
         }
-        let intermediates = shown.iter().filter(|der| !is_note(der));
+        let intermediates = presented.iter().filter(|der| !is_note(der));
         let intermediates: Vec<CertificateDer<'a>> = intermediates.cloned().collect();
-        if intermediates.len() > INTERMEDIATES {
+        if intermediates.len() > MAX_INTERMEDIATES {
             return Err(VerifyError::Intermediates);
         }
         let certificate = Certificate::from_der(leaf)?;
@@ -413,35 +420,36 @@ impl Bundle {
     }
 }
 
-/// Why a peer's certificate is not believed.
+/// An error from verifying a peer's certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum VerifyError {
-    /// It does not fit the profile.
+    /// The certificate does not match the profile.
     #[error(transparent)]
     Profile(#[from] ProfileError),
-    /// It is of another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the certificate belongs to cluster {0}, not to this one")]
     ForeignCluster(ClusterId),
-    /// A server that is no manager.
-    #[error("the certificate has the role {0}, and only managers serve")]
+    /// The server is not a manager.
+    #[error("the certificate has the role {0}, but only managers can be servers")]
     NotManager(Role),
-    /// Another manager than the one that was called.
-    #[error("the certificate belongs to manager {got}, but manager {wanted} was called")]
+    /// The server is not the manager that was dialed.
+    #[error("the certificate belongs to manager {got}, but manager {wanted} was expected")]
     WrongManager {
-        /// Who was called.
+        /// The manager that was dialed.
         wanted: bulkhead_proto::NodeId,
-        /// Who answered.
+        /// The manager that responded.
         got: bulkhead_proto::NodeId,
     },
-    /// A manager that this node does not know by its key.
+    /// The manager's key is not pinned on this node.
     #[error(
-        "its key belongs to no manager that this node knows: manager {0} shows an outdated key, or was removed"
+        "its key belongs to no manager that this node knows: manager {0} presented an outdated key, or \
+         was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),
     /// A chain that is too long.
-    #[error("its chain has more than {INTERMEDIATES} certificates between it and the root")]
+    #[error("the certificate chain has more than {MAX_INTERMEDIATES} intermediates")]
     Intermediates,
-    /// The chain or the validity.
-    #[error("its chain does not verify")]
+    /// Chain or validity verification failed.
+    #[error("certificate chain verification failed")]
     Chain(#[from] rustls::Error),
 }

@@ -1,7 +1,7 @@
 //! The certificate profile: the one place where a certificate becomes (cluster, node, role).
 //!
-//! A leaf that differs from the profile in anything is refused, also where X.509 would allow it: the profile has one
-//! issuer and two readers, so whatever else turns up is an attack or a mistake.
+//! A leaf that deviates from the profile in any way is rejected, even if X.509 would allow it. The profile
+//! has one issuer and two consumers, so anything else is an attack or a bug.
 
 use bulkhead_proto::{ClusterId, KeyId, NodeId, Role};
 use x509_parser::certificate::X509Certificate;
@@ -15,14 +15,14 @@ use x509_parser::x509::{X509Name, X509Version};
 
 use crate::key::is_p256_spki;
 
-/// Bytes of a certificate; ours have about 600.
-pub const CERTIFICATE_BYTES: usize = 4 << 10;
-/// Bytes of a serial number that the cluster draws: random, positive.
+/// Maximum size of a certificate. Ours have about 600 bytes.
+pub const MAX_CERTIFICATE_BYTES: usize = 4 << 10;
+/// Size of the random, positive serial numbers that the cluster generates.
 pub const SERIAL_BYTES: usize = 16;
-/// Bytes of any serial number (RFC 5280 §4.1.2.2): a given root's is another's to draw.
+/// Maximum size of any serial number (RFC 5280 §4.1.2.2). An imported root may use any size up to this.
 const SERIAL_BYTES_MAX: usize = 20;
 
-/// Who a certificate names.
+/// The identity in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Subject {
     /// `O=` and the SPIFFE trust domain.
@@ -40,12 +40,12 @@ impl Subject {
     }
 }
 
-/// The DNS name that every manager of a cluster proves.
+/// Returns the DNS name in the certificate of every manager of `cluster`.
 pub fn manager_name(cluster: ClusterId) -> String {
     format!("manager.{cluster}")
 }
 
-/// A leaf certificate that fits the profile. Who signed it is for [`crate::Bundle`] to say.
+/// A leaf certificate that matches the profile. [`crate::Bundle`] verifies its signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: Vec<u8>,
@@ -58,38 +58,41 @@ pub struct Certificate {
     not_after_ms: i64,
 }
 
-/// How a certificate differs from the profile.
+/// A violation of the certificate profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProfileError {
     /// Too many bytes.
-    #[error("a certificate has at most {CERTIFICATE_BYTES} bytes")]
-    Long,
-    /// Not X.509 version 3 in DER, or something after it.
+    #[error("certificate too large (the limit is {MAX_CERTIFICATE_BYTES} bytes)")]
+    TooLarge,
+    /// Not X.509 version 3 in DER, or followed by trailing data.
     #[error("this is not an X.509 version 3 certificate in DER")]
     Encoding,
     /// Signed with another algorithm.
-    #[error("a certificate is signed with ECDSA and SHA-256, this one is not")]
+    #[error("the certificate must be signed with ECDSA and SHA-256")]
     Signature,
     /// Another kind of key.
-    #[error("a certificate's key is ECDSA on P-256, this one's is not")]
+    #[error("the certificate's key must be ECDSA on P-256")]
     Key,
-    /// The serial number.
-    #[error("a serial number is positive and has at most {SERIAL_BYTES_MAX} bytes, a node's {SERIAL_BYTES}")]
+    /// The serial number is invalid.
+    #[error(
+        "the serial number must be positive and have at most {SERIAL_BYTES_MAX} bytes (exactly {SERIAL_BYTES} \
+     for a node)"
+    )]
     Serial,
     /// The validity is empty or out of range.
-    #[error("a certificate ends after it starts, this one does not")]
+    #[error("the certificate's validity period is empty or out of range")]
     Validity,
     /// The subject is not exactly `O, OU, CN` of a cluster, a role and a node.
-    #[error("a subject reads O=<cluster id>, OU=<role>, CN=<node id>, this one does not")]
+    #[error("the subject must be O=<cluster id>, OU=<role>, CN=<node id>")]
     Subject,
     /// The alternative names are not exactly those of the subject.
-    #[error("the alternative names are not exactly those of the subject's cluster, node and role")]
+    #[error("the subject alternative names do not match the subject's cluster, node and role")]
     AlternativeNames,
-    /// It may sign certificates, or does not say that it may not.
-    #[error("a node's certificate says that it is no authority, this one does not")]
+    /// The certificate is a CA, or lacks basic constraints.
+    #[error("a node's certificate must have critical basic constraints with CA:FALSE")]
     Authority,
     /// Key usage is not exactly that of the role.
-    #[error("the key usages are not exactly those of the role")]
+    #[error("the key usages do not match the role")]
     KeyUsage,
     /// An extension that the profile does not have, or one twice.
     #[error("the certificate has an extension that the profile does not allow, or has one twice")]
@@ -97,10 +100,10 @@ pub enum ProfileError {
 }
 
 impl Certificate {
-    /// Reads a certificate and checks it against the profile.
+    /// Parses a certificate and checks it against the profile.
     ///
     /// # Errors
-    /// [`ProfileError`], with the first difference.
+    /// Returns the first violation found.
     pub fn from_der(der: &[u8]) -> Result<Self, ProfileError> {
         let x509 = parse(der)?;
         let subject = subject(x509.subject())?;
@@ -122,7 +125,7 @@ impl Certificate {
         &self.der
     }
 
-    /// Who it names.
+    /// Returns the identity in the certificate.
     pub fn subject(&self) -> Subject {
         self.subject
     }
@@ -148,10 +151,11 @@ impl Certificate {
     }
 }
 
-/// What leaf and root share: size, encoding, algorithm, key, serial number.
+/// Parses a certificate and applies the checks common to leaves and roots: size, encoding, algorithm, key and
+/// serial number.
 pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProfileError> {
-    if der.len() > CERTIFICATE_BYTES {
-        return Err(ProfileError::Long);
+    if der.len() > MAX_CERTIFICATE_BYTES {
+        return Err(ProfileError::TooLarge);
     }
     let (rest, x509) = X509Certificate::from_der(der).map_err(|_| ProfileError::Encoding)?;
     if !rest.is_empty() || x509.version() != X509Version::V3 {
@@ -181,7 +185,7 @@ pub(crate) fn validity(x509: &X509Certificate<'_>) -> Result<(i64, i64), Profile
     }
 }
 
-/// The name's attributes, if it has exactly these, in this order, one to a level.
+/// Returns the name's attribute values, if it has exactly these attributes in this order, one per RDN.
 pub(crate) fn attributes<'a, const N: usize>(
     name: &'a X509Name<'_>,
     oids: [Oid<'static>; N],
@@ -217,7 +221,7 @@ fn subject(name: &X509Name<'_>) -> Result<Subject, ProfileError> {
 const DIGITAL_SIGNATURE: u16 = 1;
 
 fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(), ProfileError> {
-    // What is wrong where one of the four is missing or other than it should be.
+    // The error for each of the four required extensions, if it is missing or invalid.
     let wrong = [
         ProfileError::Authority,
         ProfileError::KeyUsage,
@@ -232,8 +236,8 @@ fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(),
                 (0, none && extension.critical)
             }
             ParsedExtension::KeyUsage(usage) => (1, usage.flags == DIGITAL_SIGNATURE && extension.critical),
-            ParsedExtension::ExtendedKeyUsage(usage) => (2, fits_role(usage, subject.role)),
-            ParsedExtension::SubjectAlternativeName(names) => (3, names_are(names, subject)),
+            ParsedExtension::ExtendedKeyUsage(usage) => (2, usage_matches_role(usage, subject.role)),
+            ParsedExtension::SubjectAlternativeName(names) => (3, sans_match_subject(names, subject)),
             ParsedExtension::AuthorityKeyIdentifier(_) | ParsedExtension::SubjectKeyIdentifier(_)
                 if !extension.critical =>
             {
@@ -254,8 +258,8 @@ fn check_extensions(x509: &X509Certificate<'_>, subject: &Subject) -> Result<(),
     }
 }
 
-/// Managers serve and call; all others only call.
-fn fits_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
+/// Checks the extended key usage: managers are servers and clients, all other roles only clients.
+fn usage_matches_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
     let others = usage.any
         || usage.code_signing
         || usage.email_protection
@@ -265,7 +269,7 @@ fn fits_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
     !others && usage.client_auth && usage.server_auth == (role == Role::Manager)
 }
 
-fn names_are(names: &SubjectAlternativeName<'_>, subject: &Subject) -> bool {
+fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &Subject) -> bool {
     let uri = subject.uri();
     let dns = manager_name(subject.cluster);
     match (subject.role, names.general_names.as_slice()) {

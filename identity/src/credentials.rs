@@ -1,4 +1,4 @@
-//! A program's key, certificate and roots, and how they are replaced while it runs.
+//! A process's key, certificate and roots, and their replacement at runtime.
 
 use std::sync::Arc;
 
@@ -6,9 +6,9 @@ use bulkhead_proto::Role;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
-use crate::bundle::INTERMEDIATES;
-use crate::certificate::CERTIFICATE_BYTES;
-use crate::succession::{NOTES, is_note, note};
+use crate::bundle::MAX_INTERMEDIATES;
+use crate::certificate::MAX_CERTIFICATE_BYTES;
+use crate::succession::{MAX_ROLLOVER_NOTES, is_note, sign_note};
 use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
 
 /// Key, certificate and trust bundle: they change together.
@@ -18,39 +18,40 @@ pub struct Credentials {
     pub key: Key,
     /// Its certificate.
     pub certificate: Certificate,
-    /// Certificates between it and an older root, DER: the cross-certificates of rotations. A manager's notes about its
-    /// keys follow ([`Credentials::succeeding`]).
+    /// The cross-certificates that link it to older roots, in DER. For a manager, its key rollover notes
+    /// follow ([`Credentials::with_rollover_from`]).
     pub chain: Vec<Vec<u8>>,
     /// The roots of the cluster.
     pub bundle: Bundle,
 }
 
 impl Credentials {
-    /// The certificates, DER, that connections of this protocol present: the own one, and those that older roots
-    /// signed while these are trusted. With [`tls::ALPN_ENROL`] those of all roots are shown, and with [`tls::ALPN_KNOWN`] the notes,
-    /// too.
+    /// Returns the DER certificates to present for an ALPN protocol: the leaf, and the cross-certificates
+    /// whose issuers are still trusted. With [`tls::ALPN_ENROL`] all cross-certificates are included, and
+    /// with [`tls::ALPN_KNOWN`] also the key rollover notes.
     pub fn presented(&self, protocol: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let shown = move |der: &&Vec<u8>| match protocol {
+        let is_presented = move |der: &&Vec<u8>| match protocol {
             tls::ALPN_KNOWN => true,
             tls::ALPN_ENROL => !is_note(der),
             _ => self.bundle.issued(der),
         };
-        std::iter::once(self.certificate.der()).chain(self.chain.iter().filter(shown).map(Vec::as_slice))
+        std::iter::once(self.certificate.der())
+            .chain(self.chain.iter().filter(is_presented).map(Vec::as_slice))
     }
 
-    /// The same, which follow those of `former`: a manager shows whoever knows its key of before that this one took its place.
-    /// All other nodes are called by nobody.
+    /// Adds a note, signed with the key of `former`, that names this key as its successor, for peers that
+    /// pinned the old key. Only managers need notes, because no other node accepts connections.
     ///
     /// # Errors
-    /// Where nothing can be signed.
-    pub fn succeeding(mut self, former: &Credentials) -> Result<Self, KeyError> {
+    /// Fails if signing fails.
+    pub fn with_rollover_from(mut self, former: &Credentials) -> Result<Self, KeyError> {
         if self.certificate.subject().role != Role::Manager {
             return Ok(self);
         }
         let notes = former.chain.iter().filter(|der| is_note(der));
         let mut notes: Vec<Vec<u8>> = notes.cloned().collect();
-        notes.push(note(&former.key, self.key.key_id())?);
-        notes.drain(..notes.len().saturating_sub(NOTES));
+        notes.push(sign_note(&former.key, self.key.key_id())?);
+        notes.drain(..notes.len().saturating_sub(MAX_ROLLOVER_NOTES));
         self.chain.retain(|der| !is_note(der));
         self.chain.extend(notes);
         Ok(self)
@@ -65,39 +66,39 @@ impl Credentials {
     }
 }
 
-/// Parts that do not belong together.
+/// An inconsistent set of credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
-    /// The certificate is another key's.
+    /// The certificate is for another key.
     #[error("the certificate is not for this key")]
     Key,
-    /// The certificate is another cluster's than the roots.
-    #[error("certificate and roots are of different clusters")]
+    /// The certificate and the roots belong to different clusters.
+    #[error("the certificate and the roots belong to different clusters")]
     Cluster,
-    /// More, or longer, than the cross-certificate of a rotation.
+    /// The chain has too many certificates, or one that is too large.
     #[error("the chain between leaf and root has too many certificates, or one that is too long")]
     Chain,
-    /// The swap would make this another node.
-    #[error("new credentials must be of the same cluster, node and role")]
+    /// The new credentials have a different subject.
+    #[error("new credentials must have the same cluster, node and role")]
     Subject,
 }
 
-/// Who this program is, now. Clones share one identity: a replaced credential holds for each new handshake, in both
-/// directions, and connections that stand go on.
+/// The current identity of this process, shared by all clones. Replaced credentials apply to each new
+/// handshake, inbound and outbound; established connections continue.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    live: watch::Sender<Live>,
+    live: watch::Sender<ActiveCredentials>,
     replacements: watch::Sender<u64>,
 }
 
-/// Credentials with the configurations made of them.
+/// Credentials and the TLS configuration derived from them.
 #[derive(Debug)]
-struct Live {
+struct ActiveCredentials {
     credentials: Arc<Credentials>,
     server: Arc<ServerConfig>,
 }
 
-impl Live {
+impl ActiveCredentials {
     fn new(credentials: Arc<Credentials>) -> Result<Self, CredentialsError> {
         if credentials.certificate.key_id() != credentials.key.key_id() {
             return Err(CredentialsError::Key);
@@ -106,7 +107,9 @@ impl Live {
             return Err(CredentialsError::Cluster);
         }
         let chain = &credentials.chain;
-        if chain.len() > INTERMEDIATES + NOTES || chain.iter().any(|der| der.len() > CERTIFICATE_BYTES) {
+        if chain.len() > MAX_INTERMEDIATES + MAX_ROLLOVER_NOTES
+            || chain.iter().any(|der| der.len() > MAX_CERTIFICATE_BYTES)
+        {
             return Err(CredentialsError::Chain);
         }
         let server = Arc::new(tls::server_config(&credentials));
@@ -115,42 +118,43 @@ impl Live {
 }
 
 impl Identity {
-    /// An identity with these credentials.
+    /// Creates an identity from `credentials`.
     ///
     /// # Errors
-    /// Where they do not belong together.
+    /// Fails if the credentials are inconsistent.
     pub fn new(credentials: impl Into<Arc<Credentials>>) -> Result<Self, CredentialsError> {
         Ok(Self {
-            live: watch::Sender::new(Live::new(credentials.into())?),
+            live: watch::Sender::new(ActiveCredentials::new(credentials.into())?),
             replacements: watch::Sender::new(0),
         })
     }
 
-    /// Takes up new credentials of the same subject.
+    /// Installs new credentials for the same subject.
     ///
     /// # Errors
-    /// Where they do not belong together or are another subject's; the old ones then stay.
+    /// Fails if they are inconsistent or have another subject. The old credentials then stay in effect.
     pub fn replace(&self, credentials: impl Into<Arc<Credentials>>) -> Result<(), CredentialsError> {
         let credentials = credentials.into();
         if credentials.certificate.subject() != self.subject() {
             return Err(CredentialsError::Subject);
         }
-        self.live.send_replace(Live::new(credentials)?);
+        self.live.send_replace(ActiveCredentials::new(credentials)?);
         self.replacements.send_modify(|count| *count += 1);
         Ok(())
     }
 
-    /// The credentials that hold now.
+    /// Returns the current credentials.
     pub fn current(&self) -> Arc<Credentials> {
         self.live.borrow().credentials.clone()
     }
 
-    /// Who this is; the same for ever.
+    /// Returns the subject, which never changes.
     pub fn subject(&self) -> Subject {
         self.live.borrow().credentials.certificate.subject()
     }
 
-    /// Counts the [replacements](Self::replace), and wakes after each; then ask for [`current`](Self::current).
+    /// Subscribes to the count of [replacements](Self::replace). Call [`current`](Self::current) after each
+    /// change.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.replacements.subscribe()
     }
@@ -159,7 +163,7 @@ impl Identity {
         self.live.borrow().server.clone()
     }
 
-    pub(crate) fn client_config(&self, expect: tls::Expect) -> Arc<ClientConfig> {
+    pub(crate) fn client_config(&self, expect: tls::ExpectedServer) -> Arc<ClientConfig> {
         let own = self.current();
         Arc::new(tls::client_config(Some(&own), &own.bundle, expect))
     }

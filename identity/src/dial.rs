@@ -1,4 +1,5 @@
-//! From `host:port` to a TCP connection: the name is resolved, then its addresses are tried, each step with a deadline and an error of its own.
+//! Opens a TCP connection to `host:port`: resolves the name, then tries its addresses. Each step has its own
+//! timeout and error.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,66 +14,67 @@ use tokio::time::timeout;
 use crate::net::{self, Stream};
 
 /// Longest `host:port`: a DNS name has at most 253 characters (RFC 1035 §2.3.4).
-const ADDRESS_CHARS: usize = 253 + 6;
-/// Addresses of one name that are tried.
-const ADDRESSES: usize = 8;
-/// One name, with all its search domains and name servers.
-const RESOLVE: Duration = Duration::from_secs(5);
-/// One name server, at first and then once more: a slow one looks the name up meanwhile.
-const ANSWERS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
-/// One TCP connection.
-const CONNECT: Duration = Duration::from_secs(3);
+const MAX_ADDRESS_CHARS: usize = 253 + 6;
+/// Maximum number of addresses to try per name.
+const MAX_ADDRESSES: usize = 8;
+/// Timeout for resolving a name, across all search domains and DNS servers.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeouts of the first and second query to a DNS server. A slow server continues its lookup in between.
+const DNS_QUERY_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// Timeout of a TCP connection attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why there is no connection.
+/// An error from connecting to a server.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// Not `host:port`.
-    #[error("'{0}' is not an address")]
+    #[error("'{0}' is not a valid address")]
     Address(String),
     /// The name does not resolve.
     #[error("the name '{host}' does not resolve")]
     Name {
-        /// What was looked up.
+        /// The host name.
         host: String,
-        /// What the resolver said.
+        /// The resolver's error.
         source: io::Error,
     },
-    /// Nobody answers there.
-    #[error("no TCP connection to {address}")]
+    /// The TCP connection failed.
+    #[error("cannot connect to {address}")]
     Tcp {
-        /// What was dialled.
+        /// The dialed address.
         address: String,
-        /// What the kernel said of the last address tried.
+        /// The error for the last IP address tried.
         source: io::Error,
     },
-    /// Something answers, but the handshake fails.
-    #[error("no TLS connection with {address}")]
+    /// The TLS handshake failed.
+    #[error("TLS handshake with {address} failed")]
     Tls {
-        /// What was dialled.
+        /// The dialed address.
         address: String,
-        /// What TLS said.
+        /// The TLS error.
         source: io::Error,
     },
-    /// None of the roots is the one that the ticket names.
-    #[error("the manager at {address} has another root than the ticket names")]
+    /// None of the server's roots matches the join token.
+    #[error("the root certificate of the manager at {address} does not match the join token")]
     WrongRoot {
-        /// What was dialled.
+        /// The dialed address.
         address: String,
     },
-    /// The root that the ticket names was the cluster's, until it was rotated away.
+    /// The join token refers to a root that has been retired.
     #[error(
-        "the ticket is older than the cluster's root: it names one that was rotated away (so says the manager at {address})"
+        "the join token is older than the cluster's root: the manager at {address} reports that the \
+         token's root was rotated out"
     )]
-    FormerRoot {
-        /// What was dialled.
+    RetiredRoot {
+        /// The dialed address.
         address: String,
     },
-    /// What answered does not speak our protocol.
+    /// The server does not implement the manager's API.
     #[error("the server at {address} is not a manager")]
     Protocol {
-        /// What was dialled.
+        /// The dialed address.
         address: String,
-        /// What it said.
+        /// The server's response.
         source: Box<tonic::Status>,
     },
 }
@@ -83,93 +85,102 @@ impl DialError {
         Self::Tls { address, source }
     }
 
-    /// What to do next.
+    /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Address(_) => "write host:port, as in manager.example:7443 or [::1]:7443",
             Self::Name { .. } => "check its spelling and this machine's DNS, or use an IP address",
-            Self::Tcp { .. } => "check that the manager runs there, its port, and firewalls between",
-            Self::Tls { .. } => "check that it is a manager of this cluster, and both clocks",
-            Self::WrongRoot { .. } => {
-                "it is of another cluster, or an impostor: check the address; after a root rotation get a new ticket"
+            Self::Tcp { .. } => "check the port, that the manager is running, and any firewalls in between",
+            Self::Tls { .. } => {
+                "check that it is a manager of this cluster, and that both clocks are correct"
             }
-            Self::FormerRoot { .. } => "make a new ticket: bulkhead cluster ticket create",
+            Self::WrongRoot { .. } => {
+                "the server belongs to another cluster or is an impostor: check the address; after a root \
+                 rotation, create a new join token"
+            }
+            Self::RetiredRoot { .. } => "create a new join token: bulkhead cluster join-token create",
             Self::Protocol { .. } => "check the address and its port: it must be a manager's",
         }
     }
 }
 
-/// Splits and checks `host:port`; brackets around an IPv6 address go.
+/// Validates and splits `host:port`, removing the brackets around an IPv6 address.
 pub(crate) fn split(address: &str) -> Result<(&str, u16), DialError> {
-    let refuse = || DialError::Address(address.chars().take(64).collect());
-    if address.len() > ADDRESS_CHARS {
-        return Err(refuse());
+    let invalid = || DialError::Address(address.chars().take(64).collect());
+    if address.len() > MAX_ADDRESS_CHARS {
+        return Err(invalid());
     }
-    let (host, port) = address.rsplit_once(':').ok_or_else(refuse)?;
-    let port = port.parse::<NonZeroU16>().map_err(|_| refuse())?.get();
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let port = port.parse::<NonZeroU16>().map_err(|_| invalid())?.get();
     let host = match host.strip_prefix('[').map(|rest| rest.strip_suffix(']')) {
         None => host,
         Some(Some(ipv6)) if ipv6.contains(':') => ipv6,
-        Some(_) => return Err(refuse()),
+        Some(_) => return Err(invalid()),
     };
     let name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let literal = host.parse::<IpAddr>().is_ok();
     if !literal && (host.is_empty() || !host.chars().all(name)) {
-        return Err(refuse());
+        return Err(invalid());
     }
     Ok((host, port))
 }
 
-/// The addresses of `host:port`, at most eight, by the hosts file and name servers of this machine.
+/// Resolves `host:port` to at most eight addresses, using this machine's hosts file and DNS servers.
 ///
 /// # Errors
-/// Where it is no address, or its name has none.
+/// Fails if the address is malformed or the name does not resolve.
 pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
     let (host, port) = split(address)?;
     if let Ok(ip) = host.parse() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
-    let refuse = |source| DialError::Name {
+    let name_error = |source| DialError::Name {
         host: host.to_owned(),
         source,
     };
-    let found = within(RESOLVE, look_up(host)).await.map_err(refuse)?;
+    let found = with_timeout(RESOLVE_TIMEOUT, look_up(host))
+        .await
+        .map_err(name_error)?;
     if found.is_empty() {
-        return Err(refuse(io::ErrorKind::NotFound.into()));
+        return Err(name_error(io::ErrorKind::NotFound.into()));
     }
-    let found = found.into_iter().take(ADDRESSES);
+    let found = found.into_iter().take(MAX_ADDRESSES);
     Ok(found.map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
-/// Fails with `TimedOut` where the work takes longer.
-pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+/// Runs `work`, and fails with `TimedOut` if it takes longer than `limit`.
+pub(crate) async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let done = timeout(limit, work).await;
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// `/etc/hosts` first, then the name servers of `/etc/resolv.conf`, both read anew: a program runs for months.
+/// Looks up `host` in `/etc/hosts`, then at the DNS servers in `/etc/resolv.conf`. Both files are read each
+/// time, because a daemon runs for months.
 async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
-    // Nobody else has a say in this name (RFC 6761, section 6.3).
+    // `localhost` always resolves to loopback (RFC 6761, section 6.3).
     if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") {
         return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
     }
     let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
     let known = in_hosts_file(&hosts, host);
     match known.is_empty() {
-        true => ask(name_servers(), host, ANSWERS).await,
+        true => query_servers(read_resolv_conf(), host, DNS_QUERY_TIMEOUTS).await,
         false => Ok(known),
     }
 }
 
-/// The addresses that name servers know of a name. Each server is asked by itself, and twice: the resolver takes the failure of the first for
-/// the answer, and sends a question that was lost again only after five seconds.
-async fn ask(conf: ResolvConf, host: &str, waits: [Duration; 2]) -> io::Result<Vec<IpAddr>> {
+/// Resolves `host` through DNS. Each server is queried separately, and twice, because the resolver treats the
+/// first server's failure as final and retransmits a lost query only after five seconds.
+async fn query_servers(conf: ResolvConf, host: &str, waits: [Duration; 2]) -> io::Result<Vec<IpAddr>> {
     let mut last = Ok(Vec::new());
-    for patience in waits {
+    for limit in waits {
         for server in &conf.servers {
             let servers = vec![server.clone()];
             let options = conf.options.clone();
-            last = within(patience, ask_one(ResolvConf { servers, options }, host)).await;
+            last = with_timeout(limit, query_server(ResolvConf { servers, options }, host)).await;
             if last.as_ref().is_ok_and(|found| !found.is_empty()) {
                 return last;
             }
@@ -178,10 +189,10 @@ async fn ask(conf: ResolvConf, host: &str, waits: [Duration; 2]) -> io::Result<V
     last
 }
 
-async fn ask_one(servers: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
+async fn query_server(servers: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
     let name: UncertainName<Vec<u8>> = host.parse().map_err(io::Error::other)?;
     let resolver = StubResolver::from_conf(servers);
-    // As resolv.conf(5) has it: a name with enough dots is tried as it is before the search list.
+    // As in resolv.conf(5), a name with enough dots is tried as absolute before the search list.
     let is_whole = host.matches('.').count() >= resolver.options().ndots;
     let name = match name {
         UncertainName::Absolute(name) => {
@@ -198,7 +209,7 @@ async fn ask_one(servers: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
     Ok(resolver.search_host(name).await?.iter().collect())
 }
 
-/// The addresses of a name in a hosts file, see hosts(5).
+/// Returns the addresses of `host` in a hosts file; see hosts(5).
 fn in_hosts_file(text: &str, host: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();
@@ -210,8 +221,8 @@ fn in_hosts_file(text: &str, host: &str) -> Vec<IpAddr> {
     text.lines().filter_map(address).collect()
 }
 
-/// Line by line: one that is not understood takes no other with it.
-fn name_servers() -> ResolvConf {
+/// Parses `/etc/resolv.conf` line by line, so that an unsupported line does not invalidate the others.
+fn read_resolv_conf() -> ResolvConf {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let mut conf = ResolvConf::new();
     for line in text.lines() {
@@ -221,11 +232,11 @@ fn name_servers() -> ResolvConf {
     conf
 }
 
-/// The first of these that accepts a connection.
+/// Connects to the first address in `found` that accepts.
 pub(crate) async fn connect(address: &str, found: &[SocketAddr]) -> Result<Stream, DialError> {
     let mut last = io::Error::from(io::ErrorKind::NotFound);
     for socket in found {
-        match within(CONNECT, net::connect(*socket)).await {
+        match with_timeout(CONNECT_TIMEOUT, net::connect(*socket)).await {
             Ok(stream) => return Ok(stream),
             Err(error) => last = error,
         }
@@ -236,11 +247,12 @@ pub(crate) async fn connect(address: &str, found: &[SocketAddr]) -> Result<Strea
     })
 }
 
-/// One TCP connection to `host:port`. Without TLS over it, everybody on the way reads and writes along.
+/// Opens a plain TCP connection to `host:port`. Without TLS, an on-path attacker can read and modify the
+/// traffic.
 ///
 /// # Errors
-/// Where there is no connection.
-pub async fn reach(address: &str) -> Result<Stream, DialError> {
+/// Fails if no connection can be established.
+pub async fn connect_tcp(address: &str) -> Result<Stream, DialError> {
     connect(address, &resolve(address).await?).await
 }
 
@@ -253,7 +265,7 @@ mod tests {
 
     use super::*;
 
-    /// A name server that knows one name, and says that there is no other.
+    /// Starts a DNS server that resolves one name and returns NXDOMAIN for all others.
     async fn name_server(known: &'static str) -> SocketAddr {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = socket.local_addr().expect("an address");
@@ -265,10 +277,10 @@ mod tests {
                 let is_known = asked.qname().to_string() == known;
                 let code = if is_known { Rcode::NOERROR } else { Rcode::NXDOMAIN };
                 let answer = MessageBuilder::new_vec().start_answer(question, code);
-                let mut answer = answer.expect("room");
+                let mut answer = answer.expect("enough buffer space");
                 if is_known && asked.qtype() == Rtype::A {
                     let record = (asked.qname(), 60, A::from_octets(192, 0, 2, 7));
-                    answer.push(record).expect("room");
+                    answer.push(record).expect("enough buffer space");
                 }
                 socket.send_to(&answer.finish(), from).await.expect("sent");
             }
@@ -277,7 +289,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn name_servers_are_asked_one_after_the_other_with_the_search_list() {
+    async fn dns_servers_are_tried_in_order_with_search_list() {
         let server = name_server("db.corp.example").await;
         let nobody: SocketAddr = "127.0.0.1:1".parse().expect("an address");
         for (host, is_found) in [
@@ -293,16 +305,16 @@ mod tests {
                 conf.servers.push(ServerConf::new(address, Transport::UdpTcp));
             }
             conf.finalize();
-            // The silent server is waited for briefly; the second wait is for a machine under load.
+            // The first timeout skips the dead server quickly; the second allows for a loaded machine.
             let waits = [Duration::from_millis(50), Duration::from_millis(400)];
-            let found = ask(conf, host, waits).await.expect(host);
+            let found = query_servers(conf, host, waits).await.expect(host);
             let wanted: Vec<IpAddr> = is_found.then(|| [192, 0, 2, 7].into()).into_iter().collect();
             assert_eq!(found, wanted, "{host}");
         }
     }
 
     #[test]
-    fn a_hosts_file_names_addresses() {
+    fn hosts_file_is_parsed() {
         let text = "# 10.0.0.1 db\n10.0.0.2 db.corp db # the database\nfd00::2\tDB\nnonsense db\n";
         let found = in_hosts_file(text, "db");
         assert_eq!(
@@ -316,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn host_and_port_are_split_or_refused() {
+    fn address_is_split_or_rejected() {
         for (text, want) in [
             ("127.0.0.1:7443", Some(("127.0.0.1", 7443))),
             ("[::1]:7443", Some(("::1", 7443))),
@@ -340,7 +352,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn this_machine_s_own_name_and_a_literal_need_no_resolver() {
+    async fn localhost_and_ip_literals_need_no_dns() {
         let found = resolve("localhost:80").await.expect("a name in every hosts file");
         assert!(
             found

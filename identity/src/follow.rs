@@ -1,52 +1,52 @@
-//! How a node follows a rotation of the root, as one pure decision, and how it asks for a new certificate. Managers, workers and
-//! the command line each learn in their own way which roots the cluster trusts, and then all act alike.
+//! A node's response to a root rotation, as a pure decision, and certificate renewal. Managers, workers and
+//! the CLI learn the trusted roots in different ways, and then share this logic.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
 use tonic::transport::Channel;
 
-use crate::comeback::ComebackError;
+use crate::comeback::RenewError;
 use crate::seam::{Entropy, random};
 use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
 
-/// What the cluster says of its roots.
+/// The roots that the cluster has announced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told<'a> {
-    /// The roots to trust, DER, oldest first; none where nobody spoke yet.
+pub struct AnnouncedRoots<'a> {
+    /// The roots to trust, in DER, oldest first. Empty if nothing has been announced yet.
     pub roots: &'a [Vec<u8>],
-    /// The root by which managers still meet each other ([`crate::Bundle::with_former`]); nobody else is told of one.
+    /// The previous root ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
     pub former: Option<&'a [u8]>,
-    /// Key id of the root that signs now.
+    /// Key id of the current signing root.
     pub issuer: &'a [u8],
 }
 
-/// What is to be done next.
+/// A node's next step in a root rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
-    /// Trust the roots; the certificate stays.
+pub enum RotationAction {
+    /// Update the trust bundle and keep the certificate.
     Trust,
-    /// Ask for a certificate of the root that signs.
+    /// Request a certificate from the signing root.
     Renew,
 }
 
-/// What who has these credentials does next, if anything.
-pub fn due(current: &Credentials, told: &Told<'_>) -> Option<Due> {
+/// Returns the next step for a node with the `current` credentials, if any.
+pub fn next_action(current: &Credentials, announced: &AnnouncedRoots<'_>) -> Option<RotationAction> {
     let bundle = &current.bundle;
-    if told.roots.is_empty() {
+    if announced.roots.is_empty() {
         return None;
     }
-    if bundle.ders() != told.roots || bundle.former() != told.former {
-        return Some(Due::Trust);
+    if bundle.ders() != announced.roots || bundle.previous_root() != announced.former {
+        return Some(RotationAction::Trust);
     }
-    // A root that is not among those to trust would leave the node with a certificate that it does not believe itself.
+    // An issuer outside the bundle would give the node a certificate that it does not trust itself.
     let mut roots = bundle.roots().iter();
-    let issuer = roots.find(|root| root.key_id().as_bytes()[..] == *told.issuer)?;
-    (!issuer.is_issuer_of(&current.certificate)).then_some(Due::Renew)
+    let issuer = roots.find(|root| root.key_id().as_bytes()[..] == *announced.issuer)?;
+    (!issuer.is_issuer_of(&current.certificate)).then_some(RotationAction::Renew)
 }
 
-/// A certificate for a new key, to be asked for until it comes. All attempts have the key in common: where the answer to the last
-/// one was lost, and nothing happened to the node since, its certificate comes again.
+/// A renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
+/// lost and the node has not changed since, the retry returns the same certificate.
 #[derive(Debug)]
 pub struct Renewal {
     key: Key,
@@ -54,11 +54,11 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Makes the key.
+    /// Generates the new key.
     ///
     /// # Errors
-    /// [`ComebackError::Key`], [`ComebackError::Entropy`].
-    pub fn new(entropy: &dyn Entropy) -> Result<Self, ComebackError> {
+    /// [`RenewError::Key`], [`RenewError::Entropy`].
+    pub fn new(entropy: &dyn Entropy) -> Result<Self, RenewError> {
         let key = Key::generate()?;
         let request = RenewRequest {
             csr: key.csr()?,
@@ -68,40 +68,48 @@ impl Renewal {
         Ok(Self { key, request })
     }
 
-    /// The same for a certificate of another role.
+    /// Requests the certificate for another role.
     #[must_use]
-    pub fn of_role(mut self, role: Role) -> Self {
+    pub fn with_role(mut self, role: Role) -> Self {
         self.request.set_role(role);
         self
     }
 
-    /// Asks for the certificate, as whoever holds this channel's identity. Nothing is kept here.
+    /// Requests the certificate, authenticated as the channel's identity. Stores nothing.
     ///
     /// # Errors
-    /// [`ComebackError`].
-    pub async fn ask(&self, channel: Channel) -> Result<Credentials, ComebackError> {
-        Ok(self.ask_whole(channel).await?.0)
+    /// [`RenewError`].
+    pub async fn send(&self, channel: Channel) -> Result<Credentials, RenewError> {
+        Ok(self.send_with_response(channel).await?.0)
     }
 
-    /// The same with the whole answer, which says more to who becomes a manager.
+    /// Like [`Renewal::send`], but also returns the response, which has more fields for a node that becomes a
+    /// manager.
     ///
     /// # Errors
-    /// [`ComebackError`].
-    pub async fn ask_whole(&self, channel: Channel) -> Result<(Credentials, RenewResponse), ComebackError> {
-        let mut client = DispatcherClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
-        let answer = client.renew(self.request.clone()).await.map_err(Box::new)?;
-        let answer = answer.into_inner();
-        let credentials = self.accept(&answer.certificate, answer.chain.clone(), answer.roots.clone())?;
-        Ok((credentials, answer))
+    /// [`RenewError`].
+    pub async fn send_with_response(
+        &self,
+        channel: Channel,
+    ) -> Result<(Credentials, RenewResponse), RenewError> {
+        let mut client = DispatcherClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let response = client.renew(self.request.clone()).await.map_err(Box::new)?;
+        let response = response.into_inner();
+        let credentials = self.accept(
+            &response.certificate,
+            response.chain.clone(),
+            response.roots.clone(),
+        )?;
+        Ok((credentials, response))
     }
 
-    /// The credentials of an answer.
+    /// Builds the credentials from a response.
     pub(crate) fn accept(
         &self,
         certificate: &[u8],
         chain: Vec<Vec<u8>>,
         roots: Vec<Vec<u8>>,
-    ) -> Result<Credentials, ComebackError> {
+    ) -> Result<Credentials, RenewError> {
         let certificate = Certificate::from_der(certificate)?;
         if certificate.key_id() != self.key.key_id() {
             return Err(CredentialsError::Key.into());
@@ -124,7 +132,7 @@ mod tests {
     use crate::{Authority, Bundle};
 
     #[test]
-    fn roots_come_first_and_then_a_certificate_of_the_one_that_signs() {
+    fn bundle_is_updated_before_certificate_is_renewed() {
         let (old, new, other) = (authority(), authority(), authority());
         let der = |root: &Authority| root.root_der().to_vec();
         let id = |root: &Authority| Bundle::from_ders(vec![der(root)]).expect("a root").key_ids()[0].clone();
@@ -137,35 +145,39 @@ mod tests {
         };
         let both = [der(&old), der(&new)];
         for (trusts, has, roots, issuer, want) in [
-            (&[&old][..], &old, &both[..], &old, Some(Due::Trust)),
-            (&[&old], &old, &both, &new, Some(Due::Trust)),
+            (&[&old][..], &old, &both[..], &old, Some(RotationAction::Trust)),
+            (&[&old], &old, &both, &new, Some(RotationAction::Trust)),
             (&[&old, &new], &old, &both, &old, None),
-            (&[&old, &new], &old, &both, &new, Some(Due::Renew)),
+            (&[&old, &new], &old, &both, &new, Some(RotationAction::Renew)),
             (&[&old, &new], &new, &both, &new, None),
-            (&[&old, &new], &new, &both[1..], &new, Some(Due::Trust)),
+            (&[&old, &new], &new, &both[1..], &new, Some(RotationAction::Trust)),
             (&[&new], &new, &both[1..], &new, None),
-            // Back again, and told nothing, and an issuer that is not to be trusted.
-            (&[&old, &new], &old, &both[..1], &old, Some(Due::Trust)),
+            // A canceled rotation, no announcement, and an untrusted issuer.
+            (&[&old, &new], &old, &both[..1], &old, Some(RotationAction::Trust)),
             (&[&old], &old, &[], &new, None),
             (&[&old], &old, &both[..1], &other, None),
         ] {
             let issuer = id(issuer);
-            let told = Told {
+            let announced = AnnouncedRoots {
                 roots,
                 former: None,
                 issuer: &issuer,
             };
-            assert_eq!(due(&current(trusts, has), &told), want, "{roots:?}");
+            assert_eq!(next_action(&current(trusts, has), &announced), want, "{roots:?}");
         }
         let manager = current(&[&new], &new);
         let (issuer, former) = (id(&new), der(&old));
-        let told = Told {
+        let announced = AnnouncedRoots {
             roots: &both[1..],
             former: Some(&former),
             issuer: &issuer,
         };
-        assert_eq!(due(&manager, &told), Some(Due::Trust));
-        let bundle = manager.bundle.clone().with_former(Some(&former)).expect("a root");
-        assert_eq!(due(&Credentials { bundle, ..manager }, &told), None);
+        assert_eq!(next_action(&manager, &announced), Some(RotationAction::Trust));
+        let bundle = manager
+            .bundle
+            .clone()
+            .with_previous_root(Some(&former))
+            .expect("a root");
+        assert_eq!(next_action(&Credentials { bundle, ..manager }, &announced), None);
     }
 }

@@ -1,163 +1,175 @@
-//! How a node that was away learns who the managers are now: it asks the managers that it knew, and trusts none of them alone.
+//! Manager discovery for a node that was offline. It queries the managers that it knew and trusts no single
+//! response.
 //!
-//! While the node was off, a manager may have been removed, and an attacker may hold its key. So the node trusts a manager, and
-//! each of its keys, only if enough of the *other* managers list it; what a manager says about itself does not count.
+//! While the node was offline, a manager may have been removed, and an attacker may hold its key. So the node
+//! trusts a manager, and each of its keys, only if enough of the *other* managers list it. What a manager
+//! reports about itself does not count.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::{IntroduceRequest, ManagerAddress};
+use bulkhead_proto::wire::{GetManagersRequest, ManagerAddress};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::comeback::{ComebackError, Purpose, challenged};
-use crate::{Credentials, Known, tls};
+use crate::comeback::{Purpose, RenewError, fetch_challenge};
+use crate::{Credentials, PinnedKeys, tls};
 
-/// One manager's answer.
-const CALL: Duration = Duration::from_secs(3);
-/// Once enough have answered, the others have this long to contradict them.
-const OTHERS: Duration = Duration::from_millis(300);
-/// Managers that an answer may name, and that are asked: more than ever vote.
-const MANAGERS: usize = 64;
+/// Timeout of the query to one manager.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Once enough managers have responded, the rest have this long to contradict them.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum number of managers that are queried or accepted from a response. More than a cluster ever has
+/// voters.
+const MAX_MANAGERS: usize = 64;
 
-/// How many of the managers that a node knew must answer it.
+/// The number of known managers that must respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quorum {
-    /// For a manager: as many as make a majority with it.
-    WithOwn,
-    /// For all others: a majority.
-    OfManagers,
+    /// For a manager: enough to form a majority together with it.
+    IncludingSelf,
+    /// For other nodes: a majority.
+    Majority,
 }
 
 impl Quorum {
-    fn of(self, managers: usize) -> usize {
+    fn size(self, managers: usize) -> usize {
         match self {
-            Quorum::WithOwn => managers / 2,
-            Quorum::OfManagers => managers / 2 + 1,
+            Quorum::IncludingSelf => managers / 2,
+            Quorum::Majority => managers / 2 + 1,
         }
     }
 }
 
-/// What came of asking the managers.
+/// The collected responses of the managers.
 #[derive(Debug, Default)]
-pub struct Heard {
-    /// Of those that know this node.
-    pub answers: Vec<Answer>,
-    /// Managers that answer, and are so new that they know nothing yet: they count for neither side.
-    pub new: usize,
-    /// Why one does not know it, in its words.
-    pub refusal: Option<String>,
+pub struct DiscoveryResponses {
+    /// The responses of managers that know this node.
+    pub lists: Vec<ManagerList>,
+    /// Number of managers that responded but have no cluster state yet. They do not count either way.
+    pub uninitialized: usize,
+    /// The message of a manager that denied the request.
+    pub denial: Option<String>,
 }
 
-/// What one manager says.
+/// One manager's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// Who says it.
-    pub by: NodeId,
+pub struct ManagerList {
+    /// The responding manager.
+    pub responder: NodeId,
     /// The managers that it lists.
     pub managers: Vec<ManagerAddress>,
-    /// Whether it is in touch with a quorum: a manager that is not says what it knew last.
+    /// Whether the manager is in contact with a quorum. Otherwise the list is its last known state.
     pub fresh: bool,
 }
 
-/// Why a node that was away believes nobody yet.
+/// The reason why a node could not determine which managers to trust.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Doubt {
-    /// They do not know this node any more.
-    #[error("the managers refuse this node: {0}")]
-    Refused(String),
-    /// Not enough of them answer.
+pub enum DiscoveryError {
+    /// The managers no longer know this node.
+    #[error("the managers denied this node: {0}")]
+    Denied(String),
+    /// Too few managers responded.
     #[error(
-        "{answered} of the managers that it knew answer, and {needed} are needed to confirm who the managers are"
+        "{answered} of the known managers responded, but {needed} are needed to confirm the list of \
+         managers"
     )]
-    Few {
-        /// Those that answered.
+    TooFewResponses {
+        /// The number of responses.
         answered: usize,
-        /// Those that are needed.
+        /// The required number of responses.
         needed: usize,
     },
-    /// They contradict each other.
-    #[error("the managers that it knew contradict each other about who the managers are")]
+    /// The responses contradict each other.
+    #[error("the known managers disagree about the list of managers")]
     Disputed,
 }
 
-/// Who the managers are, as the node `own` believes after these answers from managers of `known`.
+/// Returns the managers that the node `own` trusts, given the responses of its `known` managers.
 ///
-/// Whom it did not know, it believes once as many others as are needed name it, and more than do not. Whom it knew, it goes on
-/// believing until as many say that it is none. The same holds for each key of a manager.
+/// A new manager is trusted once a quorum of other managers lists it, and more list it than omit it. A known
+/// manager stays trusted until the same holds for omitting it. The same rules apply to each key of a manager.
 ///
 /// # Errors
-/// [`Doubt`].
-pub fn judge(
+/// [`DiscoveryError`].
+pub fn select_trusted(
     own: NodeId,
     known: &[ManagerAddress],
-    said: &Heard,
+    responses: &DiscoveryResponses,
     quorum: Quorum,
-) -> Result<Vec<ManagerAddress>, Doubt> {
-    let answers = &said.answers;
-    let needed = quorum.of(known.len().saturating_sub(said.new));
-    let fresh: Vec<&Answer> = answers.iter().filter(|answer| answer.fresh).collect();
-    // One that lost touch itself may not have heard of a removal; where all did, as after a power cut, they are what there is.
+) -> Result<Vec<ManagerAddress>, DiscoveryError> {
+    let answers = &responses.lists;
+    let needed = quorum.size(known.len().saturating_sub(responses.uninitialized));
+    let fresh: Vec<&ManagerList> = answers.iter().filter(|answer| answer.fresh).collect();
+    // A stale manager may have missed a removal. Stale responses are used only if too few are fresh, as after
+    // a power outage.
     let heard = match fresh.len() >= needed.max(1) {
         true => fresh,
         false => answers.iter().collect(),
     };
     if heard.len() < needed {
         let answered = heard.len();
-        return Err(match &said.refusal {
-            Some(refusal) => Doubt::Refused(refusal.clone()),
-            None => Doubt::Few { answered, needed },
+        return Err(match &responses.denial {
+            Some(refusal) => DiscoveryError::Denied(refusal.clone()),
+            None => DiscoveryError::TooFewResponses { answered, needed },
         });
     }
-    let count = Count { known, heard, needed };
-    let named = count.heard.iter().flat_map(|answer| &answer.managers);
-    let mut believed: Vec<ManagerAddress> = Vec::new();
+    let count = Tally {
+        known,
+        responses: heard,
+        needed,
+    };
+    let named = count.responses.iter().flat_map(|answer| &answer.managers);
+    let mut trusted: Vec<ManagerAddress> = Vec::new();
     for manager in known.iter().chain(named) {
-        if !believed.iter().any(|it| is_same(it, manager)) {
-            believed.extend(count.judged(manager));
+        if !trusted.iter().any(|other| is_same(other, manager)) {
+            trusted.extend(count.trusted_entry(manager));
         }
     }
-    match needed > 0 && !believed.iter().any(|it| it.node_id != own.as_bytes()) {
-        true => Err(Doubt::Disputed),
-        false => Ok(believed),
+    match needed > 0 && !trusted.iter().any(|manager| manager.node_id != own.as_bytes()) {
+        true => Err(DiscoveryError::Disputed),
+        false => Ok(trusted),
     }
 }
 
-struct Count<'a> {
+struct Tally<'a> {
     known: &'a [ManagerAddress],
-    heard: Vec<&'a Answer>,
+    responses: Vec<&'a ManagerList>,
     needed: usize,
 }
 
-impl Count<'_> {
-    /// The manager with those of its keys that are believed, if it is believed at all.
-    fn judged(&self, manager: &ManagerAddress) -> Option<ManagerAddress> {
-        if !self.believes(manager, |_| true) {
+impl Tally<'_> {
+    /// Returns `manager` with only its trusted keys, or `None` if it is not trusted.
+    fn trusted_entry(&self, manager: &ManagerAddress) -> Option<ManagerAddress> {
+        if !self.is_confirmed(manager, |_| true) {
             return None;
         }
-        let lists = self.heard.iter().map(|answer| answer.managers.as_slice());
-        let said = lists.chain([self.known]).flatten();
-        let all = said.filter(|it| is_same(it, manager)).flat_map(|it| &it.keys);
+        let lists = self.responses.iter().map(|answer| answer.managers.as_slice());
+        let entries = lists.chain([self.known]).flatten();
+        let all = entries
+            .filter(|entry| is_same(entry, manager))
+            .flat_map(|entry| &entry.keys);
         let all: BTreeSet<&Vec<u8>> = all.collect();
         let keys = all
             .into_iter()
-            .filter(|key| self.believes(manager, |it| it.keys.contains(key)));
+            .filter(|key| self.is_confirmed(manager, |entry| entry.keys.contains(key)));
         let keys: Vec<Vec<u8>> = keys.cloned().collect();
-        // To have no key here means to be known without one, never that all were refused.
+        // An empty key list means that the manager is not pinned. It must never result from rejecting all
+        // keys.
         let mut known = self.known.iter();
-        let keyless = known.any(|it| is_same(it, manager) && it.keys.is_empty());
+        let keyless = known.any(|entry| is_same(entry, manager) && entry.keys.is_empty());
         (keyless || !keys.is_empty()).then(|| ManagerAddress {
             keys,
             ..manager.clone()
         })
     }
 
-    fn believes(&self, manager: &ManagerAddress, has: impl Fn(&ManagerAddress) -> bool) -> bool {
-        let lists = |list: &[ManagerAddress]| list.iter().any(|it| is_same(it, manager) && has(it));
-        let is_other = |answer: &&&Answer| answer.by.as_bytes() != manager.node_id.as_slice();
-        let others = self.heard.iter().filter(is_other);
+    fn is_confirmed(&self, manager: &ManagerAddress, has: impl Fn(&ManagerAddress) -> bool) -> bool {
+        let lists = |list: &[ManagerAddress]| list.iter().any(|entry| is_same(entry, manager) && has(entry));
+        let is_other = |answer: &&&ManagerList| answer.responder.as_bytes() != manager.node_id.as_slice();
+        let others = self.responses.iter().filter(is_other);
         let all = others.clone().count();
         let yes = others.filter(|answer| lists(&answer.managers)).count();
         let (no, needed) = (all - yes, self.needed.max(1));
@@ -168,52 +180,62 @@ impl Count<'_> {
     }
 }
 
-/// Whether both are one member: a manager that lost its store is another one since.
+/// Returns whether both entries are the same Raft member. A manager that lost its store is a new member.
 fn is_same(one: &ManagerAddress, other: &ManagerAddress) -> bool {
     (one.member_id, &one.node_id) == (other.member_id, &other.node_id)
 }
 
-/// Asks each of these managers but this node itself, all at once; those that do not answer, or refuse, are left out, and once
-/// as many as are needed have answered the others are waited for a moment only. `known` decides which key each of them must prove.
-pub async fn ask(current: &Credentials, managers: &[ManagerAddress], known: &Known, quorum: Quorum) -> Heard {
+/// Queries all `managers` except this node concurrently. Managers that fail or deny the request are left out.
+/// Once a quorum has responded, the rest get only a short time. `known` determines the key that each must
+/// prove.
+pub async fn query_managers(
+    current: &Credentials,
+    managers: &[ManagerAddress],
+    known: &PinnedKeys,
+    quorum: Quorum,
+) -> DiscoveryResponses {
     let own = current.certificate.subject().node;
-    let mut asked = FuturesUnordered::new();
-    for ManagerAddress { node_id, address, .. } in managers.iter().take(MANAGERS) {
+    let mut queries = FuturesUnordered::new();
+    for ManagerAddress { node_id, address, .. } in managers.iter().take(MAX_MANAGERS) {
         let Some(node) = NodeId::try_from(&node_id[..]).ok().filter(|node| *node != own) else {
             continue;
         };
-        asked.push(async move {
-            let answer = timeout(CALL, ask_one(current, node, address, known)).await;
-            answer.unwrap_or(Err(ComebackError::Late)).inspect_err(|error| {
+        queries.push(async move {
+            let answer = timeout(QUERY_TIMEOUT, query_manager(current, node, address, known)).await;
+            answer.unwrap_or(Err(RenewError::Timeout)).inspect_err(|error| {
                 let manager = address;
                 let error = error as &dyn std::error::Error;
-                tracing::debug!(manager, error, "a manager does not say who the managers are");
+                tracing::debug!(
+                    manager,
+                    error,
+                    "failed to query a manager for the list of managers"
+                );
             })
         });
     }
-    let mut heard = Heard::default();
-    while heard.answers.len() < quorum.of(managers.len().saturating_sub(heard.new)) {
-        match asked.next().await {
-            Some(answer) => heard.add(answer),
-            None => return heard,
+    let mut responses = DiscoveryResponses::default();
+    while responses.lists.len() < quorum.size(managers.len().saturating_sub(responses.uninitialized)) {
+        match queries.next().await {
+            Some(answer) => responses.add(answer),
+            None => return responses,
         }
     }
     let others = async {
-        while let Some(answer) = asked.next().await {
-            heard.add(answer);
+        while let Some(answer) = queries.next().await {
+            responses.add(answer);
         }
     };
-    let _late = timeout(OTHERS, others).await;
-    heard
+    let _late = timeout(STRAGGLER_TIMEOUT, others).await;
+    responses
 }
 
-impl Heard {
-    fn add(&mut self, answer: Result<Answer, ComebackError>) {
+impl DiscoveryResponses {
+    fn add(&mut self, answer: Result<ManagerList, RenewError>) {
         match answer {
-            Ok(answer) => self.answers.push(answer),
-            Err(ComebackError::Refused(status)) => match status.code() {
-                tonic::Code::PermissionDenied => self.refusal = Some(status.message().to_owned()),
-                tonic::Code::FailedPrecondition => self.new += 1, // there is no cluster there yet
+            Ok(answer) => self.lists.push(answer),
+            Err(RenewError::Rpc(status)) => match status.code() {
+                tonic::Code::PermissionDenied => self.denial = Some(status.message().to_owned()),
+                tonic::Code::FailedPrecondition => self.uninitialized += 1, // it has no cluster state yet
                 _ => {}
             },
             Err(_) => {}
@@ -221,16 +243,16 @@ impl Heard {
     }
 }
 
-async fn ask_one(
+async fn query_manager(
     current: &Credentials,
     node: NodeId,
     address: &str,
-    known: &Known,
-) -> Result<Answer, ComebackError> {
-    let expect = tls::Expect::Manager(node, known.clone());
-    let (mut client, challenge) = challenged(current, address, expect).await?;
-    let message = Purpose::Introduction.message(&current.certificate, &challenge);
-    let request = IntroduceRequest {
+    known: &PinnedKeys,
+) -> Result<ManagerList, RenewError> {
+    let expect = tls::ExpectedServer::Manager(node, known.clone());
+    let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
+    let message = Purpose::Discovery.message(&current.certificate, &challenge);
+    let request = GetManagersRequest {
         node_id: current.certificate.subject().node.to_wire(),
         key_id: current.key.key_id().to_wire(),
         signature: current.key.sign(&message)?,
@@ -238,11 +260,11 @@ async fn ask_one(
         chain: current.chain.clone(),
         challenge,
     };
-    let answer = client.introduce(request).await.map_err(Box::new)?.into_inner();
-    Ok(Answer {
-        by: node,
-        managers: answer.managers.into_iter().take(MANAGERS).collect(),
-        fresh: answer.fresh,
+    let response = client.get_managers(request).await.map_err(Box::new)?.into_inner();
+    Ok(ManagerList {
+        responder: node,
+        managers: response.managers.into_iter().take(MAX_MANAGERS).collect(),
+        fresh: response.fresh,
     })
 }
 
@@ -265,119 +287,135 @@ mod tests {
         managers.iter().copied().map(manager).collect()
     }
 
-    fn says(by: u8, fresh: bool, managers: &[(u8, u8)]) -> Answer {
-        Answer {
-            by: NodeId::from_bytes([by; 16]),
+    fn response_from(by: u8, fresh: bool, managers: &[(u8, u8)]) -> ManagerList {
+        ManagerList {
+            responder: NodeId::from_bytes([by; 16]),
             managers: list(managers),
             fresh,
         }
     }
 
-    /// Managers with their keys, as who knew `known` believes them after these answers.
-    fn believed(known: &[(u8, u8)], answers: &[Answer]) -> Result<Vec<(u8, u8)>, Doubt> {
+    /// Returns the (manager, key) pairs that a node which knew `known` trusts after these responses.
+    fn trusted(known: &[(u8, u8)], answers: &[ManagerList]) -> Result<Vec<(u8, u8)>, DiscoveryError> {
         let own = NodeId::from_bytes([OWN; 16]);
-        let said = Heard {
-            answers: answers.to_vec(),
-            ..Heard::default()
+        let responses = DiscoveryResponses {
+            lists: answers.to_vec(),
+            ..DiscoveryResponses::default()
         };
-        let managers = judge(own, &list(known), &said, Quorum::WithOwn)?;
+        let managers = select_trusted(own, &list(known), &responses, Quorum::IncludingSelf)?;
         let all = managers
             .iter()
-            .flat_map(|it| it.keys.iter().map(|key| (it.node_id[0], key[0])));
+            .flat_map(|manager| manager.keys.iter().map(|key| (manager.node_id[0], key[0])));
         Ok(all.collect())
     }
 
     const FIVE: [(u8, u8); 5] = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
 
     #[test]
-    fn alone_it_needs_nobody_and_else_as_many_as_elect_a_leader_with_it() {
-        assert_eq!(believed(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
+    fn manager_needs_a_majority_including_itself() {
+        assert_eq!(trusted(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
         for (known, needed) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
             let known = &FIVE[..known];
-            let answers: Vec<Answer> = (2..).take(needed).map(|by| says(by, true, known)).collect();
-            let few = Doubt::Few {
+            let answers: Vec<ManagerList> = (2..)
+                .take(needed)
+                .map(|by| response_from(by, true, known))
+                .collect();
+            let few = DiscoveryError::TooFewResponses {
                 answered: needed - 1,
                 needed,
             };
-            assert_eq!(believed(known, &answers[1..]), Err(few));
-            assert_eq!(believed(known, &answers), Ok(known.to_vec()));
+            assert_eq!(trusted(known, &answers[1..]), Err(few));
+            assert_eq!(trusted(known, &answers), Ok(known.to_vec()));
         }
     }
 
     #[test]
-    fn managers_that_are_new_together_need_only_those_that_know_something() {
+    fn uninitialized_managers_do_not_count_toward_quorum() {
         let known = list(&FIVE);
         let judged = |new| {
-            let said = Heard {
-                answers: vec![says(2, true, &FIVE)],
-                new,
-                refusal: None,
+            let responses = DiscoveryResponses {
+                lists: vec![response_from(2, true, &FIVE)],
+                uninitialized: new,
+                denial: None,
             };
-            judge(NodeId::from_bytes([OWN; 16]), &known, &said, Quorum::WithOwn).is_ok()
+            select_trusted(
+                NodeId::from_bytes([OWN; 16]),
+                &known,
+                &responses,
+                Quorum::IncludingSelf,
+            )
+            .is_ok()
         };
         assert_eq!([0, 1, 2, 3].map(judged), [false, false, true, true]);
     }
 
     #[test]
-    fn a_removed_manager_is_believed_by_nobody_who_hears_the_others() {
-        // 5 was removed, 6 came, and all took new keys; whoever has the key of 5 says that nothing changed, or worse.
+    fn removed_manager_is_outvoted() {
+        // 5 was removed, 6 joined, and all rotated their keys. An attacker with the key of 5 sends a forged
+        // list.
         let now = [(1, 1), (2, 12), (3, 13), (4, 14), (6, 16)];
-        let truth = [2, 3, 4].map(|by| says(by, true, &now));
-        let lie = says(5, true, &[(1, 1), (5, 5), (9, 9)]);
-        assert_eq!(believed(&FIVE, &truth), Ok(now.to_vec()));
+        let truth = [2, 3, 4].map(|by| response_from(by, true, &now));
+        let lie = response_from(5, true, &[(1, 1), (5, 5), (9, 9)]);
+        assert_eq!(trusted(&FIVE, &truth), Ok(now.to_vec()));
         let all = [&truth[..], std::slice::from_ref(&lie)].concat();
-        assert_eq!(believed(&FIVE, &all), Ok(now.to_vec()));
-        let few = Doubt::Few {
+        assert_eq!(trusted(&FIVE, &all), Ok(now.to_vec()));
+        let few = DiscoveryError::TooFewResponses {
             answered: 1,
             needed: 2,
         };
-        assert_eq!(believed(&FIVE, &[lie]), Err(few), "the only one that answers");
+        assert_eq!(trusted(&FIVE, &[lie]), Err(few), "the only one that answers");
     }
 
     #[test]
-    fn two_that_deny_each_other_are_both_not_believed() {
+    fn managers_that_omit_each_other_are_not_trusted() {
         let known = &FIVE[..3];
-        let answers = [says(2, true, &[(1, 1), (2, 2)]), says(3, true, &[(1, 1), (3, 3)])];
-        assert_eq!(believed(known, &answers), Err(Doubt::Disputed));
+        let answers = [
+            response_from(2, true, &[(1, 1), (2, 2)]),
+            response_from(3, true, &[(1, 1), (3, 3)]),
+        ];
+        assert_eq!(trusted(known, &answers), Err(DiscoveryError::Disputed));
     }
 
     #[test]
-    fn who_lost_touch_is_heard_only_where_all_did() {
+    fn stale_responses_are_used_only_without_fresh_ones() {
         let (before, now) = (&FIVE[..3], [(1, 1), (2, 2), (4, 4)]);
-        let (fresh, stale) = (says(2, true, &now), says(3, false, before));
-        assert_eq!(believed(before, &[fresh, stale.clone()]), Ok(now.to_vec()));
+        let (fresh, stale) = (response_from(2, true, &now), response_from(3, false, before));
+        assert_eq!(trusted(before, &[fresh, stale.clone()]), Ok(now.to_vec()));
         assert_eq!(
-            believed(before, &[stale]),
+            trusted(before, &[stale]),
             Ok(before.to_vec()),
             "after a power cut"
         );
     }
 
     #[test]
-    fn what_a_manager_says_of_itself_counts_for_nothing() {
+    fn self_reported_key_is_ignored() {
         let known = &FIVE[..3];
-        let answer = says(2, true, &[(1, 1), (2, 9), (3, 3)]);
-        assert_eq!(believed(known, &[answer]), Ok(known.to_vec()));
+        let answer = response_from(2, true, &[(1, 1), (2, 9), (3, 3)]);
+        assert_eq!(trusted(known, &[answer]), Ok(known.to_vec()));
     }
 
     #[test]
-    fn a_manager_whose_keys_are_all_refused_is_not_one_with_any_key() {
+    fn manager_with_all_keys_rejected_is_not_unpinned() {
         let known = list(&FIVE[..3]);
-        let without = |by: u8| Answer {
+        let without = |by: u8| ManagerList {
             managers: known
                 .iter()
-                .map(|it| ManagerAddress {
+                .map(|manager| ManagerAddress {
                     keys: Vec::new(),
-                    ..it.clone()
+                    ..manager.clone()
                 })
                 .collect(),
-            ..says(by, true, &[])
+            ..response_from(by, true, &[])
         };
         let own = NodeId::from_bytes([OWN; 16]);
-        let said = Heard {
-            answers: vec![without(2), without(3)],
-            ..Heard::default()
+        let responses = DiscoveryResponses {
+            lists: vec![without(2), without(3)],
+            ..DiscoveryResponses::default()
         };
-        assert_eq!(judge(own, &known, &said, Quorum::WithOwn), Err(Doubt::Disputed));
+        assert_eq!(
+            select_trusted(own, &known, &responses, Quorum::IncludingSelf),
+            Err(DiscoveryError::Disputed)
+        );
     }
 }

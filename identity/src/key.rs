@@ -9,31 +9,31 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
-use crate::unswapped::Unswapped;
+use crate::unswapped::LockedMemory;
 
-/// Bytes of a P-256 key as PKCS#8 are below this; what is longer is not one.
-const PKCS8_BYTES: usize = 512;
+/// Upper bound on the size of a P-256 key in PKCS#8.
+const MAX_PKCS8_BYTES: usize = 512;
 
-/// A private key, never printed. Clones are handles to the same one.
+/// A private key that is never printed. Clones share the same key.
 #[derive(Clone)]
 pub struct Key {
-    private: Arc<Unswapped<Private>>,
+    private: Arc<LockedMemory<Private>>,
     key_id: KeyId,
 }
 
 struct Private {
     pair: EcdsaKeyPair,
-    pkcs8: [u8; PKCS8_BYTES],
+    pkcs8: [u8; MAX_PKCS8_BYTES],
     pkcs8_len: usize,
 }
 
-/// A key that cannot be made or read.
+/// An error from generating, parsing or using a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The system gave no random bytes.
-    #[error("no key could be made: the system gave no random bytes")]
+    /// The random number generator failed.
+    #[error("cannot generate a key: the system's random number generator failed")]
     Generate,
-    /// These bytes are no P-256 key.
+    /// The bytes are not a P-256 key.
     #[error("this is not a P-256 private key in PKCS#8; restore the key file, or join again")]
     Pkcs8,
     /// The request could not be signed.
@@ -42,10 +42,10 @@ pub enum KeyError {
 }
 
 impl Key {
-    /// Draws a new key.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// Where the system gives no random bytes.
+    /// Fails if the random number generator fails.
     pub fn generate() -> Result<Self, KeyError> {
         #[cfg(feature = "simulated")]
         if let Some(pkcs8) = crate::simulated::world().and_then(|world| world.key()) {
@@ -56,20 +56,20 @@ impl Key {
         Self::from_pkcs8(document.as_ref())
     }
 
-    /// Reads a key that was kept.
+    /// Parses a stored key.
     ///
     /// # Errors
-    /// Where it is not a P-256 key, or its halves do not belong together.
+    /// Fails if it is not a P-256 key, or its public and private parts do not match.
     pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, KeyError> {
-        if pkcs8.len() > PKCS8_BYTES {
+        if pkcs8.len() > MAX_PKCS8_BYTES {
             return Err(KeyError::Pkcs8);
         }
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8, &SystemRandom::new())
             .map_err(|_| KeyError::Pkcs8)?;
         let key_id = KeyId::of_spki(&spki(pair.public_key().as_ref()));
-        let mut private = Unswapped::new(Private {
+        let mut private = LockedMemory::new(Private {
             pair,
-            pkcs8: [0; PKCS8_BYTES],
+            pkcs8: [0; MAX_PKCS8_BYTES],
             pkcs8_len: pkcs8.len(),
         });
         private.pkcs8[..pkcs8.len()].copy_from_slice(pkcs8);
@@ -79,7 +79,7 @@ impl Key {
         })
     }
 
-    /// The key as PKCS#8 (RFC 5208), for the key file or a sealed record.
+    /// Returns the key as PKCS#8 (RFC 5208), for the key file or an encrypted record.
     pub fn pkcs8(&self) -> &[u8] {
         &self.private.pkcs8[..self.private.pkcs8_len]
     }
@@ -89,15 +89,15 @@ impl Key {
         spki(self.private.pair.public_key().as_ref())
     }
 
-    /// Who the holder of this key is.
+    /// Returns the key's id, which identifies its holder.
     pub fn key_id(&self) -> KeyId {
         self.key_id
     }
 
-    /// A signature over this message: ECDSA with SHA-256, ASN.1.
+    /// Signs `message` with ECDSA and SHA-256, in ASN.1 encoding.
     ///
     /// # Errors
-    /// Where signing fails.
+    /// [`KeyError::Sign`].
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         let signature = self
             .private
@@ -107,11 +107,11 @@ impl Key {
         Ok(signature.as_ref().to_vec())
     }
 
-    /// A certificate request (PKCS#10) that gives the public key, proves that we hold its private half, and asks for
-    /// nothing: names are the cluster's to give.
+    /// Creates a CSR (PKCS#10) with the public key and proof of possession. It has no subject, because the
+    /// cluster assigns names.
     ///
     /// # Errors
-    /// Where signing fails.
+    /// [`KeyError::Sign`].
     pub fn csr(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -177,7 +177,8 @@ fn spki(point: &[u8]) -> Vec<u8> {
     [SPKI_PREFIX.as_slice(), point].concat()
 }
 
-/// Whether this is the one encoding of an uncompressed P-256 key: so one key has one id.
+/// Returns whether this is the canonical encoding of an uncompressed P-256 key, so that each key has exactly
+/// one id.
 pub(crate) fn is_p256_spki(spki_der: &[u8]) -> bool {
     spki_der.len() == SPKI_PREFIX.len() + POINT_BYTES
         && spki_der.starts_with(&SPKI_PREFIX)
@@ -191,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_back_and_has_one_id() {
+    fn key_round_trips_with_same_id() {
         let key = Key::generate().expect("a key");
         let again = Key::from_pkcs8(key.pkcs8()).expect("our own key");
         assert_eq!(key.key_id(), again.key_id());
@@ -201,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_p256_key_is_refused() {
+    fn invalid_or_non_p256_key_is_rejected() {
         let key = Key::generate().expect("a key");
         let p384 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
         let ed25519 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key");
         let mut torn = key.pkcs8().to_vec();
         torn.pop();
         let mut swapped = key.pkcs8().to_vec();
-        *swapped.last_mut().expect("bytes") ^= 1; // the public half no longer fits
+        *swapped.last_mut().expect("bytes") ^= 1; // the public key no longer matches
         for bytes in [
             &[],
             torn.as_slice(),

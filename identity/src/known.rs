@@ -1,7 +1,7 @@
-//! The managers that a node knows by their keys. It trusts only these, whatever a certificate says.
+//! Key pinning for managers. A node trusts only pinned keys, whatever a certificate claims.
 //!
-//! A certificate only proves that somebody had the key of a root. Whether the cluster admitted a manager, and has not removed it
-//! since, is decided by the list that the cluster's own managers gave.
+//! A certificate only proves that its issuer had a root key. The list from the cluster's managers decides
+//! whether a manager was admitted and has not been removed since.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,41 +9,43 @@ use std::sync::Arc;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_proto::{KeyId, NodeId};
 
-/// Decides about the managers that a node calls. Clones are handles to the same decision.
+/// The pinned keys of the managers that a node connects to. Clones share the same predicate.
 #[derive(Clone)]
-pub struct Known(Arc<Judge>);
+pub struct PinnedKeys(Arc<PinCheck>);
 
-type Judge = dyn Fn(NodeId, &[KeyId]) -> bool + Send + Sync;
+type PinCheck = dyn Fn(NodeId, &[KeyId]) -> bool + Send + Sync;
 
-impl Known {
-    /// Asks `judge` whether this node is a manager that has one of these keys: the one that it proved, and those before it,
-    /// newest first, each of which named the next.
-    pub fn by(judge: impl Fn(NodeId, &[KeyId]) -> bool + Send + Sync + 'static) -> Self {
-        Self(Arc::new(judge))
+impl PinnedKeys {
+    /// Creates pins from a predicate that returns whether the node is a manager with one of the given keys.
+    /// These are the key that it proved, followed by its predecessors, newest first.
+    pub fn from_fn(is_pinned: impl Fn(NodeId, &[KeyId]) -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(is_pinned))
     }
 
-    /// Those of a list that does not change.
-    pub fn of(managers: Vec<ManagerAddress>) -> Self {
-        Self::by(move |node, keys| {
-            let mut of_node = managers.iter().filter(|it| it.node_id == node.as_bytes());
-            of_node.any(|it| has(it, keys))
+    /// Creates pins from a fixed list of managers.
+    pub fn from_list(managers: Vec<ManagerAddress>) -> Self {
+        Self::from_fn(move |node, keys| {
+            let mut of_node = managers
+                .iter()
+                .filter(|manager| manager.node_id == node.as_bytes());
+            of_node.any(|manager| has_any_key(manager, keys))
         })
     }
 
-    pub(crate) fn knows(&self, node: NodeId, keys: &[KeyId]) -> bool {
+    pub(crate) fn is_pinned(&self, node: NodeId, keys: &[KeyId]) -> bool {
         self.0(node, keys)
     }
 }
 
-impl fmt::Debug for Known {
+impl fmt::Debug for PinnedKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Known(…)")
+        f.write_str("PinnedKeys(…)")
     }
 }
 
-/// Whether this manager has one of these keys. An entry without any was written by a version that kept none: the
-/// certificate must do until the cluster says more, which is at the first contact.
-pub fn has(manager: &ManagerAddress, keys: &[KeyId]) -> bool {
-    let known = |key: &KeyId| manager.keys.iter().any(|it| it == key.as_bytes());
+/// Returns whether `manager` has one of `keys`. An entry without keys comes from a version without pinning
+/// and matches any key until the first contact supplies them.
+pub fn has_any_key(manager: &ManagerAddress, keys: &[KeyId]) -> bool {
+    let known = |key: &KeyId| manager.keys.iter().any(|pinned| pinned == key.as_bytes());
     manager.keys.is_empty() || keys.iter().any(known)
 }

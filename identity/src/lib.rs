@@ -1,5 +1,5 @@
-//! The identities of nodes: keys, certificate requests, the certificate profile, tickets, the trust bundle,
-//! and TLS 1.3 configurations that can be replaced while connections stay open.
+//! Node identity: keys, CSRs, the certificate profile, join tokens, the trust bundle, and TLS 1.3
+//! configurations that can be replaced while connections stay open.
 //!
 //! The mapping from a certificate to (cluster, node, role) lives here and nowhere else. What only the certificate
 //! authority needs is behind the feature `authority`, which only the manager turns on.
@@ -17,6 +17,7 @@ mod dial;
 pub mod follow;
 pub mod introduction;
 pub mod join;
+pub mod join_token;
 mod key;
 mod key_text;
 pub mod known;
@@ -40,7 +41,6 @@ pub mod store;
 mod succession;
 #[cfg(test)]
 mod testing;
-pub mod ticket;
 pub mod tls;
 pub mod unlock;
 pub mod unswapped;
@@ -53,7 +53,7 @@ pub use certificate::{Certificate, ProfileError, Subject};
 pub use credentials::{Credentials, CredentialsError, Identity};
 pub use dial::{DialError, resolve};
 pub use key::{Key, KeyError};
-pub use known::Known;
+pub use known::PinnedKeys;
 pub use peer::{ConnectInfo, Connection, Peer};
 pub use unlock::{UnlockKey, UnlockKeyError};
-pub use unswapped::Unswapped;
+pub use unswapped::LockedMemory;

@@ -1,8 +1,8 @@
-//! The local socket of a program: for root and the program's own user, and nobody else.
+//! A daemon's local Unix socket, accessible only to root and the daemon's own user.
 //!
-//! Two locks: the file's mode, and the kernel's word on who connects. The other way round a client asks the kernel who
-//! serves the socket ([`dial`]). A socket's name says which program is meant, and before the first request each side says
-//! that, too: the server who it is, the client whom it means.
+//! Access is checked twice: by the file mode and by the peer credentials from the kernel. The client in turn
+//! checks the server's peer credentials ([`dial`]). The socket's name identifies the daemon, and before the
+//! first request both sides exchange a greeting: the server sends what it is, the client what it expects.
 
 mod dial;
 
@@ -22,38 +22,40 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::dial::{DialError, Refused};
+pub use self::dial::{DialError, SocketError};
 use crate::net::Stream;
 use crate::peer::{ConnectInfo, Connection, Peer};
-use crate::process::Program;
+use crate::process::DaemonKind;
 use crate::store;
 
-/// Both sides have said a name within this time; it takes microseconds.
-const GREETING: Duration = Duration::from_secs(2);
-/// Connections that have said nothing yet. More wait in the kernel's queue.
-const GREETED_AT_ONCE: usize = 64;
+/// Timeout of the greeting, which normally takes microseconds.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of connections whose greeting is pending. Further ones wait in the kernel's queue.
+const MAX_PENDING_GREETINGS: usize = 64;
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 128;
-/// The programs that have a local socket.
-const SERVING: [Program; 2] = [Program::Manager, Program::Worker];
+/// The daemons that have a local socket.
+const DAEMONS: [DaemonKind; 2] = [DaemonKind::Manager, DaemonKind::Worker];
 
-/// The program that a socket is of, by its name: `manager.sock` or `worker.sock`, with anything before it.
-fn named(path: &Path) -> Option<Program> {
+/// Returns the daemon that a socket belongs to. The file name must end with `manager.sock` or `worker.sock`.
+fn daemon_for_socket(path: &Path) -> Option<DaemonKind> {
     let name = path.file_name()?.to_str()?;
-    let is_named = |program: &Program| name.ends_with(&format!("{program}.sock"));
-    SERVING.into_iter().find(is_named)
+    let is_named = |program: &DaemonKind| name.ends_with(&format!("{program}.sock"));
+    DAEMONS.into_iter().find(is_named)
 }
 
-/// A connection of a process that may.
+/// A connection from an authorized local process.
 pub type LocalConnection = Connection<Stream>;
 
-/// Listens on a socket of mode 0600, or 0660 in a folder that gives its files to its own group (set-group-ID): there somebody of that
-/// group is meant to come in, as the user of a worker that was not started as root. A socket that a dead program left there is replaced; it is removed when the stream
-/// is dropped. The stream yields no errors and never ends. Who means another program than `own` is not served.
+/// Listens on a Unix socket with mode 0600, or 0660 in a set-group-ID directory, whose group is meant to have
+/// access (such as the user of a rootless worker).
+///
+/// A stale socket is replaced, and the socket is removed when the stream is dropped. The stream yields no
+/// errors and never ends. Clients that expect a daemon other than `own` are rejected.
 ///
 /// # Errors
-/// `AddrInUse` where a program answers there; otherwise what the system says, as of a folder that is not there.
-pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
+/// Returns `AddrInUse` if another process is listening, or any other I/O error, such as a missing directory.
+pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
     #[cfg(feature = "simulated")]
     if let Some(world) = crate::simulated::world() {
         let mut accepted = world.listen_local(path)?;
@@ -61,26 +63,27 @@ pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Re
         let accepted = stream::poll_fn(move |cx| accepted.poll_recv(cx));
         return Ok(accepted.map(move |stream| Ok(local(stream, uid))).boxed());
     }
-    if named(path) != Some(own) {
+    if daemon_for_socket(path) != Some(own) {
         let why = format!(
-            "the name of a {own}'s socket must end with {own}.sock: clients tell the programs apart by that name"
+            "the name of a {own}'s socket must end with {own}.sock, because clients identify the daemon \
+             by that name"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            let why = "a file that is not a socket is in the way";
+            let why = "the path exists and is not a socket";
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
         }
         Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
-            let why = "another program serves this data folder";
+            let why = "another process is using this data directory";
             return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
         }
-        Ok(_) | Err(_) => {} // stale, or not there: the bind says what else is wrong
+        Ok(_) | Err(_) => {} // stale or missing; binding reports any other problem
     }
-    // It comes into being under its name with its mode: at no time can others open it there.
+    // Bind under a temporary name and rename, so that the final path never has a wider mode.
     let fresh = path.with_extension("new");
-    store::remove_if_there(&fresh)?;
+    store::remove_if_exists(&fresh)?;
     let listener = bind(&fresh)?;
     fs::rename(&fresh, path)?;
     let socket = Socket {
@@ -93,42 +96,43 @@ pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Re
     Ok(stream::unfold(socket, next).boxed())
 }
 
-/// A socket of mode 0600. The kernel makes the file with the mode that the socket itself has, so it never has a wider one, and no other
-/// thread's files are touched as by a umask. Where the folder's group is meant, it is let in after.
+/// Binds a socket with mode 0600. The kernel creates the file with the socket's own mode, so it is never
+/// wider, and unlike a umask this does not affect other threads. In a set-group-ID directory, group access is
+/// added afterward.
 fn bind(path: &Path) -> io::Result<UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::fs::fchmod(&socket, Mode::from_raw_mode(0o600))?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-    let folder = fs::metadata(store::folder(path).ok_or(io::ErrorKind::InvalidInput)?)?;
-    if folder.mode() & 0o2000 != 0 {
+    let directory = fs::metadata(store::parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?)?;
+    if directory.mode() & 0o2000 != 0 {
         fs::set_permissions(path, fs::Permissions::from_mode(0o660))?;
     }
     rustix::net::listen(&socket, BACKLOG)?;
     UnixListener::from_std(socket.into())
 }
 
-/// What a program is called before the first request.
-fn greeting(program: Program) -> &'static [u8; 16] {
+/// Returns the greeting that identifies a daemon before the first request.
+fn greeting(program: DaemonKind) -> &'static [u8; 16] {
     match program {
-        Program::Manager => b"bulkhead-manager",
-        Program::Worker => b"bulkhead-worker\n",
-        Program::Proxy => b"bulkhead-proxy\n\n", // it has no local socket
+        DaemonKind::Manager => b"bulkhead-manager",
+        DaemonKind::Worker => b"bulkhead-worker\n",
+        DaemonKind::Proxy => b"bulkhead-proxy\n\n", // it has no local socket
     }
 }
 
-/// Says this program's name, and gives what the other side says.
-async fn greet(stream: &mut UnixStream, program: Program) -> io::Result<[u8; 16]> {
-    let mut answer = [0; 16];
+/// Sends the greeting for `program` and returns the peer's greeting.
+async fn greet(stream: &mut UnixStream, program: DaemonKind) -> io::Result<[u8; 16]> {
+    let mut peer_greeting = [0; 16];
     let both = async {
         stream.write_all(greeting(program)).await?;
-        stream.read_exact(&mut answer).await
+        stream.read_exact(&mut peer_greeting).await
     };
-    tokio::time::timeout(GREETING, both).await??;
-    Ok(answer)
+    tokio::time::timeout(GREETING_TIMEOUT, both).await??;
+    Ok(peer_greeting)
 }
 
-/// A connection of this user.
+/// Wraps a stream as a connection from the local user `uid`.
 fn local(stream: Stream, uid: u32) -> LocalConnection {
     let info = ConnectInfo {
         keys: [].into(),
@@ -142,7 +146,7 @@ fn local(stream: Stream, uid: u32) -> LocalConnection {
 struct Socket {
     listener: UnixListener,
     path: PathBuf,
-    own: Program,
+    own: DaemonKind,
     greeted: FuturesUnordered<BoxFuture<'static, Option<LocalConnection>>>,
 }
 
@@ -155,16 +159,16 @@ impl Socket {
                     Some(connection) => return connection,
                     None => continue,
                 },
-                accepted = self.listener.accept(), if self.greeted.len() < GREETED_AT_ONCE => accepted,
+                accepted = self.listener.accept(), if self.greeted.len() < MAX_PENDING_GREETINGS => accepted,
             };
             match accepted {
                 Ok((stream, _)) => match stream.peer_cred().map(|credentials| credentials.uid()) {
                     Ok(uid) if may_connect(uid, rustix::process::geteuid().as_raw()) => {
-                        self.greeted.push(welcome(stream, uid, self.own).boxed());
+                        self.greeted.push(accept_greeting(stream, uid, self.own).boxed());
                     }
-                    Ok(uid) => tracing::warn!(target: "audit", uid, "local connection refused"),
+                    Ok(uid) => tracing::warn!(target: "audit", uid, "local connection denied"),
                     Err(error) => {
-                        tracing::warn!(%error, "local connection refused: the kernel does not name its user")
+                        tracing::warn!(%error, "local connection denied: cannot get peer credentials")
                     }
                 },
                 Err(error) => {
@@ -176,11 +180,13 @@ impl Socket {
     }
 }
 
-/// A connection of somebody who means this program.
-async fn welcome(mut stream: UnixStream, uid: u32, own: Program) -> Option<LocalConnection> {
+/// Exchanges greetings, and returns the connection if the client expects this daemon.
+async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> Option<LocalConnection> {
     match greet(&mut stream, own).await {
         Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),
-        Ok(_) => tracing::warn!(target: "audit", uid, "local connection refused: another program was meant"),
+        Ok(_) => {
+            tracing::warn!(target: "audit", uid, "local connection denied: the client expected another daemon")
+        }
         Err(error) => tracing::debug!(%error, "a local client sent no greeting"),
     }
     None
@@ -192,13 +198,13 @@ impl Drop for Socket {
     }
 }
 
-/// Root, and the program's own user.
+/// Returns whether `uid` is root or the daemon's own user.
 fn may_connect(uid: u32, own: u32) -> bool {
     uid == 0 || uid == own
 }
 
-/// A channel to the program that the socket's name says. It connects at the first call, which fails with a [`DialError`] as
-/// its cause where something else is there.
+/// Returns a channel to the daemon that the socket's name identifies. It connects on the first RPC, which
+/// fails with a [`DialError`] as its cause if anything else is listening.
 pub fn connect(path: &Path) -> Channel {
     let path = path.to_owned();
     Endpoint::from_static("http://local").connect_with_connector_lazy(tower::service_fn(move |_| {
@@ -212,9 +218,9 @@ pub fn connect(path: &Path) -> Channel {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
-    use bulkhead_proto::wire::enrolment_server::{Enrolment, EnrolmentServer};
-    use bulkhead_proto::wire::{EnrolRequest, EnrolResponse, GetRootRequest, GetRootResponse};
+    use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+    use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+    use bulkhead_proto::wire::{EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse};
     use tokio_util::task::AbortOnDropHandle;
     use tonic::{Request, Response, Status};
 
@@ -222,10 +228,10 @@ mod tests {
 
     use super::*;
 
-    struct SaysWho;
+    struct EchoUid;
 
     #[tonic::async_trait]
-    impl Enrolment for SaysWho {
+    impl Enrollment for EchoUid {
         async fn get_root(
             &self,
             request: Request<GetRootRequest>,
@@ -243,21 +249,21 @@ mod tests {
             }
         }
 
-        async fn enrol(&self, _: Request<EnrolRequest>) -> Result<Response<EnrolResponse>, Status> {
+        async fn enroll(&self, _: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
             Err(Status::unimplemented(""))
         }
 
-        async fn introduce(
+        async fn get_managers(
             &self,
-            _: Request<bulkhead_proto::wire::IntroduceRequest>,
-        ) -> Result<Response<bulkhead_proto::wire::IntroduceResponse>, Status> {
+            _: Request<bulkhead_proto::wire::GetManagersRequest>,
+        ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
             Err(Status::unimplemented(""))
         }
 
-        async fn r#return(
+        async fn reenroll(
             &self,
-            _: Request<bulkhead_proto::wire::ReturnRequest>,
-        ) -> Result<Response<EnrolResponse>, Status> {
+            _: Request<bulkhead_proto::wire::ReenrollRequest>,
+        ) -> Result<Response<EnrollResponse>, Status> {
             Err(Status::unimplemented(""))
         }
     }
@@ -265,22 +271,22 @@ mod tests {
     fn serve(
         connections: impl futures::Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
     ) -> AbortOnDropHandle<()> {
-        let server = tonic::transport::Server::builder().add_service(EnrolmentServer::new(SaysWho));
+        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(EchoUid));
         AbortOnDropHandle::new(tokio::spawn(async move {
             server.serve_with_incoming(connections).await.expect("a server");
         }))
     }
 
-    /// Whom the program there takes the caller for.
-    async fn ask(path: &Path) -> Result<i64, Status> {
-        let mut client = EnrolmentClient::new(connect(path));
-        let answer = client.get_root(GetRootRequest {}).await?;
-        Ok(answer.into_inner().now)
+    /// Returns the uid that the server sees for this client.
+    async fn query_uid(path: &Path) -> Result<i64, Status> {
+        let mut client = EnrollmentClient::new(connect(path));
+        let response = client.get_root(GetRootRequest {}).await?;
+        Ok(response.into_inner().now)
     }
 
-    /// Why the client did not ask at all.
-    async fn refused(path: &Path) -> String {
-        let status = ask(path).await.expect_err("refused");
+    /// Returns the reason why the client did not send a request.
+    async fn dial_error(path: &Path) -> String {
+        let status = query_uid(path).await.expect_err("refused");
         DialError::of(&status)
             .unwrap_or_else(|| panic!("{status:?}"))
             .why
@@ -288,38 +294,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_is_asked_only_by_who_means_it_and_never_through_a_link() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("manager.sock");
-        let _server = serve(listen(&path, Program::Manager).expect("a socket"));
-        assert!(ask(&path).await.is_ok());
-        let link = folder.path().join("worker.sock");
+    async fn client_rejects_symlink_and_wrong_daemon() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        let _server = serve(listen(&path, DaemonKind::Manager).expect("a socket"));
+        assert!(query_uid(&path).await.is_ok());
+        let link = directory.path().join("worker.sock");
         symlink(&path, &link).expect("a link");
-        assert_eq!(refused(&link).await, "this is a link, and no socket");
+        assert_eq!(dial_error(&link).await, "this is a symlink, not a socket");
         fs::remove_file(&link).expect("ours");
-        assert_eq!(refused(&link).await, "there is no such socket");
+        assert_eq!(dial_error(&link).await, "there is no such socket");
         fs::hard_link(&path, &link).expect("root may, and the owner");
         assert_eq!(
-            refused(&link).await,
-            "a manager answers here, and a worker was meant"
+            dial_error(&link).await,
+            "expected a worker on this socket, but found a manager"
         );
         assert!(
-            refused(&folder.path().join("x.sock"))
+            dial_error(&directory.path().join("x.sock"))
                 .await
-                .contains("name does not say")
+                .contains("name does not identify")
         );
     }
 
-    /// Anybody can make a socket in a folder like `/tmp`, in the name of any program.
+    /// Any user can create a socket with any name in a directory like `/tmp`.
     #[tokio::test]
-    async fn a_stranger_is_told_nothing() {
+    async fn client_rejects_socket_of_other_user() {
         if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: it needs root");
             return;
         }
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o1777)).expect("its owner may");
-        let path = folder.path().join("manager.sock");
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o1777)).expect("its owner may");
+        let path = directory.path().join("manager.sock");
         let theirs = path.clone();
         let listener = std::thread::spawn(move || {
             let stranger = rustix::thread::Uid::from_raw(77_100);
@@ -328,38 +334,40 @@ mod tests {
         });
         let _listener = listener.join().expect("no panic");
         assert_eq!(
-            refused(&path).await,
-            "a program of user 77100 answers here, in a folder of user 0"
+            dial_error(&path).await,
+            "the socket is served by user 77100, but its directory belongs to user 0"
         );
     }
 
     #[tokio::test]
-    async fn a_socket_comes_into_being_with_its_mode() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("new");
+    async fn socket_is_created_with_restricted_mode() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("new");
         let _listener = bind(&path).expect("a socket");
         let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o7777;
         assert_eq!(mode(&path), 0o600);
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o2710)).expect("ours");
-        let path = folder.path().join("newer");
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o2710)).expect("ours");
+        let path = directory.path().join("newer");
         let _listener = bind(&path).expect("a socket");
         assert_eq!(mode(&path), 0o660);
     }
 
     #[tokio::test]
-    async fn the_kernel_says_who_connects_and_others_cannot_open_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("manager.sock");
-        drop(std::os::unix::net::UnixListener::bind(&path).expect("a socket that a dead program leaves"));
-        let stream = listen(&path, Program::Manager).expect("a socket");
+    async fn socket_is_private_and_reports_peer_uid() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
+        let stream = listen(&path, DaemonKind::Manager).expect("a socket");
         assert_eq!(
             fs::metadata(&path).expect("it is there").permissions().mode() & 0o777,
             0o600
         );
         let server = serve(stream);
         let own = i64::from(rustix::process::geteuid().as_raw());
-        assert_eq!(ask(&path).await.expect("an answer"), own);
-        let second = listen(&path, Program::Manager).err().expect("a program is there");
+        assert_eq!(query_uid(&path).await.expect("an answer"), own);
+        let second = listen(&path, DaemonKind::Manager)
+            .err()
+            .expect("the socket is in use");
         assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
         server.abort();
         let _ = server.await;
@@ -367,18 +375,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_socket_is_not_replaced() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("worker.sock");
+    async fn regular_file_is_not_replaced() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("worker.sock");
         fs::write(&path, "precious").expect("a file");
         let refused = |own| listen(&path, own).err().map(|error| error.kind());
-        assert_eq!(refused(Program::Worker), Some(io::ErrorKind::AlreadyExists));
-        assert_eq!(refused(Program::Manager), Some(io::ErrorKind::InvalidInput));
+        assert_eq!(refused(DaemonKind::Worker), Some(io::ErrorKind::AlreadyExists));
+        assert_eq!(refused(DaemonKind::Manager), Some(io::ErrorKind::InvalidInput));
         assert_eq!(fs::read(&path).expect("it is there"), b"precious");
     }
 
     #[test]
-    fn root_and_the_own_user_may_connect_and_nobody_else() {
+    fn only_root_and_own_user_may_connect() {
         for (uid, own, may) in [
             (0, 0, true),
             (0, 1000, true),

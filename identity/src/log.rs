@@ -1,9 +1,8 @@
-//! Sets up a program's logging, so that an attacker can neither fill the disk with log lines nor forge a
-//! line.
+//! Sets up logging so that an attacker can neither fill the disk nor forge a log line.
 //!
-//! Much of what is logged was caused by a caller, some of whom proved nothing, and holds what that caller sent. So each text
-//! has a limit and stays on its line, and of each kind of line only so many are written in a time; the others are counted,
-//! and their number is written. What was refused to whom, without gaps, is in the cluster's audit log.
+//! Many log lines are triggered by clients, some of them unauthenticated, and contain what they sent. So each
+//! field is truncated and escaped, and each call site is rate-limited. Suppressed lines are counted and the
+//! count is logged. The cluster's audit log has the complete record of denied requests.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -22,23 +21,24 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::seam::{Clock, SystemClock};
 
-/// Characters of one field. An error with its causes has some hundreds.
-const FIELD_CHARS: usize = 1_024;
-/// Lines of one kind that are written in each [`SPAN`]. Twice as many let a flood write twice as much: with lines of 300 bytes
-/// it is some 10 MB a day.
-const LINES: u64 = 100;
-const SPAN: Duration = Duration::from_secs(300);
-/// What was left out is looked for this often.
-const LOOK: Duration = Duration::from_secs(10);
+/// Maximum length of a field. An error with its causes has a few hundred characters.
+const MAX_FIELD_CHARS: usize = 1_024;
+/// Maximum number of lines per call site in each [`RATE_WINDOW`]. With lines of 300 bytes, a flood writes
+/// about 10 MB per day.
+const MAX_LINES_PER_WINDOW: u64 = 100;
+const RATE_WINDOW: Duration = Duration::from_secs(300);
+/// Interval at which suppressed lines are reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Logs to standard error from now on. Run [`LeftOut::tell`] beside the program.
-pub fn start(filter: EnvFilter) -> LeftOut {
-    let counts = LeftOut::new(Arc::new(SystemClock::start()));
+/// Starts logging to standard error. The caller must run [`LogRateLimiter::report_suppressed`] in the
+/// background.
+pub fn start(filter: EnvFilter) -> LogRateLimiter {
+    let counts = LogRateLimiter::new(Arc::new(SystemClock::start()));
     subscriber(filter, counts.clone(), std::io::stderr).init();
     counts
 }
 
-fn subscriber<W>(filter: EnvFilter, counts: LeftOut, writer: W) -> impl Subscriber + Send + Sync
+fn subscriber<W>(filter: EnvFilter, counts: LogRateLimiter, writer: W) -> impl Subscriber + Send + Sync
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
@@ -46,12 +46,12 @@ where
         if field.name() != "message" {
             write!(writer, "{}=", field.name())?;
         }
-        let mut text = Bounded {
+        let mut text = SanitizingWriter {
             writer,
-            left: FIELD_CHARS,
+            left: MAX_FIELD_CHARS,
         };
         match write!(text, "{value:?}") {
-            Err(_) if text.left == 0 => Ok(()), // it was cut
+            Err(_) if text.left == 0 => Ok(()), // it was truncated
             written => written,
         }
     });
@@ -62,18 +62,18 @@ where
     Registry::default().with(filter).with(lines).with(counts)
 }
 
-/// Writes the beginning of a text, and nothing that ends the line or steers a terminal.
-struct Bounded<'a, W> {
+/// A writer that truncates its input and escapes line breaks and terminal control characters.
+struct SanitizingWriter<'a, W> {
     writer: &'a mut W,
     left: usize,
 }
 
-impl<W: fmt::Write> fmt::Write for Bounded<'_, W> {
+impl<W: fmt::Write> fmt::Write for SanitizingWriter<'_, W> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for char in text.chars() {
             if self.left == 0 {
                 self.writer.write_char('…')?;
-                return Err(fmt::Error); // whoever formats stops here
+                return Err(fmt::Error); // stops the formatting
             }
             self.left -= 1;
             match char {
@@ -85,23 +85,23 @@ impl<W: fmt::Write> fmt::Write for Bounded<'_, W> {
     }
 }
 
-/// Lines of one kind: those of one place in the code.
+/// The line count of one call site in the current window.
 #[derive(Debug, Default)]
-struct Kind {
+struct CallSiteCounter {
     since: Duration,
     lines: u64,
-    /// What the last one said, without its fields.
-    said: String,
+    /// The message of the first suppressed line, without its fields.
+    message: String,
 }
 
-/// Counts the lines, and those that are not written.
+/// Limits the number of log lines per call site and counts the suppressed ones.
 #[derive(Debug, Clone)]
-pub struct LeftOut {
+pub struct LogRateLimiter {
     clock: Arc<dyn Clock>,
-    kinds: Arc<Mutex<BTreeMap<&'static str, Kind>>>,
+    kinds: Arc<Mutex<BTreeMap<&'static str, CallSiteCounter>>>,
 }
 
-impl LeftOut {
+impl LogRateLimiter {
     fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,
@@ -109,60 +109,63 @@ impl LeftOut {
         }
     }
 
-    /// Writes how many lines were left out, as long as the program runs.
-    pub async fn tell(self) {
+    /// Periodically logs the number of suppressed lines. Never returns.
+    pub async fn report_suppressed(self) {
         loop {
-            sleep(LOOK).await;
-            self.tell_now();
+            sleep(REPORT_INTERVAL).await;
+            self.flush_expired();
         }
     }
 
-    /// Forgets the kinds whose time is over, and tells of those that were too many how many were left out.
-    fn tell_now(&self) {
+    /// Drops the counters whose window has expired, and logs how many lines each suppressed.
+    fn flush_expired(&self) {
         let now = self.clock.monotonic();
         let mut over = Vec::new();
         self.kinds().retain(|_, kind| {
-            let goes_on = now < kind.since + SPAN;
-            if !goes_on && kind.lines > LINES {
-                over.push((std::mem::take(&mut kind.said), kind.lines - LINES));
+            let is_current = now < kind.since + RATE_WINDOW;
+            if !is_current && kind.lines > MAX_LINES_PER_WINDOW {
+                over.push((
+                    std::mem::take(&mut kind.message),
+                    kind.lines - MAX_LINES_PER_WINDOW,
+                ));
             }
-            goes_on
+            is_current
         });
-        // Written once the lock is free: these lines are counted, too.
-        for (said, lines) in over {
-            tracing::warn!(lines, said, "further lines like this one were left out");
+        // Log after releasing the lock, because these lines are counted too.
+        for (sample, lines) in over {
+            tracing::warn!(lines, sample, "similar log lines were suppressed");
         }
     }
 
-    /// Whether one more line of this place is written.
-    fn count(&self, place: &'static str, now: Duration, said: impl FnOnce() -> String) -> bool {
+    /// Counts a line from `call_site` and returns whether to write it.
+    fn count(&self, call_site: &'static str, now: Duration, get_message: impl FnOnce() -> String) -> bool {
         let mut kinds = self.kinds();
-        let kind = kinds.entry(place).or_insert_with(|| Kind {
+        let kind = kinds.entry(call_site).or_insert_with(|| CallSiteCounter {
             since: now,
-            ..Kind::default()
+            ..CallSiteCounter::default()
         });
         kind.lines += 1;
-        if kind.lines == LINES + 1 {
-            kind.said = said();
+        if kind.lines == MAX_LINES_PER_WINDOW + 1 {
+            kind.message = get_message();
         }
-        kind.lines <= LINES
+        kind.lines <= MAX_LINES_PER_WINDOW
     }
 
-    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, Kind>> {
+    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, CallSiteCounter>> {
         self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<S: Subscriber> Layer<S> for LeftOut {
+impl<S: Subscriber> Layer<S> for LogRateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        // Who asks for more than `info` wants it all.
+        // Debug and trace output is not rate-limited.
         *metadata.level() > Level::INFO
             || self.count(metadata.name(), self.clock.monotonic(), || message(event))
     }
 }
 
-/// What an event says, without its fields.
+/// Returns an event's message without its fields.
 fn message(event: &Event<'_>) -> String {
     let mut message = String::new();
     event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
@@ -178,9 +181,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Default)]
-    struct At(Mutex<Duration>);
+    struct FakeClock(Mutex<Duration>);
 
-    impl Clock for At {
+    impl Clock for FakeClock {
         fn wall_millis(&self) -> u64 {
             0
         }
@@ -190,12 +193,12 @@ mod tests {
         }
     }
 
-    /// What is written while this runs, line by line.
-    fn logged(run: impl FnOnce(&LeftOut, &At)) -> Vec<String> {
+    /// Returns the lines that are logged during `run`.
+    fn logged(run: impl FnOnce(&LogRateLimiter, &FakeClock)) -> Vec<String> {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         let reading = std::thread::spawn(move || std::io::read_to_string(reader).expect("text"));
-        let clock = Arc::new(At::default());
-        let counts = LeftOut::new(clock.clone());
+        let clock = Arc::new(FakeClock::default());
+        let counts = LogRateLimiter::new(clock.clone());
         let writer = Mutex::new(writer);
         let subscriber = subscriber(EnvFilter::new("info"), counts.clone(), writer);
         tracing::subscriber::with_default(subscriber, || run(&counts, &clock));
@@ -204,13 +207,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_and_what_follows_is_still_there() {
+    fn long_field_is_truncated_and_later_fields_are_kept() {
         let path = "x".repeat(15_000);
         let lines = logged(|_, _| tracing::warn!(path, actor = %path, code = 7, "call denied"));
         let [line] = lines.as_slice() else {
             panic!("{lines:?}")
         };
-        assert!(line.len() < 2 * FIELD_CHARS + 200, "{}", line.len());
+        assert!(line.len() < 2 * MAX_FIELD_CHARS + 200, "{}", line.len());
         assert!(
             line.contains("call denied path=\"xxx") && line.ends_with("x… code=7"),
             "{line}"
@@ -218,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_writes_a_line_of_their_own() {
+    fn field_cannot_forge_a_log_line() {
         let name = "a\nERROR all is lost \u{1b}[31m \u{202e}";
         let lines = logged(|_, _| tracing::warn!(name, shown = %name, "it's \"refused\""));
         let [line] = lines.as_slice() else {
@@ -229,23 +232,26 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_some_lines_and_a_number() {
+    fn flood_is_rate_limited_and_counted() {
         let flood = |n| (0..n).for_each(|n| tracing::warn!(n, "call denied"));
         let lines = logged(|counts, clock| {
-            flood(LINES + 5_000);
+            flood(MAX_LINES_PER_WINDOW + 5_000);
             tracing::warn!("another thing");
-            counts.tell_now();
-            *clock.0.lock().expect("not poisoned") = SPAN;
-            counts.tell_now();
+            counts.flush_expired();
+            *clock.0.lock().expect("not poisoned") = RATE_WINDOW;
+            counts.flush_expired();
             flood(1);
         });
-        let written = lines.iter().filter(|it| it.contains("call denied n=")).count();
-        assert_eq!(written as u64, LINES + 1);
-        let told: Vec<_> = lines.iter().filter(|it| it.contains("left out")).collect();
-        let [told] = told.as_slice() else {
-            panic!("{told:?}")
+        let written = lines
+            .iter()
+            .filter(|line| line.contains("call denied n="))
+            .count();
+        assert_eq!(written as u64, MAX_LINES_PER_WINDOW + 1);
+        let summary: Vec<_> = lines.iter().filter(|line| line.contains("suppressed")).collect();
+        let [summary] = summary.as_slice() else {
+            panic!("{summary:?}")
         };
-        assert!(told.contains("lines=5000 said=\"call denied\""), "{told}");
-        assert!(lines.iter().any(|it| it.contains("another thing")));
+        assert!(summary.contains("lines=5000 sample=\"call denied\""), "{summary}");
+        assert!(lines.iter().any(|line| line.contains("another thing")));
     }
 }

@@ -1,7 +1,7 @@
-//! The network primitives of all programs: TCP connections, listeners, and streams of the local socket.
+//! Network primitives: TCP connections, listeners and local socket streams.
 //!
-//! In a program these are the system's. With the feature `simulated` a simulation may put its own network in their place,
-//! for its own thread ([`crate::simulated`]); no program turns that feature on.
+//! They normally use the operating system. With the `simulated` feature, a simulation can replace them for
+//! its own thread ([`crate::simulated`]). No production binary enables that feature.
 
 use std::fmt;
 use std::io;
@@ -16,7 +16,7 @@ use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// What carries bytes both ways: TCP, the local socket, or a simulated network.
+/// A bidirectional byte stream: TCP, a local socket or a simulated connection.
 pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 
@@ -32,7 +32,7 @@ pub(crate) async fn connect(to: SocketAddr) -> io::Result<Stream> {
     without_delay(TcpStream::connect(to).await?)
 }
 
-/// Small messages are not held back.
+/// Sets `TCP_NODELAY` and boxes the stream.
 fn without_delay(stream: TcpStream) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
@@ -40,7 +40,7 @@ fn without_delay(stream: TcpStream) -> io::Result<Stream> {
 
 /// A listening socket, real or simulated.
 pub trait Accept: fmt::Debug + Send + Sync {
-    /// The next connection, and where it comes from. Cancel-safe: dropped before it is there, nothing is lost.
+    /// Returns the next connection and its source address. Cancel-safe.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
 }
 
@@ -53,7 +53,7 @@ impl Accept for TcpListener {
     }
 }
 
-/// Where a manager is reached.
+/// A manager's listener.
 #[derive(Debug)]
 pub struct Listener(pub(crate) Box<dyn Accept>);
 
@@ -61,7 +61,7 @@ impl Listener {
     /// Listens at `IP:PORT`.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns the operating system's error.
     pub async fn bind(address: &str) -> io::Result<Self> {
         #[cfg(feature = "simulated")]
         if let Some(bound) = crate::simulated::world().map(|world| world.bind(address)) {
@@ -77,56 +77,56 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// The listener's handle to an accepted connection: it notes whether the caller sends anything, and can end the connection.
+/// The listener's handle to an accepted connection. It tracks activity and can close the connection.
 #[derive(Debug, Default)]
-pub(crate) struct Seat {
-    heard: AtomicBool,
-    ended: AtomicBool,
+pub(crate) struct ConnectionHandle {
+    active: AtomicBool,
+    closed: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Seat {
-    /// Ends the connection: whatever it reads or writes next fails.
-    pub(crate) fn end(&self) {
-        self.ended.store(true, Ordering::Release);
+impl ConnectionHandle {
+    /// Closes the connection, so that its next read or write fails.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
         self.task.wake();
     }
 
-    /// Whether [`Seat::end`] was called.
-    pub(crate) fn is_ended(&self) -> bool {
-        self.ended.load(Ordering::Acquire)
+    /// Returns whether [`ConnectionHandle::close`] was called.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
     }
 
-    /// Whether the caller sent anything since this was last asked.
-    pub(crate) fn was_heard(&self) -> bool {
-        self.heard.swap(false, Ordering::Relaxed)
+    /// Returns whether the client sent data since the last call.
+    pub(crate) fn take_activity(&self) -> bool {
+        self.active.swap(false, Ordering::Relaxed)
     }
 
-    pub(crate) fn hear(&self) {
-        self.heard.store(true, Ordering::Relaxed);
+    pub(crate) fn record_activity(&self) {
+        self.active.store(true, Ordering::Relaxed);
     }
 }
 
-/// A connection that obeys its [`Seat`].
+/// A stream that is controlled by a [`ConnectionHandle`].
 #[derive(Debug)]
-pub(crate) struct Seated {
+pub(crate) struct TrackedStream {
     pub(crate) stream: Stream,
-    pub(crate) seat: Arc<Seat>,
+    pub(crate) handle: Arc<ConnectionHandle>,
 }
 
-impl Seated {
-    /// The connection, unless the listener ended it.
+impl TrackedStream {
+    /// Returns the stream, or an error if the listener closed it.
     fn open(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
-        // The waker first: an end that comes in between finds it.
-        self.seat.task.register(cx.waker());
-        match self.seat.is_ended() {
+        // Register the waker first, so that a concurrent close is not missed.
+        self.handle.task.register(cx.waker());
+        match self.handle.is_closed() {
             true => Err(io::ErrorKind::ConnectionAborted.into()),
             false => Ok(Pin::new(&mut self.stream)),
         }
     }
 }
 
-impl AsyncRead for Seated {
+impl AsyncRead for TrackedStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -136,13 +136,13 @@ impl AsyncRead for Seated {
         let before = buffer.filled().len();
         ready!(this.open(cx)?.poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
-            this.seat.hear();
+            this.handle.record_activity();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Seated {
+impl AsyncWrite for TrackedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.get_mut().open(cx)?.poll_write(cx, bytes)
     }

@@ -1,12 +1,12 @@
-//! Refuses a call that sends more than one message, or none, to a method that takes exactly one.
+//! Rejects an RPC that sends more than one message, or none, to a method that takes exactly one.
 //!
-//! By itself the gRPC server reads the first message of such a call and ignores all that follow. A caller that sent two would
-//! believe that both were handled, and could keep one call open for ever.
+//! By default, the gRPC server reads the first message and ignores the rest. A client that sent two would
+//! assume that both were handled, and could keep the call open forever.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bulkhead_proto::refusal::refuse;
+use bulkhead_proto::refusal::error_status;
 use bulkhead_proto::{Code, Method};
 use http_body::Frame;
 use tonic::Status;
@@ -15,14 +15,14 @@ use tonic::codegen::{Bytes, http::Request};
 use tower::Layer;
 use tower::util::MapRequest;
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Size of a gRPC message prefix: the compression flag and the length.
 const PREFIX_BYTES: u64 = 5;
 
-/// The layer that enforces this for every service of a server. What is no method of ours takes one message, too.
+/// The layer that enforces this for all services of a server. Unknown methods are limited to one message too.
 #[derive(Debug, Clone, Copy)]
-pub struct OneMessage;
+pub struct SingleMessageLayer;
 
-impl<S> Layer<S> for OneMessage {
+impl<S> Layer<S> for SingleMessageLayer {
     type Service = MapRequest<S, fn(Request<Body>) -> Request<Body>>;
 
     fn layer(&self, inner: S) -> Self::Service {
@@ -34,29 +34,29 @@ fn limit(request: Request<Body>) -> Request<Body> {
     if Method::from_path(request.uri().path()).is_some_and(Method::takes_stream) {
         return request;
     }
-    let read = Read::default();
-    request.map(|body| Body::new(Single { body, read }))
+    let read = MessageProgress::default();
+    request.map(|body| Body::new(SingleMessageBody { body, read }))
 }
 
-/// A body that ends with a refusal where a second message begins, or where none came.
-struct Single {
+/// A body that fails if a second message starts, or if it ends without any.
+struct SingleMessageBody {
     body: Body,
-    read: Read,
+    read: MessageProgress,
 }
 
-/// What was read of the first message.
+/// The progress of reading the first message.
 #[derive(Debug, Default)]
-struct Read {
+struct MessageProgress {
     prefix: [u8; 5],
     bytes: u64,
 }
 
-impl Read {
-    /// Whether there is more than one message, with these bytes.
+impl MessageProgress {
+    /// Consumes `bytes` and returns whether they extend past the first message.
     fn goes_past(&mut self, bytes: &[u8]) -> bool {
         let begun = usize::try_from(self.bytes).unwrap_or(usize::MAX);
-        for (place, byte) in self.prefix.iter_mut().skip(begun).zip(bytes) {
-            *place = *byte;
+        for (slot, byte) in self.prefix.iter_mut().skip(begun).zip(bytes) {
+            *slot = *byte;
         }
         self.bytes = self.bytes.saturating_add(bytes.len() as u64);
         let [_compressed, length @ ..] = self.prefix;
@@ -64,7 +64,7 @@ impl Read {
     }
 }
 
-impl http_body::Body for Single {
+impl http_body::Body for SingleMessageBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -79,27 +79,31 @@ impl http_body::Body for Single {
             None => None,
         };
         Poll::Ready(match data {
-            Some(data) if self.read.goes_past(data) => Some(Err(wrong("more than one came"))),
-            None if self.read.bytes == 0 => Some(Err(wrong("none came"))),
+            Some(data) if self.read.goes_past(data) => {
+                Some(Err(message_count_error("more than one was sent")))
+            }
+            None if self.read.bytes == 0 => Some(Err(message_count_error("none was sent"))),
             Some(_) | None => frame,
         })
     }
 }
 
-fn wrong(what: &str) -> Status {
-    refuse(
+fn message_count_error(what: &str) -> Status {
+    error_status(
         Code::Invalid,
         tonic::Code::InvalidArgument,
-        format!("this method takes one message, and {what}; nothing was done"),
-        "make a call of its own for each message",
+        format!("this method takes exactly one message, but {what}; nothing was done"),
+        "send each message in a separate call",
     )
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::refusal::code;
-    use bulkhead_proto::wire::enrolment_server::{Enrolment, EnrolmentServer};
-    use bulkhead_proto::wire::{EnrolRequest, EnrolResponse, GetRootRequest, GetRootResponse, ReturnRequest};
+    use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+    use bulkhead_proto::wire::{
+        EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse, ReenrollRequest,
+    };
     use tokio_util::task::AbortOnDropHandle;
     use tonic::client::Grpc;
     use tonic::{Request, Response};
@@ -108,57 +112,57 @@ mod tests {
     use super::*;
     use crate::local;
 
-    struct Heard;
+    struct EchoName;
 
     #[tonic::async_trait]
-    impl Enrolment for Heard {
+    impl Enrollment for EchoName {
         async fn get_root(&self, _: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
             Err(Status::unimplemented(""))
         }
 
-        async fn enrol(&self, request: Request<EnrolRequest>) -> Result<Response<EnrolResponse>, Status> {
-            Ok(Response::new(EnrolResponse {
+        async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+            Ok(Response::new(EnrollResponse {
                 name: request.into_inner().name,
                 ..Default::default()
             }))
         }
 
-        async fn introduce(
+        async fn get_managers(
             &self,
-            _: Request<bulkhead_proto::wire::IntroduceRequest>,
-        ) -> Result<Response<bulkhead_proto::wire::IntroduceResponse>, Status> {
+            _: Request<bulkhead_proto::wire::GetManagersRequest>,
+        ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
             Err(Status::unimplemented(""))
         }
 
-        async fn r#return(&self, _: Request<ReturnRequest>) -> Result<Response<EnrolResponse>, Status> {
+        async fn reenroll(&self, _: Request<ReenrollRequest>) -> Result<Response<EnrollResponse>, Status> {
             Err(Status::unimplemented(""))
         }
     }
 
     #[tokio::test]
-    async fn a_second_message_is_refused_and_so_is_none() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("manager.sock");
-        let incoming = local::listen(&path, crate::process::Program::Manager).expect("a socket");
+    async fn extra_or_missing_message_is_rejected() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        let incoming = local::listen(&path, crate::process::DaemonKind::Manager).expect("a socket");
         let server = tonic::transport::Server::builder()
-            .layer(OneMessage)
-            .add_service(EnrolmentServer::new(Heard));
+            .layer(SingleMessageLayer)
+            .add_service(EnrollmentServer::new(EchoName));
         let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(incoming)));
         let call = async |names: &[&str]| {
-            let messages: Vec<EnrolRequest> = names
+            let messages: Vec<EnrollRequest> = names
                 .iter()
-                .map(|name| EnrolRequest {
+                .map(|name| EnrollRequest {
                     name: (*name).to_owned(),
                     ..Default::default()
                 })
                 .collect();
             let mut client = Grpc::new(local::connect(&path));
             client.ready().await.expect("a server");
-            let codec = ProstCodec::<EnrolRequest, EnrolResponse>::default();
+            let codec = ProstCodec::<EnrollRequest, EnrollResponse>::default();
             let messages = Request::new(futures::stream::iter(messages));
-            let method = Method::EnrolmentEnrol.path().parse().expect("a path");
-            let answer = client.client_streaming(messages, method, codec).await;
-            answer.map(|answer| answer.into_inner().name)
+            let method = Method::EnrollmentEnroll.path().parse().expect("a path");
+            let response = client.client_streaming(messages, method, codec).await;
+            response.map(|response| response.into_inner().name)
         };
         let long = "x".repeat(100_000);
         assert_eq!(call(&["one"]).await.expect("an answer"), "one");
@@ -167,22 +171,22 @@ mod tests {
             long,
             "in several frames"
         );
-        for (messages, said) in [
+        for (messages, expected) in [
             (vec!["one", "two"], "more than one"),
             (vec![long.as_str(), ""], "more than one"),
-            (vec![], "none came"),
+            (vec![], "none was sent"),
         ] {
-            let status = call(&messages).await.expect_err(said);
+            let status = call(&messages).await.expect_err(expected);
             assert_eq!(code(&status), Some(Code::Invalid), "{status:?}");
-            assert!(status.message().contains(said), "{status:?}");
+            assert!(status.message().contains(expected), "{status:?}");
         }
     }
 
     #[test]
-    fn a_message_ends_where_it_says_however_it_is_cut() {
+    fn message_end_is_found_at_any_frame_split() {
         let message = [0, 0, 0, 1, 2].into_iter().chain([7; 258]).collect::<Vec<u8>>();
         for cut in 0..message.len() {
-            let mut read = Read::default();
+            let mut read = MessageProgress::default();
             assert!(
                 !read.goes_past(&message[..cut]) && !read.goes_past(&message[cut..]),
                 "{cut}"

@@ -1,7 +1,7 @@
-//! The order for one certificate, written before anybody signs it, and the check of the signed certificate against it.
+//! Certificate templates, and verification of a signed certificate against its template.
 //!
-//! The order fixes the whole content of the certificate. So whoever holds the root's key, an [`Authority`](crate::Authority) here
-//! or a signer outside of the cluster, decides only whether to sign.
+//! A template fixes the entire content of a certificate. The holder of the root key, a local
+//! [`Authority`](crate::Authority) or an external signer, only decides whether to sign.
 
 use bulkhead_proto::{ClusterId, KeyId, Role};
 use x509_parser::certificate::X509Certificate;
@@ -12,61 +12,62 @@ use crate::bundle::{self, Root, RootError};
 use crate::certificate::{self, Certificate, ProfileError, SERIAL_BYTES};
 use crate::csr::PublicKey;
 
-/// What a certificate is for.
+/// The kind of certificate, with its subject and key.
 #[derive(Debug, Clone)]
-pub enum What {
+pub enum CertificateKind {
     /// A node's certificate.
     Leaf {
-        /// Who it names.
+        /// The node's identity.
         subject: Subject,
         /// Its key.
         key: PublicKey,
     },
-    /// The cross-certificate of a rotation: the name and key of the root that follows.
+    /// A cross-certificate with the name and key of the next root.
     Cross(Root),
 }
 
-/// A certificate that is wanted.
+/// The content of a certificate that is to be signed.
 #[derive(Debug, Clone)]
-pub struct Order {
+pub struct CertificateTemplate {
     serial: [u8; SERIAL_BYTES],
     not_before_ms: i64,
     not_after_ms: i64,
-    what: What,
+    kind: CertificateKind,
 }
 
-/// How a certificate differs from what was ordered.
+/// A mismatch between a certificate and its template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Difference {
-    /// A leaf that does not fit the profile: an authority, for one.
-    #[error("it does not fit the profile")]
+pub enum TemplateMismatchError {
+    /// The leaf does not match the profile, for example because it is a CA.
+    #[error("it does not match the certificate profile")]
     Profile(#[from] ProfileError),
-    /// A cross-certificate that does not fit.
-    #[error("it does not fit the profile of a cross-certificate")]
+    /// The cross-certificate does not match its profile.
+    #[error("it does not match the profile of a cross-certificate")]
     Cross(#[source] RootError),
     /// Another key.
-    #[error("it is for another key than the one that was asked for")]
+    #[error("its key is not the requested one")]
     Key,
     /// Another cluster.
-    #[error("it names cluster {0}, which was not asked for")]
+    #[error("it is for cluster {0}, not the requested one")]
     Cluster(ClusterId),
     /// Another role.
-    #[error("its role is {got}, and {wanted} was asked for")]
+    #[error("its role is {got}, but {wanted} was requested")]
     Role {
-        /// What was asked for.
+        /// The requested role.
         wanted: Role,
-        /// What it says.
+        /// The certificate's role.
         got: Role,
     },
     /// Another node, or another name than that of the next root.
-    #[error("it names another subject than the one that was asked for")]
+    #[error("its subject is not the requested one")]
     Subject,
     /// Another serial number: an older certificate, perhaps.
-    #[error("its serial number is not the one that was asked for")]
+    #[error("its serial number is not the requested one")]
     Serial,
     /// Other times.
     #[error(
-        "it is valid from {not_before} to {not_after} (seconds since 1970), which is not what was asked for"
+        "it is valid from {not_before} to {not_after} (seconds since 1970), which is not the requested \
+         period"
     )]
     Validity {
         /// Its start.
@@ -75,51 +76,57 @@ pub enum Difference {
         not_after: i64,
     },
     /// It names another issuer than the root.
-    #[error("it names another issuer than the root")]
+    #[error("its issuer is not the root")]
     Issuer,
     /// The root's key did not sign it.
     #[error("its signature was not made with the root's key")]
     Signature,
 }
 
-/// Whole seconds, as certificates count.
+/// X.509 times have a resolution of one second.
 const SECOND_MS: i64 = 1_000;
 
-impl Order {
-    /// A node's certificate, with a fresh serial number. Times are milliseconds since 1970; they are cut to whole seconds.
+impl CertificateTemplate {
+    /// Creates a template for a node's certificate with a new serial number. Times are milliseconds since
+    /// 1970, truncated to whole seconds.
     ///
     /// # Errors
-    /// Where the system gives no random bytes.
+    /// Fails if the random number generator fails.
     pub fn leaf(
         subject: Subject,
         key: &PublicKey,
         not_before_ms: i64,
         not_after_ms: i64,
     ) -> Result<Self, IssueError> {
-        let serial = authority::serial()?;
+        let serial = authority::generate_serial()?;
         let key = key.clone();
-        let what = What::Leaf { subject, key };
-        Ok(Self::with_serial(serial, what, not_before_ms, not_after_ms))
+        let kind = CertificateKind::Leaf { subject, key };
+        Ok(Self::with_serial(serial, kind, not_before_ms, not_after_ms))
     }
 
-    /// The certificate that leads from `root` to the root that follows it, for those who know only `root` yet: valid from
-    /// `now_ms` while both are.
+    /// Creates a template for the cross-certificate from `root` to `next`, for nodes that trust only `root`
+    /// so far. It is valid from `now_ms` for as long as both roots are.
     ///
     /// # Errors
-    /// Where the roots are of two clusters, or the system gives no random bytes.
+    /// Fails if the roots belong to different clusters, or the random number generator fails.
     pub fn cross(root: &Root, next: &Root, now_ms: i64) -> Result<Self, IssueError> {
         if next.cluster() != root.cluster() {
             return Err(IssueError::Cluster(root.cluster()));
         }
         let end = next.not_after_ms().min(root.not_after_ms());
-        let what = What::Cross(next.clone());
-        Ok(Self::with_serial(authority::serial()?, what, now_ms, end))
+        let kind = CertificateKind::Cross(next.clone());
+        Ok(Self::with_serial(
+            authority::generate_serial()?,
+            kind,
+            now_ms,
+            end,
+        ))
     }
 
-    /// An order that somebody else made: what a signer reads.
+    /// Creates a template with a given serial number, as a signer does for a received request.
     pub fn with_serial(
         serial: [u8; SERIAL_BYTES],
-        what: What,
+        kind: CertificateKind,
         not_before_ms: i64,
         not_after_ms: i64,
     ) -> Self {
@@ -127,13 +134,13 @@ impl Order {
             serial,
             not_before_ms: not_before_ms.div_euclid(SECOND_MS) * SECOND_MS,
             not_after_ms: not_after_ms.div_euclid(SECOND_MS) * SECOND_MS,
-            what,
+            kind: kind,
         }
     }
 
-    /// What it is for.
-    pub fn what(&self) -> &What {
-        &self.what
+    /// Returns the kind of certificate.
+    pub fn kind(&self) -> &CertificateKind {
+        &self.kind
     }
 
     /// The serial number.
@@ -151,71 +158,76 @@ impl Order {
         self.not_after_ms
     }
 
-    /// Whether this certificate, DER, is what was ordered, signed by the key of `root`.
+    /// Checks that the DER certificate matches this template and is signed by `root`.
     ///
     /// # Errors
-    /// [`Difference`], the first.
-    pub fn check(&self, root: &Root, der: &[u8]) -> Result<(), Difference> {
-        let x509 = match &self.what {
-            What::Leaf { subject, key } => {
+    /// Returns the first mismatch found.
+    pub fn check(&self, root: &Root, der: &[u8]) -> Result<(), TemplateMismatchError> {
+        let x509 = match &self.kind {
+            CertificateKind::Leaf { subject, key } => {
                 let leaf = Certificate::from_der(der)?;
                 check_subject(*subject, leaf.subject())?;
                 if leaf.key_id() != key.key_id() {
-                    return Err(Difference::Key);
+                    return Err(TemplateMismatchError::Key);
                 }
                 certificate::parse(der)?
             }
-            What::Cross(next) => {
-                let x509 = certificate::parse(der).map_err(|error| Difference::Cross(error.into()))?;
-                let levels = bundle::check_authority(&x509).map_err(Difference::Cross)?;
-                if levels != Some(bundle::CROSS_LEVELS.into()) {
-                    return Err(Difference::Cross(RootError::Levels));
+            CertificateKind::Cross(next) => {
+                let x509 =
+                    certificate::parse(der).map_err(|error| TemplateMismatchError::Cross(error.into()))?;
+                let levels = bundle::check_authority(&x509).map_err(TemplateMismatchError::Cross)?;
+                if levels != Some(bundle::CROSS_PATH_LENGTH.into()) {
+                    return Err(TemplateMismatchError::Cross(RootError::CrossPathLength));
                 }
                 if x509.subject().as_raw() != next.name {
-                    return Err(Difference::Subject);
+                    return Err(TemplateMismatchError::Subject);
                 }
                 if KeyId::of_spki(x509.public_key().raw) != next.key_id() {
-                    return Err(Difference::Key);
+                    return Err(TemplateMismatchError::Key);
                 }
                 x509
             }
         };
-        self.check_rest(root, &x509)
+        self.check_common_fields(root, &x509)
     }
 
-    /// What leaf and cross-certificate share.
-    fn check_rest(&self, root: &Root, x509: &X509Certificate<'_>) -> Result<(), Difference> {
+    /// Checks the fields common to leaves and cross-certificates.
+    fn check_common_fields(
+        &self,
+        root: &Root,
+        x509: &X509Certificate<'_>,
+    ) -> Result<(), TemplateMismatchError> {
         let (not_before_ms, not_after_ms) = certificate::validity(x509)?;
         if (not_before_ms, not_after_ms) != (self.not_before_ms, self.not_after_ms) {
-            return Err(Difference::Validity {
+            return Err(TemplateMismatchError::Validity {
                 not_before: not_before_ms / SECOND_MS,
                 not_after: not_after_ms / SECOND_MS,
             });
         }
         if x509.raw_serial() != self.serial {
-            return Err(Difference::Serial);
+            return Err(TemplateMismatchError::Serial);
         }
-        // Whoever follows the chain compares names byte by byte.
+        // Chain verifiers compare names byte by byte.
         if x509.issuer().as_raw() != root.name {
-            return Err(Difference::Issuer);
+            return Err(TemplateMismatchError::Issuer);
         }
         let issuer = certificate::parse(root.der())?;
         x509.verify_signature(Some(issuer.public_key()))
-            .map_err(|_| Difference::Signature)
+            .map_err(|_| TemplateMismatchError::Signature)
     }
 }
 
-fn check_subject(wanted: Subject, got: Subject) -> Result<(), Difference> {
+fn check_subject(wanted: Subject, got: Subject) -> Result<(), TemplateMismatchError> {
     if got.cluster != wanted.cluster {
-        return Err(Difference::Cluster(got.cluster));
+        return Err(TemplateMismatchError::Cluster(got.cluster));
     }
     if got.role != wanted.role {
         let (wanted, got) = (wanted.role, got.role);
-        return Err(Difference::Role { wanted, got });
+        return Err(TemplateMismatchError::Role { wanted, got });
     }
     match got.node == wanted.node {
         true => Ok(()),
-        false => Err(Difference::Subject),
+        false => Err(TemplateMismatchError::Subject),
     }
 }
 

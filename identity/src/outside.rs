@@ -1,8 +1,8 @@
-//! A service outside of the cluster that a manager calls: one address, one certificate authority of its own, TLS 1.3, and
-//! this node's certificate.
+//! TLS 1.3 connections from a manager to an external service, with one address, a dedicated CA and this
+//! node's certificate.
 //!
-//! Nothing of the system's trust store counts, no name but the address's own is accepted, and who answers learns which node
-//! calls. What is spoken over the connection is the caller's.
+//! The system trust store is not used, only the address's own host name is accepted, and the server learns
+//! which node connects. The application protocol is up to the caller.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub use crate::dial::reach as reach_plain;
+pub use crate::dial::connect_tcp as reach_plain;
 use crate::dial::{self, DialError};
 use crate::net::Stream;
 use crate::{Identity, tls};
@@ -31,16 +31,16 @@ pub struct Url {
     path: String,
 }
 
-/// A text that is no such address.
+/// An error from parsing a [`Url`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// Too long.
-    #[error("it must have at most {} characters", limits::SIGNER_URL_CHARS)]
-    Long,
+    #[error("it must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
+    TooLong,
     /// Another scheme.
     #[error("it must begin with https://")]
     Scheme,
-    /// No host, no port, or something beside them, like a password.
+    /// The host or port is missing, or there is something else, such as a password.
     #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
     Address,
     /// A query, a fragment or a character that would be encoded.
@@ -52,8 +52,8 @@ impl FromStr for Url {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        if text.len() > limits::SIGNER_URL_CHARS {
-            return Err(UrlError::Long);
+        if text.len() > limits::MAX_SIGNER_URL_CHARS {
+            return Err(UrlError::TooLong);
         }
         let rest = text.strip_prefix("https://").ok_or(UrlError::Scheme)?;
         let (address, path) = match rest.find('/') {
@@ -91,74 +91,81 @@ impl fmt::Display for Url {
     }
 }
 
-/// The certificate authority under which a service outside proves itself.
+/// The CAs that verify an external service's certificate.
 #[derive(Debug, Clone)]
-pub struct Anchor(Arc<RootCertStore>);
+pub struct TrustAnchor(Arc<RootCertStore>);
 
-/// A certificate that nothing can be verified under.
+/// A certificate that is not usable as a trust anchor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AnchorError {
+pub enum TrustAnchorError {
     /// Too many bytes.
-    #[error("it must have at most {} bytes", limits::SIGNER_CA_BYTES)]
-    Long,
+    #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
+    TooLarge,
     /// Not X.509, or not usable as an authority.
     #[error("it is not an X.509 certificate of a certificate authority")]
     Encoding,
 }
 
-impl Anchor {
-    /// Reads one certificate, DER. Any kind of key that TLS 1.3 knows will do.
+impl TrustAnchor {
+    /// Parses one DER certificate. Any key type that TLS 1.3 supports is accepted.
     ///
     /// # Errors
-    /// [`AnchorError`].
-    pub fn from_der(der: &[u8]) -> Result<Self, AnchorError> {
-        if der.len() > limits::SIGNER_CA_BYTES {
-            return Err(AnchorError::Long);
+    /// [`TrustAnchorError`].
+    pub fn from_der(der: &[u8]) -> Result<Self, TrustAnchorError> {
+        if der.len() > limits::MAX_SIGNER_CA_BYTES {
+            return Err(TrustAnchorError::TooLarge);
         }
         let mut store = RootCertStore::empty();
         store
             .add(CertificateDer::from(der.to_vec()))
-            .map_err(|_| AnchorError::Encoding)?;
+            .map_err(|_| TrustAnchorError::Encoding)?;
         Ok(Self(Arc::new(store)))
     }
 
-    /// The authorities of the public web, as Mozilla lists them.
+    /// Returns Mozilla's public web PKI roots.
     pub fn public() -> Self {
         let roots = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
         Self(Arc::new(roots))
     }
 
-    /// Those, and one of somebody's own.
+    /// Returns the public roots plus one private CA.
     ///
     /// # Errors
-    /// As [`Anchor::from_der`].
-    pub fn public_and(der: &[u8]) -> Result<Self, AnchorError> {
+    /// As [`TrustAnchor::from_der`].
+    pub fn public_and(der: &[u8]) -> Result<Self, TrustAnchorError> {
         let mut store = RootCertStore::clone(&Self::from_der(der)?.0);
         store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         Ok(Self(Arc::new(store)))
     }
 }
 
-/// One connection to the service at `url`, as this node. The deadline is the caller's.
+/// Connects to the service at `url` with this node's client certificate. The caller sets the timeout.
 ///
 /// # Errors
-/// Where there is no connection, or who answers does not prove the address's name under the anchor.
-pub async fn open(identity: &Identity, url: &Url, anchor: &Anchor) -> Result<TlsStream<Stream>, DialError> {
+/// Fails if there is no connection, or the server's certificate is not valid for the host under `anchor`.
+pub async fn open(
+    identity: &Identity,
+    url: &Url,
+    anchor: &TrustAnchor,
+) -> Result<TlsStream<Stream>, DialError> {
     let own = tls::presented(&identity.current(), tls::ALPN_H2);
-    secure(url.address(), anchor, Some(own)).await
+    connect_tls(url.address(), anchor, Some(own)).await
 }
 
-/// One connection to the server at `host:port`, which does not learn who calls. The deadline for the handshake is the caller's.
+/// Connects to `host:port` without a client certificate. The caller sets the handshake timeout.
 ///
 /// # Errors
 /// As [`open`].
-pub async fn reach(address: &str, anchor: &Anchor) -> Result<TlsStream<Stream>, DialError> {
-    secure(address, anchor, None).await
+pub async fn connect_anonymously(
+    address: &str,
+    anchor: &TrustAnchor,
+) -> Result<TlsStream<Stream>, DialError> {
+    connect_tls(address, anchor, None).await
 }
 
-async fn secure(
+async fn connect_tls(
     address: &str,
-    anchor: &Anchor,
+    anchor: &TrustAnchor,
     own: Option<Arc<CertifiedKey>>,
 ) -> Result<TlsStream<Stream>, DialError> {
     let builder = tls::client_builder().with_root_certificates(anchor.0.clone());
@@ -174,10 +181,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_https_with_host_port_and_a_plain_path() {
+    fn url_requires_https_host_port_and_plain_path() {
         let long = format!(
             "https://signer.example:1/{}",
-            "a".repeat(limits::SIGNER_URL_CHARS)
+            "a".repeat(limits::MAX_SIGNER_URL_CHARS)
         );
         for (text, want) in [
             ("https://signer.example:8443", Ok(("signer.example:8443", "/"))),
@@ -200,27 +207,30 @@ mod tests {
             ("https://signer.example:1/#a", Err(UrlError::Path)),
             ("https://signer.example:1/a b", Err(UrlError::Path)),
             ("https://signer.example:1/a\r\nHost: b", Err(UrlError::Path)),
-            (long.as_str(), Err(UrlError::Long)),
+            (long.as_str(), Err(UrlError::TooLong)),
         ] {
             let got = text.parse::<Url>();
-            let got = got.as_ref().map(|it| (it.address(), it.path()));
-            assert_eq!(got, want.as_ref().map(|it| *it), "{text}");
+            let got = got.as_ref().map(|url| (url.address(), url.path()));
+            assert_eq!(got, want.as_ref().map(|parts| *parts), "{text}");
         }
     }
 
     #[test]
-    fn an_anchor_is_one_certificate() {
+    fn anchor_must_be_one_certificate() {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
-        let made = rcgen::CertificateParams::default()
+        let certificate = rcgen::CertificateParams::default()
             .self_signed(&key)
             .expect("signed");
-        Anchor::from_der(made.der()).expect("any kind of key");
+        TrustAnchor::from_der(certificate.der()).expect("any kind of key");
         for (bytes, want) in [
-            (Vec::new(), AnchorError::Encoding),
-            (b"no certificate".to_vec(), AnchorError::Encoding),
-            (vec![0x30; limits::SIGNER_CA_BYTES + 1], AnchorError::Long),
+            (Vec::new(), TrustAnchorError::Encoding),
+            (b"no certificate".to_vec(), TrustAnchorError::Encoding),
+            (
+                vec![0x30; limits::MAX_SIGNER_CA_BYTES + 1],
+                TrustAnchorError::TooLarge,
+            ),
         ] {
-            assert_eq!(Anchor::from_der(&bytes).expect_err("refused"), want);
+            assert_eq!(TrustAnchor::from_der(&bytes).expect_err("refused"), want);
         }
     }
 }

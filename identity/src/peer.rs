@@ -1,5 +1,4 @@
-//! The identity that a peer proved in the TLS handshake. It is attached to each request, where authorisation
-//! reads it.
+//! The identity that a peer proved in the TLS handshake. It is attached to each request for authorization.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,17 +13,16 @@ use bulkhead_proto::KeyId;
 
 use crate::Certificate;
 
-/// Who the other end is, as far as the handshake proved it. Whether that key may still do anything is for the
-/// committed state to say.
+/// The authenticated identity of a peer. The committed state decides whether its key is still authorized.
 #[derive(Debug, Clone)]
 pub enum Peer {
-    /// It gave no certificate.
+    /// The peer presented no certificate.
     Anonymous,
-    /// It holds the key of this certificate, which chains to the bundle and fits the profile.
+    /// The peer holds the key of this certificate, which chains to the bundle and matches the profile.
     Node(Arc<Certificate>),
     /// A process of this machine, over the local socket.
     Local {
-        /// Its user, as the kernel says.
+        /// Its user, as reported by the kernel.
         uid: u32,
     },
 }
@@ -32,18 +30,19 @@ pub enum Peer {
 /// The extension of every request: `request.extensions().get::<ConnectInfo>()`.
 #[derive(Debug, Clone)]
 pub struct ConnectInfo {
-    /// Who it is.
+    /// The peer's identity.
     pub peer: Peer,
-    /// The keys that it proved, newest first: its certificate's, and those before that each named the next. Older ones say
-    /// something to who does not know the newest yet, and only while they would be believed themselves.
+    /// The keys that the peer proved, newest first: its certificate's key, then the predecessors from its
+    /// rollover notes. An older key helps a node that does not know the newest yet, but only while that key
+    /// is itself trusted.
     pub keys: Arc<[KeyId]>,
-    /// Where it connected from; none on the local socket.
+    /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,
     /// When it connected, milliseconds since 1970; 0 on the local socket.
     pub opened_ms: i64,
 }
 
-/// A stream together with what it proved: what tonic serves.
+/// A stream with its peer's identity, as served by tonic.
 #[derive(Debug)]
 pub struct Connection<S> {
     pub(crate) stream: S,

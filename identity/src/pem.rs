@@ -1,34 +1,34 @@
-//! Files with one certificate or one key in PEM (RFC 7468), as other programs write them.
+//! Reads and writes PEM files (RFC 7468) with one certificate or one key.
 
 use rustls_pki_types::pem::{Error, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-/// A file that does not hold what it should.
+/// An invalid PEM file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
     /// No such block.
-    #[error("there is no '{0}' in it")]
+    #[error("the file has no '{0}' block")]
     Missing(&'static str),
-    /// More than one certificate: which one is meant?
-    #[error("there is more than one '{0}' in it")]
+    /// There is more than one such block.
+    #[error("the file has more than one '{0}' block")]
     Several(&'static str),
     /// A block that does not decode.
-    #[error("it is not PEM: a block in it does not decode")]
+    #[error("the file is not valid PEM: a block does not decode")]
     Encoding,
-    /// A private key in a form of its own.
-    #[error("its key is in an older form than PKCS#8, or encrypted")]
+    /// The private key has an unsupported format.
+    #[error("the key is encrypted or in an older format than PKCS#8")]
     OtherKey,
 }
 
 impl PemError {
-    /// What to do next.
+    /// Returns a hint on how to fix the error.
     pub fn hint(self) -> &'static str {
         match self {
             PemError::Missing(_) | PemError::Encoding => {
-                "give the path of a PEM file, whose blocks begin with '-----BEGIN'"
+                "pass the path of a PEM file, whose blocks begin with '-----BEGIN'"
             }
-            PemError::Several(_) => "give a file with that one block alone: a root needs no chain",
+            PemError::Several(_) => "pass a file with only that one block; a root needs no chain",
             PemError::OtherKey => "convert it: openssl pkcs8 -topk8 -nocrypt -in FILE -out KEY.pem",
         }
     }
@@ -37,41 +37,44 @@ impl PemError {
 const CERTIFICATE: &str = "CERTIFICATE";
 const PRIVATE_KEY: &str = "PRIVATE KEY";
 
-/// The one certificate in a file, DER.
+/// Returns the only certificate in a PEM file, in DER.
 ///
 /// # Errors
 /// [`PemError`].
 pub fn certificate(text: &[u8]) -> Result<Vec<u8>, PemError> {
-    let found = one(CertificateDer::pem_slice_iter(text), CERTIFICATE)?;
+    let found = single_block(CertificateDer::pem_slice_iter(text), CERTIFICATE)?;
     Ok(found.as_ref().to_vec())
 }
 
-/// The one private key in a file, PKCS#8 in DER; not encrypted.
+/// Returns the only private key in a PEM file, as unencrypted PKCS#8 DER.
 ///
 /// # Errors
 /// [`PemError`].
 pub fn private_key(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, PemError> {
-    match one(PrivatePkcs8KeyDer::pem_slice_iter(text), PRIVATE_KEY) {
+    match single_block(PrivatePkcs8KeyDer::pem_slice_iter(text), PRIVATE_KEY) {
         Ok(found) => Ok(Zeroizing::new(found.secret_pkcs8_der().to_vec())),
         Err(PemError::Missing(_)) if has_other_key(text) => Err(PemError::OtherKey),
         Err(error) => Err(error),
     }
 }
 
-/// A certificate, DER, as other programs read it.
+/// Encodes a DER certificate as PEM.
 pub fn encode(certificate: &[u8]) -> String {
     /// Characters of a line (RFC 7468 §2).
-    const LINE: usize = 64;
+    const LINE_CHARS: usize = 64;
     let text = data_encoding::BASE64.encode(certificate);
     let mut pem = format!("-----BEGIN {CERTIFICATE}-----\n");
-    for line in text.as_bytes().chunks(LINE) {
+    for line in text.as_bytes().chunks(LINE_CHARS) {
         pem.extend(line.iter().copied().map(char::from));
         pem.push('\n');
     }
     pem + "-----END " + CERTIFICATE + "-----\n"
 }
 
-fn one<T>(mut found: impl Iterator<Item = Result<T, Error>>, label: &'static str) -> Result<T, PemError> {
+fn single_block<T>(
+    mut found: impl Iterator<Item = Result<T, Error>>,
+    label: &'static str,
+) -> Result<T, PemError> {
     let first = found.next().ok_or(PemError::Missing(label))?;
     let first = first.map_err(|_| PemError::Encoding)?;
     match found.next() {
@@ -97,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_reads_back() {
+    fn certificate_round_trips() {
         for bytes in [1, 47, 48, 49, 700] {
             let der = vec![0x30; bytes];
             let text = encode(&der);
@@ -107,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_holds_exactly_one_block_of_its_kind() {
+    fn file_must_have_exactly_one_matching_block() {
         let certificate = |text: &str| certificate(text.as_bytes());
         assert_eq!(certificate(&block(CERTIFICATE)), Ok(vec![1, 2, 3]));
         assert_eq!(
@@ -123,7 +126,7 @@ mod tests {
         }
         let damaged = block(CERTIFICATE).replace("AQID", "A*ID");
         assert_eq!(certificate(&damaged), Err(PemError::Encoding));
-        let key = |text: &str| private_key(text.as_bytes()).map(|it| it.to_vec());
+        let key = |text: &str| private_key(text.as_bytes()).map(|der| der.to_vec());
         assert_eq!(key(&block(PRIVATE_KEY)), Ok(vec![1, 2, 3]));
         assert_eq!(
             key(&block(PRIVATE_KEY).repeat(2)),

@@ -1,8 +1,8 @@
-//! Drops the privileges of a program before it uses the network.
+//! Drops a daemon's privileges before it uses the network.
 //!
-//! [`harden`] at the start of `main`, before threads; [`confine`] once the listening sockets' ports are known to be
-//! allowed and before the runtime starts. Both only ever take away. Manager and worker never execute a program, never
-//! fork, and have no business with mounts, namespaces, tracing or kernel modules.
+//! Call [`harden`] at the start of `main`, before any thread starts. Call [`confine`] once the listening
+//! ports are known to be allowed, and before the runtime starts. Both only remove privileges. Managers and
+//! workers never exec or fork, and need no mounts, namespaces, tracing or kernel modules.
 
 use std::fmt;
 use std::io;
@@ -19,18 +19,18 @@ use rustix::thread::{
 
 use crate::unswapped;
 
-/// Which program confines itself.
+/// The kind of daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Program {
+pub enum DaemonKind {
     /// No capability at all.
     Manager,
     /// No capability at all.
     Worker,
-    /// Keeps NET_BIND_SERVICE where it has it, for published ports below 1024.
+    /// Keeps `CAP_NET_BIND_SERVICE` if it has it, for published ports below 1024.
     Proxy,
 }
 
-impl fmt::Display for Program {
+impl fmt::Display for DaemonKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Manager => "manager",
@@ -40,15 +40,15 @@ impl fmt::Display for Program {
     }
 }
 
-/// A privilege that could not be given up; the program must not go on.
+/// A failure to drop a privilege. The daemon must not continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfineError {
     /// A process setting.
-    #[error("cannot give up {what}")]
+    #[error("cannot drop {what}")]
     Setting {
-        /// Which.
+        /// The setting.
         what: &'static str,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The system call filter.
@@ -56,15 +56,15 @@ pub enum ConfineError {
     Filter(#[from] SeccompError),
 }
 
-/// With fewer descriptors than this a manager has no room for a thousand workers while strangers fill what is theirs.
-const FEW_DESCRIPTORS: usize = 4_096;
+/// With fewer file descriptors, a manager cannot serve a thousand workers while unauthenticated clients use
+/// up their share.
+const MIN_RECOMMENDED_DESCRIPTORS: usize = 4_096;
 
-/// No core dumps, no tracing by others of the same user, no privileges through execution, files for the owner alone, memory
-/// for keys that is never swapped out, and as many descriptors as the system allows; where the last two cannot be had, the
-/// log says so.
+/// Hardens the process: disables core dumps and same-user tracing, sets `no_new_privs` and a 077 umask, locks
+/// memory for keys, and raises the open file limit. Logs a warning if either of the last two fails.
 ///
 /// # Errors
-/// Where the kernel refuses.
+/// Fails if the kernel rejects a setting.
 pub fn harden() -> Result<(), ConfineError> {
     let failed = |what| {
         move |error: nix::Error| ConfineError::Setting {
@@ -72,42 +72,43 @@ pub fn harden() -> Result<(), ConfineError> {
             source: error.into(),
         }
     };
-    prctl::set_dumpable(false).map_err(failed("being dumpable"))?;
+    prctl::set_dumpable(false).map_err(failed("the dumpable flag"))?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(failed("core dumps"))?;
-    prctl::set_no_new_privs().map_err(failed("gaining privileges"))?;
+    prctl::set_no_new_privs().map_err(failed("the ability to gain privileges"))?;
     umask(Mode::from_bits_truncate(0o077));
     unswapped::prepare();
     raise_descriptors();
     Ok(())
 }
 
-/// How many files and connections this process may have open.
-pub fn descriptors() -> usize {
+/// Returns the limit on open file descriptors.
+pub fn descriptor_limit() -> usize {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(now, _)| usize::try_from(now).unwrap_or(usize::MAX))
 }
 
-/// Most systems start programs with 1,024 and allow many more.
+/// Raises the soft limit on open files, usually 1,024, to the hard limit.
 fn raise_descriptors() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
-    let descriptors = descriptors();
+    let descriptors = descriptor_limit();
     if let Err(error) = raised {
         tracing::warn!(%error, descriptors, "the limit of open files could not be raised");
-    } else if descriptors < FEW_DESCRIPTORS {
+    } else if descriptors < MIN_RECOMMENDED_DESCRIPTORS {
         tracing::warn!(
             descriptors,
-            "the system allows few open files: raise the hard limit (ulimit -Hn, LimitNOFILE=) before the cluster grows"
+            "the open file limit is low: raise the hard limit (ulimit -Hn, LimitNOFILE=) before the \
+             cluster grows"
         );
     }
 }
 
 /// Drops capabilities and installs the system call filter on every thread.
 ///
-/// Capabilities belong to a thread: call it before there are others.
+/// Capabilities are per thread, so call this before starting other threads.
 ///
 /// # Errors
-/// Where the kernel refuses.
-pub fn confine(program: Program) -> Result<(), ConfineError> {
+/// Fails if the kernel rejects a setting or the filter.
+pub fn confine(program: DaemonKind) -> Result<(), ConfineError> {
     drop_capabilities(program).map_err(|error| ConfineError::Setting {
         what: "capabilities",
         source: error.into(),
@@ -116,14 +117,15 @@ pub fn confine(program: Program) -> Result<(), ConfineError> {
     Ok(())
 }
 
-fn drop_capabilities(program: Program) -> rustix::io::Result<()> {
+fn drop_capabilities(program: DaemonKind) -> rustix::io::Result<()> {
     let had = capabilities(None)?;
     let keep = match program {
-        Program::Manager | Program::Worker => CapabilitySet::empty(),
-        Program::Proxy => had.permitted & CapabilitySet::NET_BIND_SERVICE,
+        DaemonKind::Manager | DaemonKind::Worker => CapabilitySet::empty(),
+        DaemonKind::Proxy => had.permitted & CapabilitySet::NET_BIND_SERVICE,
     };
     if had.effective.contains(CapabilitySet::SETPCAP) {
-        // Without SETPCAP the bounding set stays, and without execution it gives nothing.
+        // Without SETPCAP the bounding set cannot be changed, which is harmless because the process never
+        // execs.
         for capability in CapabilitySet::all().iter() {
             match remove_capability_from_bounding_set(capability) {
                 Ok(()) | Err(rustix::io::Errno::INVAL) => {} // newer than this kernel
@@ -142,15 +144,15 @@ fn drop_capabilities(program: Program) -> rustix::io::Result<()> {
     )
 }
 
-/// Files of the data folder, `/etc/hosts`, `/proc` for the node's description.
+/// File access: the data directory, `/etc/hosts`, and `/proc` for the node's description.
 const FILES: &str = "access chmod close close_range copy_file_range dup dup2 dup3 faccessat faccessat2 fadvise64
     fallocate fchmod fchmodat fcntl fdatasync flock fstat fstatfs fsync ftruncate getcwd getdents64 link linkat lseek
     lstat mkdir mkdirat newfstatat open openat pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readlink
     readlinkat readv rename renameat renameat2 rmdir stat statfs statx sync_file_range truncate umask unlink unlinkat
     utimensat write writev";
-/// Memory; [`filter`] refuses what is executable.
+/// Memory. [`filter`] denies executable mappings.
 const MEMORY: &str = "brk madvise mincore mlock mlock2 mremap munlock munmap";
-/// Threads and the process itself; `clone` is bounded in [`filter`].
+/// Threads and the process itself. [`filter`] restricts `clone`.
 const PROCESS: &str = "capget exit exit_group futex futex_waitv get_robust_list getcpu getegid geteuid getgid getgroups
     getpgrp getpid getppid getpriority getresgid getresuid getrlimit getrusage getsid gettid getuid membarrier prlimit64
     restart_syscall rseq sched_getaffinity sched_getparam sched_getscheduler sched_yield set_robust_list
@@ -160,7 +162,7 @@ const SIGNALS_AND_TIME: &str =
     "clock_getres clock_gettime clock_nanosleep gettimeofday nanosleep pause rt_sigaction
     rt_sigpending rt_sigprocmask rt_sigreturn rt_sigtimedwait sigaltstack time timerfd_create timerfd_gettime
     timerfd_settime";
-/// Sockets and waiting for them; `socket` is bounded in [`filter`].
+/// Sockets and polling. [`filter`] restricts `socket`.
 const SOCKETS: &str = "accept accept4 bind connect epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd2
     getpeername getsockname getsockopt listen pipe2 poll ppoll pselect6 recvfrom recvmmsg recvmsg select sendfile
     sendmmsg sendmsg sendto setsockopt shutdown splice";
@@ -173,21 +175,21 @@ const CLONE_THREAD: u64 = 0x0001_0000;
 const PROT_EXEC: u64 = 4;
 const PR_SET_NAME: u64 = 15;
 /// AF_UNIX, AF_INET, AF_INET6.
-const FAMILIES: [u64; 3] = [1, 2, 10];
+const SOCKET_FAMILIES: [u64; 3] = [1, 2, 10];
 /// TCGETS (is it a terminal), FIONREAD, FIONBIO, FIOCLEX.
-const REQUESTS: [u64; 4] = [0x5401, 0x541b, 0x5421, 0x5451];
-/// System calls that are still to come get numbers below this for years.
-const NUMBERS: i32 = 640;
+const IOCTL_REQUESTS: [u64; 4] = [0x5401, 0x541b, 0x5421, 0x5451];
+/// An upper bound on system call numbers, with headroom for years of new calls.
+const SYSCALL_NUMBER_LIMIT: i32 = 640;
 
-/// Allows by name and refuses the rest with EPERM. What is newer than this list fails with ENOSYS, so that a C library
-/// falls back instead of giving up.
+/// Builds the seccomp filter: an allowlist that denies everything else with `EPERM`. Unknown, newer calls
+/// fail with `ENOSYS`, so that the C library falls back to older ones.
 fn filter() -> Result<ScmpFilterContext, SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Errno(EPERM))?;
     filter.set_ctl_tsync(true)?;
     filter.set_ctl_optimize(2)?; // a binary tree: the list is long, and each call walks it
     let lists = [FILES, MEMORY, PROCESS, SIGNALS_AND_TIME, SOCKETS, RANDOM];
     for name in lists.iter().flat_map(|list| list.split_whitespace()) {
-        // Some names exist on one processor only.
+        // Some calls exist on only one architecture.
         if let Ok(call) = ScmpSyscall::from_name(name) {
             filter.add_rule(ScmpAction::Allow, call)?;
         }
@@ -197,10 +199,16 @@ fn filter() -> Result<ScmpFilterContext, SeccompError> {
         ("clone", &[threads]),
         ("mmap", &[masked(2, PROT_EXEC, 0)]),
         ("mprotect", &[masked(2, PROT_EXEC, 0)]),
-        ("prctl", &[masked(0, LOW, PR_SET_NAME)]),
-        ("socket", &FAMILIES.map(|family| masked(0, LOW, family))),
-        ("ioctl", &REQUESTS.map(|request| masked(1, LOW, request))),
-        ("socketpair", &[masked(0, LOW, FAMILIES[0])]),
+        ("prctl", &[masked(0, LOW_32_BITS, PR_SET_NAME)]),
+        (
+            "socket",
+            &SOCKET_FAMILIES.map(|family| masked(0, LOW_32_BITS, family)),
+        ),
+        (
+            "ioctl",
+            &IOCTL_REQUESTS.map(|request| masked(1, LOW_32_BITS, request)),
+        ),
+        ("socketpair", &[masked(0, LOW_32_BITS, SOCKET_FAMILIES[0])]),
     ];
     for (name, alternatives) in bounded {
         let call = ScmpSyscall::from_name(name)?;
@@ -208,17 +216,17 @@ fn filter() -> Result<ScmpFilterContext, SeccompError> {
             filter.add_rule_conditional(ScmpAction::Allow, call, &[*comparison])?;
         }
     }
-    pretend_old(&mut filter)?;
+    add_enosys_rules(&mut filter)?;
     Ok(filter)
 }
 
 /// The kernel reads 32 bits of these arguments.
-const LOW: u64 = 0xffff_ffff;
+const LOW_32_BITS: u64 = 0xffff_ffff;
 const ENOSYS: i32 = rustix::io::Errno::NOSYS.raw_os_error();
 const EPERM: i32 = rustix::io::Errno::PERM.raw_os_error();
 
-fn pretend_old(filter: &mut ScmpFilterContext) -> Result<(), SeccompError> {
-    for call in (0..NUMBERS).map(ScmpSyscall::from) {
+fn add_enosys_rules(filter: &mut ScmpFilterContext) -> Result<(), SeccompError> {
+    for call in (0..SYSCALL_NUMBER_LIMIT).map(ScmpSyscall::from) {
         // clone3 keeps its flags in memory, where no filter sees them; on ENOSYS a C library uses clone.
         if call.get_name().is_ok_and(|name| name != "clone3") {
             continue;
@@ -238,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs an ignored test of this file in a process of its own: confinement has no way back.
+    /// Runs an ignored test of this file in a child process, because confinement is irreversible.
     fn in_child(test: &str) {
         let program = std::env::current_exe().expect("this program");
         let done = Command::new(program)
@@ -257,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn a_confined_manager_works_and_can_do_nothing_else() {
+    fn confined_manager_works_without_privileges() {
         in_child("confined_manager");
     }
 
     #[test]
-    fn a_confined_proxy_keeps_one_capability_at_most() {
+    fn confined_proxy_keeps_at_most_one_capability() {
         in_child("confined_proxy");
     }
 
@@ -270,10 +278,10 @@ mod tests {
     #[ignore = "runs in a child of its own"]
     fn confined_manager() {
         harden().expect("hardened");
-        confine(Program::Manager).expect("confined");
+        confine(DaemonKind::Manager).expect("confined");
         assert!(capabilities(None).expect("sets").permitted.is_empty());
-        works();
-        refuses();
+        assert_runtime_works();
+        assert_privileged_calls_fail();
     }
 
     #[test]
@@ -281,20 +289,21 @@ mod tests {
     fn confined_proxy() {
         let had = capabilities(None).expect("sets").permitted & CapabilitySet::NET_BIND_SERVICE;
         harden().expect("hardened");
-        confine(Program::Proxy).expect("confined");
+        confine(DaemonKind::Proxy).expect("confined");
         let sets = capabilities(None).expect("sets");
         assert_eq!((sets.permitted, sets.effective), (had, had));
         assert!(sets.inheritable.is_empty());
-        works();
-        refuses();
+        assert_runtime_works();
+        assert_privileged_calls_fail();
     }
 
-    /// What the kernel does with calls that have no safe wrapper, or that it would refuse without the filter too.
+    /// Interprets the filter for calls that have no safe wrapper, or that the kernel would deny even without
+    /// it.
     #[test]
-    fn the_filter_refuses_what_the_programs_have_no_business_with() {
+    fn filter_denies_unneeded_syscalls() {
         const ALLOW: u32 = 0x7fff_0000;
         let program = program();
-        let refuse = |errno: i32| 0x0005_0000 | u32::try_from(errno).expect("positive");
+        let deny = |errno: i32| 0x0005_0000 | u32::try_from(errno).expect("positive");
         for name in "ptrace bpf keyctl add_key request_key setns unshare mount umount2 pivot_root chroot kexec_load
             kexec_file_load init_module finit_module delete_module execve execveat fork vfork kill tkill pidfd_open
             pidfd_getfd pidfd_send_signal process_vm_readv process_vm_writev perf_event_open userfaultfd
@@ -304,8 +313,8 @@ mod tests {
         {
             let call = ScmpSyscall::from_name(name).expect(name);
             if i32::from(call) >= 0 {
-                // This processor has it.
-                assert_eq!(run(&program, call, &[0; 6]), refuse(EPERM), "{name}");
+                // This architecture has the call.
+                assert_eq!(run(&program, call, &[0; 6]), deny(EPERM), "{name}");
             }
         }
         for (name, arguments, allowed) in [
@@ -326,22 +335,22 @@ mod tests {
             ("ioctl", [0, 0x5421, 0, 0, 0, 0], true),
             ("ioctl", [0, 0x5412, 0, 0, 0, 0], false), // typing into a terminal
         ] {
-            let call = ScmpSyscall::from_name(name).expect("a call of every processor");
-            let expected = if allowed { ALLOW } else { refuse(EPERM) };
+            let call = ScmpSyscall::from_name(name).expect("a call of every architecture");
+            let expected = if allowed { ALLOW } else { deny(EPERM) };
             assert_eq!(run(&program, call, &arguments), expected, "{name} {arguments:x?}");
         }
         for call in [
             ScmpSyscall::from_name("clone3").expect("a call"),
-            ScmpSyscall::from(NUMBERS - 1),
+            ScmpSyscall::from(SYSCALL_NUMBER_LIMIT - 1),
         ] {
-            assert_eq!(run(&program, call, &[0; 6]), refuse(ENOSYS), "{call}");
+            assert_eq!(run(&program, call, &[0; 6]), deny(ENOSYS), "{call}");
         }
     }
 
     /// One instruction of classic BPF: operation, jumps, operand.
     type Instruction = (u16, u8, u8, u32);
 
-    /// The filter as the kernel gets it (struct sock_filter).
+    /// Returns the compiled filter (`struct sock_filter`).
     fn program() -> Vec<Instruction> {
         use std::io::{Read as _, Seek as _};
         let mut file = tempfile::tempfile().expect("a file");
@@ -356,7 +365,7 @@ mod tests {
         instructions.iter().map(read).collect()
     }
 
-    /// What the program answers (seccomp(2)) to a call of this machine's own kind.
+    /// Returns the filter's action (seccomp(2)) for a call on the native architecture.
     fn run(program: &[Instruction], call: ScmpSyscall, arguments: &[u64; 6]) -> u32 {
         // struct seccomp_data: number, architecture, instruction pointer, arguments.
         let mut data = Vec::from(i32::from(call).to_ne_bytes());
@@ -390,15 +399,15 @@ mod tests {
         }
     }
 
-    /// Threads, timers, files, names and TCP on a runtime as the programs use it.
-    fn works() {
+    /// Checks that threads, timers, files, DNS and TCP work on a runtime like the daemons'.
+    fn assert_runtime_works() {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build();
         runtime.expect("a runtime").block_on(async {
-            let folder = tempfile::tempdir().expect("a folder");
-            let path = folder.path().join("file");
+            let directory = tempfile::tempdir().expect("a directory");
+            let path = directory.path().join("file");
             tokio::fs::write(&path, "x").await.expect("written");
             tokio::fs::rename(&path, path.with_extension("new"))
                 .await
@@ -422,16 +431,14 @@ mod tests {
         });
     }
 
-    fn refuses() {
+    fn assert_privileged_calls_fail() {
         use nix::errno::Errno;
         use nix::sched::{CloneFlags, setns, unshare};
         use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
-        let denied = Command::new("/bin/true")
-            .spawn()
-            .expect_err("no program is executed");
+        let denied = Command::new("/bin/true").spawn().expect_err("exec is denied");
         assert_eq!(denied.raw_os_error(), Some(EPERM), "{denied}");
         assert_eq!(unshare(CloneFlags::CLONE_NEWUSER), Err(Errno::EPERM));
-        let no_namespace = tempfile::tempfile().expect("a file"); // the kernel itself would say EINVAL
+        let no_namespace = tempfile::tempfile().expect("a file"); // without the filter, this fails with EINVAL
         assert_eq!(setns(no_namespace, CloneFlags::empty()), Err(Errno::EPERM));
         let mounted = nix::mount::mount(
             Some("none"),

@@ -1,8 +1,8 @@
 //! The recovery key, which decrypts a cluster's backups after its managers are lost.
 //!
-//! The cluster knows the public half alone, so that neither a manager nor whoever finds a backup can open one. The private
-//! half is a line of text in a file of the operators'. It ends with four bytes of its own hash: a copy from paper that is
-//! mistyped is told from another key.
+//! The cluster has only the public key, so neither a manager nor anyone who obtains a backup can decrypt it.
+//! Operators keep the private key as a line of text in a file. It ends with a 4-byte checksum, which
+//! distinguishes a typo from a different key.
 
 use std::fmt;
 
@@ -15,20 +15,20 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::seam::{Entropy, EntropyError};
-use crate::{Unswapped, key_text};
+use crate::{LockedMemory, key_text};
 
 pub(crate) type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 pub(crate) type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
 
-/// Bytes of either half.
+/// Size of the public and of the private key.
 pub const RECOVERY_KEY_BYTES: usize = 32;
-/// Bytes of a recovery key's file; the line itself has 80.
+/// Maximum size of a recovery key file. The key's line has 80 bytes.
 pub const RECOVERY_FILE_BYTES: usize = 1_024;
 
 const PREFIX: &str = "BULKHEAD-RECOVERY-1-";
 
-/// The private half; wiped when dropped, never printed.
-pub struct RecoveryKey(Unswapped<[u8; RECOVERY_KEY_BYTES]>);
+/// The private recovery key. It is zeroized on drop and never printed.
+pub struct RecoveryKey(LockedMemory<[u8; RECOVERY_KEY_BYTES]>);
 
 impl fmt::Debug for RecoveryKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,70 +36,73 @@ impl fmt::Debug for RecoveryKey {
     }
 }
 
-/// What is no recovery key.
+/// An error from parsing a recovery key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryKeyError {
-    /// It does not begin as one.
-    #[error("a recovery key reads {PREFIX}<58 characters>, this does not")]
-    Shape,
-    /// A character is wrong.
+    /// The text has the wrong format.
+    #[error("invalid recovery key: expected {PREFIX}<58 characters>")]
+    Format,
+    /// The checksum is wrong.
     #[error("this recovery key is mistyped or truncated: its checksum is wrong")]
-    Check,
-    /// Another length, on the wire.
-    #[error("a recovery key has {RECOVERY_KEY_BYTES} bytes")]
+    Checksum,
+    /// The key in a request has the wrong length.
+    #[error("a recovery key must have {RECOVERY_KEY_BYTES} bytes")]
     Length,
 }
 
 impl RecoveryKey {
-    /// A new key.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// Where the system gives no random bytes.
+    /// Fails if `entropy` fails.
     pub fn generate(entropy: &dyn Entropy) -> Result<Self, EntropyError> {
-        Ok(Self(Unswapped::filled(|bytes| entropy.fill(bytes))?))
+        Ok(Self(LockedMemory::try_fill(|bytes| entropy.fill(bytes))?))
     }
 
     /// Reads a key from a request.
     ///
     /// # Errors
-    /// Where it has another length.
+    /// Fails if the length is wrong.
     pub fn from_wire(bytes: &[u8]) -> Result<Self, RecoveryKeyError> {
-        Unswapped::copied(bytes).map(Self).ok_or(RecoveryKeyError::Length)
+        LockedMemory::from_slice(bytes)
+            .map(Self)
+            .ok_or(RecoveryKeyError::Length)
     }
 
-    /// The key itself, for the one request that says it.
+    /// Returns the raw key, for the one request that sends it.
     pub fn expose(&self) -> &[u8; RECOVERY_KEY_BYTES] {
         &self.0
     }
 
-    /// The key as it is kept in a file. Not `Display`, so that no format string prints it by chance.
+    /// Returns the text form for a key file. This is not `Display`, so that the key is never formatted by
+    /// accident.
     pub fn to_text(&self) -> Zeroizing<String> {
-        key_text::write(PREFIX, &self.0, check(&self.0))
+        key_text::write(PREFIX, &self.0, checksum_hasher(&self.0))
     }
 
-    /// Reads the content of a key's file: one line is the key, those that begin with `#` say something about it.
+    /// Parses a key file: one line with the key, and optional comment lines that start with `#`.
     ///
     /// # Errors
-    /// [`RecoveryKeyError`]. What was read is not repeated: it may hold most of a real one.
+    /// [`RecoveryKeyError`], which omits the input because it may contain most of a real key.
     pub fn parse(text: &str) -> Result<Self, RecoveryKeyError> {
         let mut lines = text
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'));
         let (Some(line), None) = (lines.next(), lines.next()) else {
-            return Err(RecoveryKeyError::Shape);
+            return Err(RecoveryKeyError::Format);
         };
-        let encoded = line.strip_prefix(PREFIX).ok_or(RecoveryKeyError::Shape)?;
-        let key = key_text::read(encoded, check);
-        key.map(Self).ok_or(RecoveryKeyError::Check)
+        let encoded = line.strip_prefix(PREFIX).ok_or(RecoveryKeyError::Format)?;
+        let key = key_text::read(encoded, checksum_hasher);
+        key.map(Self).ok_or(RecoveryKeyError::Checksum)
     }
 
-    /// The public half.
+    /// Returns the public key.
     pub fn public(&self) -> [u8; RECOVERY_KEY_BYTES] {
         X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()
     }
 
-    /// How people tell keys apart.
+    /// Returns the fingerprint of the public key.
     pub fn fingerprint(&self) -> String {
         fingerprint(&self.public())
     }
@@ -109,20 +112,21 @@ impl RecoveryKey {
     }
 }
 
-fn check(key: &[u8; RECOVERY_KEY_BYTES]) -> Sha256 {
+fn checksum_hasher(key: &[u8; RECOVERY_KEY_BYTES]) -> Sha256 {
     Sha256::new()
         .chain_update(b"bulkhead recovery key check")
         .chain_update(key)
 }
 
-/// How people tell public halves apart: the first 80 bits of the SHA-256.
+/// Returns the fingerprint of a public key: the first 80 bits of its SHA-256.
 pub fn fingerprint(public: &[u8]) -> String {
     base32_lower().encode(&Sha256::digest(public)[..10])
 }
 
-/// Whether these bytes are a public half that something can be sealed to.
-pub fn is_public(bytes: &[u8]) -> bool {
-    // Points of small order seal to everybody; HPKE refuses them when it seals, so it is asked now.
+/// Returns whether `bytes` is a public key that is safe to encrypt to.
+pub fn is_valid_public_key(bytes: &[u8]) -> bool {
+    // Anyone could decrypt data encrypted to a small-order point. HPKE rejects those on encapsulation, so try
+    // one now.
     PublicKey::from_bytes(bytes).is_ok_and(|key| {
         let mut nothing = StdRng::from_seed([0; 32]);
         X25519HkdfSha256::encap(&key, None, &mut nothing).is_ok()
@@ -135,11 +139,11 @@ mod tests {
     use crate::seam::SystemEntropy;
 
     fn key(n: u8) -> RecoveryKey {
-        RecoveryKey(Unswapped::new([n; RECOVERY_KEY_BYTES]))
+        RecoveryKey(LockedMemory::new([n; RECOVERY_KEY_BYTES]))
     }
 
     #[test]
-    fn a_key_reads_back_from_its_file_and_a_mistyped_one_does_not() {
+    fn key_round_trips_and_typos_are_detected() {
         let key = RecoveryKey::generate(&SystemEntropy).expect("random");
         let text = key.to_text();
         let file = format!("# opens backups\n\n  {}  \n", text.as_str());
@@ -150,7 +154,7 @@ mod tests {
             let mistyped = String::from_utf8(mistyped).expect("letters");
             assert_eq!(
                 RecoveryKey::parse(&mistyped).map(drop),
-                Err(RecoveryKeyError::Check),
+                Err(RecoveryKeyError::Checksum),
                 "{at}"
             );
             assert!(RecoveryKey::parse(&text[..at]).is_err(), "cut at {at}");
@@ -159,14 +163,14 @@ mod tests {
         for none in ["", "# nothing", "BULKHEAD-1-abc", &twice] {
             assert_eq!(
                 RecoveryKey::parse(none).map(drop),
-                Err(RecoveryKeyError::Shape),
+                Err(RecoveryKeyError::Format),
                 "{none}"
             );
         }
     }
 
     #[test]
-    fn a_key_does_not_print_and_has_a_fingerprint() {
+    fn debug_shows_only_fingerprint() {
         let printed = format!("{:?}", key(7));
         assert!(printed.contains(&fingerprint(&key(7).public())), "{printed}");
         assert!(!key(7).to_text().contains(&printed) && !printed.contains("BULKHEAD"));
@@ -174,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn what_seals_to_everybody_is_no_public_half() {
-        assert!(is_public(&key(1).public()));
+    fn small_order_or_short_public_key_is_rejected() {
+        assert!(is_valid_public_key(&key(1).public()));
         for bad in [vec![0; 32], vec![1; 31], Vec::new()] {
-            assert!(!is_public(&bad), "{bad:?}");
+            assert!(!is_valid_public_key(&bad), "{bad:?}");
         }
     }
 }

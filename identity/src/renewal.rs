@@ -1,16 +1,16 @@
-//! When a node asks for its next certificate.
+//! The schedule of certificate renewal.
 
-/// The time to renew a certificate, milliseconds since 1970: between 50 % and 80 % of its validity.
+/// Returns when to renew a certificate, in milliseconds since 1970: between 50% and 80% of its validity.
 ///
-/// `jitter` is any random number, drawn once for each certificate: nodes that joined together then do not renew
-/// together. Below 50 % nodes would ask more often than it helps; above 80 % an outage of the managers could outlast
-/// what is left.
+/// `jitter` is a random number, chosen once per certificate, so that nodes that joined together do not renew
+/// together. Renewing before 50% would add load for no benefit; after 80%, a manager outage could outlast the
+/// certificate.
 pub fn due_at(not_before_ms: i64, not_after_ms: i64, jitter: u64) -> i64 {
     let validity = i128::from(not_after_ms) - i128::from(not_before_ms);
     let spread = (validity * 3 / 10).max(0);
     let extra = spread * i128::from(jitter) / i128::from(u64::MAX);
     let due = i128::from(not_before_ms) + validity / 2 + extra;
-    i64::try_from(due).unwrap_or(not_after_ms) // cannot be: it lies between two i64
+    i64::try_from(due).unwrap_or(not_after_ms) // unreachable: it lies between two i64 values
 }
 
 #[cfg(test)]
@@ -28,7 +28,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_never_leaves_the_validity(from in any::<i64>(), length in 10..i64::MAX, jitter in any::<u64>()) {
+        fn renewal_time_is_within_validity(from in any::<i64>(), length in 10..i64::MAX, jitter in any::<u64>()) {
             let to = from.saturating_add(length);
             prop_assume!(to > from);
             let due = due_at(from, to, jitter);

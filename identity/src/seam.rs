@@ -1,25 +1,27 @@
-//! The clock and entropy seams: the only places where a program asks the machine for time or random bytes.
+//! The clock and entropy interfaces: the only code that gets the time or random bytes from the system.
 //!
-//! Whatever decides receives these as traits, so that a simulation can drive both from one seed.
+//! Decision logic receives them as injected dependencies, so that a simulation can drive both from one seed.
 
 use std::fmt;
 use std::time::{Duration, Instant, SystemTime};
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-/// Time, in the two kinds that must not be confused.
+/// A source of wall-clock and monotonic time.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Milliseconds since 1970, UTC. It may jump either way: for expiry and for people, never for intervals.
+    /// Returns milliseconds since 1970, UTC. It can jump in either direction, so use it for expiry and
+    /// display, never for intervals.
     fn wall_millis(&self) -> u64;
-    /// The same as the cluster's state writes times.
+    /// Returns the wall-clock time as an `i64`, as the cluster's state stores it.
     fn now_ms(&self) -> i64 {
         i64::try_from(self.wall_millis()).unwrap_or(i64::MAX)
     }
-    /// Time since a start of the clock's own choosing; never goes back. For intervals; means nothing elsewhere.
+    /// Returns the time since an arbitrary origin. It never decreases and is only meaningful for intervals on
+    /// this clock.
     fn monotonic(&self) -> Duration;
 }
 
-/// Random bytes fit for keys and nonces.
+/// A source of cryptographically secure random bytes.
 pub trait Entropy: fmt::Debug + Send + Sync + 'static {
     /// Fills the buffer.
     ///
@@ -28,12 +30,12 @@ pub trait Entropy: fmt::Debug + Send + Sync + 'static {
     fn fill(&self, buffer: &mut [u8]) -> Result<(), EntropyError>;
 }
 
-/// The system gave no random bytes.
+/// A failure of the system's random number generator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the system gave no random bytes; check that the getrandom system call is allowed")]
+#[error("the system's random number generator failed; check that the getrandom system call is allowed")]
 pub struct EntropyError;
 
-/// Random bytes, as many as are asked for.
+/// Returns `N` random bytes.
 ///
 /// # Errors
 /// [`EntropyError`].
@@ -43,7 +45,7 @@ pub fn random<const N: usize>(entropy: &dyn Entropy) -> Result<[u8; N], EntropyE
     Ok(bytes)
 }
 
-/// A length of time as the cluster's state writes it.
+/// Converts a duration to milliseconds, as the cluster's state stores it.
 pub fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
@@ -56,7 +58,7 @@ pub struct SystemClock {
 
 impl SystemClock {
     /// A clock whose monotonic time starts now.
-    #[expect(clippy::disallowed_methods, reason = "this is the clock seam")]
+    #[expect(clippy::disallowed_methods, reason = "this is the system clock")]
     pub fn start() -> Self {
         Self {
             start: Instant::now(),
@@ -65,14 +67,14 @@ impl SystemClock {
 }
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "this is the clock seam")]
+    #[expect(clippy::disallowed_methods, reason = "this is the system clock")]
     fn wall_millis(&self) -> u64 {
         #[cfg(feature = "simulated")]
         if let Some(world) = crate::simulated::world() {
             return world.wall_millis();
         }
-        // A clock set before 1970 reads as 1970: everything then looks unexpired, and the managers' comparison of
-        // their clocks keeps such a one from leading.
+        // A clock set before 1970 reads as 1970. Everything then looks unexpired, but the clock skew check
+        // keeps such a manager from leading.
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
@@ -95,15 +97,15 @@ impl Entropy for SystemEntropy {
             world.fill(buffer);
             return Ok(());
         }
-        SystemRandom::new().fill(buffer).map_err(|_| EntropyError) // ring's error says no more
+        SystemRandom::new().fill(buffer).map_err(|_| EntropyError) // ring's error has no details
     }
 }
 
-/// Runs what blocks, like the reading of a file, beside the runtime's own threads; in a simulation at once, since the order
-/// of its events must not depend on threads.
+/// Runs blocking work, such as file I/O, on the blocking thread pool. A simulation runs it inline, because
+/// its event order must not depend on threads.
 ///
 /// # Errors
-/// Where it panicked, or the runtime shuts down.
+/// Fails if `work` panics or the runtime shuts down.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wall_clock_counts_milliseconds() {
+    fn wall_clock_counts_milliseconds() {
         let millis = SystemClock::start().wall_millis();
         assert!(
             (1_600_000_000_000..100_000_000_000_000).contains(&millis),

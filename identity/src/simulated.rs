@@ -1,9 +1,9 @@
-//! Lets a simulation replace the system for its own thread: code on that thread then connects, listens, reads the time, draws
-//! random bytes and makes keys in the simulation's [`World`].
+//! Lets a simulation replace the operating system for its own thread. Code on that thread then uses the
+//! simulation's [`World`] for connections, listeners, time, random bytes and keys.
 //!
-//! It covers what is not passed as a parameter: sockets, TLS, keys and the random source. What is passed as one, like a program's
-//! clock, the simulation passes itself. No program turns on the feature that compiles this module. The random bytes that TLS
-//! itself draws still come from the system.
+//! This covers the dependencies that are not passed as parameters: sockets, TLS, keys and the random source.
+//! The simulation injects the others, such as a daemon's clock, itself. No production binary enables this
+//! module's feature. TLS still gets its own random bytes from the system.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 
 pub use crate::net::{Accept, Io};
 
-/// What a simulation puts in the system's place.
+/// A simulated operating system.
 pub trait World {
-    /// Listens at `IP:PORT`, as whichever machine runs now.
+    /// Listens at `IP:PORT` on the currently running machine.
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn Accept>>>;
-    /// Connects, as whichever machine runs now.
+    /// Connects from the currently running machine.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
     /// Listens on a local socket.
     fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn Io>>>;
@@ -28,10 +28,10 @@ pub trait World {
     fn connect_local(&self, path: &Path) -> io::Result<Box<dyn Io>>;
     /// Milliseconds since 1970.
     fn wall_millis(&self) -> u64;
-    /// Random bytes, which need not be fit for keys.
+    /// Fills `buffer` with random bytes, which need not be cryptographically secure.
     fn fill(&self, buffer: &mut [u8]);
-    /// The next private key, PKCS#8; one that nobody knows where there is none. What follows from keys, like the ids of nodes,
-    /// is then the simulation's to say.
+    /// Returns the next private key in PKCS#8, or `None` to generate a random one. This lets the simulation
+    /// control values derived from keys, such as node ids.
     fn key(&self) -> Option<Vec<u8>>;
 }
 
@@ -39,24 +39,24 @@ thread_local! {
     static WORLD: RefCell<Option<Rc<dyn World>>> = const { RefCell::new(None) };
 }
 
-/// Takes the world down again when it is dropped.
+/// A guard that uninstalls the world on drop.
 #[derive(Debug)]
-#[must_use = "the world is taken down when this is dropped"]
-pub struct Up(());
+#[must_use = "the world is uninstalled when this is dropped"]
+pub struct WorldGuard(());
 
-/// Puts a world up for this thread.
-pub fn put_up(world: Rc<dyn World>) -> Up {
+/// Installs a world for this thread.
+pub fn install(world: Rc<dyn World>) -> WorldGuard {
     WORLD.set(Some(world));
-    Up(())
+    WorldGuard(())
 }
 
-impl Drop for Up {
+impl Drop for WorldGuard {
     fn drop(&mut self) {
         WORLD.take();
     }
 }
 
-/// The world of this thread, if one is up.
+/// Returns this thread's world, if one is installed.
 pub(crate) fn world() -> Option<Rc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }

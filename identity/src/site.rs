@@ -1,5 +1,5 @@
-//! Certificates of web sites, with which the proxy terminates TLS for clients outside of the cluster. They come from an operator's
-//! secret, not from the cluster's certificate authority.
+//! Ingress certificates, with which the proxy terminates TLS for external clients. They come from an
+//! operator's secret, not from the cluster's CA.
 
 use crate::tls::server_builder;
 use rustls::ServerConfig;
@@ -8,76 +8,79 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::sync::Arc;
 
-/// A certificate, its issuers' but for the root's, and its key.
+/// A certificate with its intermediates and private key.
 #[derive(Clone)]
-pub struct Site {
+pub struct IngressCertificate {
     config: Arc<ServerConfig>,
-    /// To tell one from another.
+    /// The source text, used for equality.
     pem: Vec<u8>,
 }
 
-/// Why a secret is no site's certificate.
+/// An error from parsing a secret as an ingress certificate.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum SiteError {
+pub enum IngressCertificateError {
     /// It has no certificate in PEM (RFC 7468).
     #[error(
-        "it has no certificate in PEM; put the certificate, those of its issuers and its key into it, one after the other"
+        "it has no certificate in PEM format; concatenate the certificate, its intermediates and its \
+         private key"
     )]
     NoCertificate,
     /// It has no key in PEM, or an encrypted one.
-    #[error("it has no private key in PEM that is not encrypted; append that to the certificate")]
+    #[error("it has no private key in unencrypted PEM format; append the key to the certificate")]
     NoKey,
-    /// The key is another one's, or of a kind that is not supported.
-    #[error("its key does not match the first certificate, which has to be the site's own")]
-    Unfit(#[source] rustls::Error),
+    /// The key does not match the certificate, or its type is not supported.
+    #[error("its key does not match the first certificate, which must be the server certificate")]
+    KeyMismatch(#[source] rustls::Error),
 }
 
-impl Site {
-    /// Reads certificates and a key, in any order: the site's own certificate is the first one.
+impl IngressCertificate {
+    /// Parses certificates and a key, in any order. The first certificate must be the server's.
     ///
     /// # Errors
-    /// Where one of them is missing, or both do not fit.
-    pub fn from_pem(pem: &[u8]) -> Result<Self, SiteError> {
+    /// Fails if either is missing, or they do not match.
+    pub fn from_pem(pem: &[u8]) -> Result<Self, IngressCertificateError> {
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let certificates = certificates.ok().filter(|all| !all.is_empty());
-        let certificates = certificates.ok_or(SiteError::NoCertificate)?;
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| SiteError::NoKey)?;
+        let certificates = certificates.ok_or(IngressCertificateError::NoCertificate)?;
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| IngressCertificateError::NoKey)?;
         let config = server_builder()
             .with_no_client_auth()
             .with_single_cert(certificates, key);
         Ok(Self {
-            config: Arc::new(config.map_err(SiteError::Unfit)?),
+            config: Arc::new(config.map_err(IngressCertificateError::KeyMismatch)?),
             pem: pem.to_vec(),
         })
     }
 
-    /// Whether it was read from this.
-    pub fn is_of(&self, pem: &[u8]) -> bool {
+    /// Returns whether this was parsed from `pem`.
+    pub fn matches_pem(&self, pem: &[u8]) -> bool {
         self.pem == pem
     }
 
-    /// TLS 1.3 as this site, for a client that offers these protocols (ALPN, RFC 7301). The program hears what the client says, so the client's
-    /// word counts, but for HTTP: each server knows version 1.1. Who can do only another one, as gRPC's clients, calls a program that can.
+    /// Returns the TLS 1.3 configuration for a client that offers these ALPN protocols (RFC 7301). The
+    /// application receives the client's bytes unchanged, so the client's first choice is selected, unless it
+    /// offers HTTP/1.1, which every HTTP server supports. A client without HTTP/1.1, such as a gRPC client,
+    /// is assumed to connect to an application that speaks its protocol.
     pub fn config<'a>(&self, offered: impl Iterator<Item = &'a [u8]>) -> Arc<ServerConfig> {
         let mut offered = offered.map(<[u8]>::to_vec).peekable();
         let Some(first) = offered.peek().cloned() else {
             return self.config.clone();
         };
         let mut config = ServerConfig::clone(&self.config);
-        config.alpn_protocols = vec![offered.find(|it| it == b"http/1.1").unwrap_or(first)];
+        config.alpn_protocols = vec![offered.find(|protocol| protocol == b"http/1.1").unwrap_or(first)];
         Arc::new(config)
     }
 }
 
-impl PartialEq for Site {
+impl PartialEq for IngressCertificate {
     fn eq(&self, other: &Self) -> bool {
-        self.is_of(&other.pem)
+        self.matches_pem(&other.pem)
     }
 }
 
-impl fmt::Debug for Site {
+impl fmt::Debug for IngressCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Site(…)")
+        f.write_str("IngressCertificate(…)")
     }
 }
 
@@ -87,8 +90,8 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 
     #[test]
-    fn a_site_needs_a_certificate_and_the_key_of_it() {
-        let made = |name: &str| {
+    fn certificate_and_matching_key_are_required() {
+        let generate = |name: &str| {
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
             let about = CertificateParams::new([name.to_owned()]).expect("a name");
             (
@@ -96,16 +99,28 @@ mod tests {
                 key.serialize_pem(),
             )
         };
-        let (certificate, key) = made("shop.example.com");
-        let (_, other) = made("other.example.com");
-        let read = |text: String| Site::from_pem(text.as_bytes());
+        let (certificate, key) = generate("shop.example.com");
+        let (_, other) = generate("other.example.com");
+        let read = |text: String| IngressCertificate::from_pem(text.as_bytes());
         assert!(read(format!("{certificate}{key}")).is_ok());
         assert!(read(format!("{key}{certificate}")).is_ok());
-        assert_eq!(read(key.clone()).err(), Some(SiteError::NoCertificate));
-        assert_eq!(read(certificate.clone()).err(), Some(SiteError::NoKey));
-        assert_eq!(read("db-password".into()).err(), Some(SiteError::NoCertificate));
+        assert_eq!(
+            read(key.clone()).err(),
+            Some(IngressCertificateError::NoCertificate)
+        );
+        assert_eq!(
+            read(certificate.clone()).err(),
+            Some(IngressCertificateError::NoKey)
+        );
+        assert_eq!(
+            read("db-password".into()).err(),
+            Some(IngressCertificateError::NoCertificate)
+        );
         let unfit = read(format!("{certificate}{}", other));
-        assert!(matches!(unfit, Err(SiteError::Unfit(_))), "{unfit:?}");
+        assert!(
+            matches!(unfit, Err(IngressCertificateError::KeyMismatch(_))),
+            "{unfit:?}"
+        );
         let site = read(format!("{certificate}{key}")).expect("a site");
         for (offered, taken) in [
             (&["h2", "http/1.1"][..], &["http/1.1"][..]),
@@ -113,10 +128,13 @@ mod tests {
             (&["postgresql"], &["postgresql"]),
             (&[], &[]),
         ] {
-            let config = site.config(offered.iter().map(|it| it.as_bytes()));
-            let taken: Vec<_> = taken.iter().map(|it| it.as_bytes().to_vec()).collect();
+            let config = site.config(offered.iter().map(|protocol| protocol.as_bytes()));
+            let taken: Vec<_> = taken
+                .iter()
+                .map(|protocol| protocol.as_bytes().to_vec())
+                .collect();
             assert_eq!(config.alpn_protocols, taken);
         }
-        assert_eq!(format!("{site:?}"), "Site(…)");
+        assert_eq!(format!("{site:?}"), "IngressCertificate(…)");
     }
 }

@@ -1,11 +1,12 @@
-//! How a node that knows only an older key of a manager recognises that manager's new key.
+//! Key rollover: how a node that pinned an older key of a manager recognizes the manager's new key.
 //!
-//! A node that was off while the managers renewed knows only their old keys. So whenever a manager takes a new key, the old key
-//! signs a note that names the new one, and the manager shows these notes in every handshake, beside its certificate. A note is a
-//! self-signed certificate of the old key whose subject is the id of the next key.
+//! A node that was offline while the managers renewed knows only their old keys. So whenever a manager
+//! changes its key, the old key signs a rollover note that names the new one, and the manager presents these
+//! notes with its certificate in the handshake. A note is a self-signed certificate of the old key whose
+//! subject is the id of the next key.
 //!
-//! Notes prove nothing about the cluster: whoever has an old key can write any note. They only pass the trust in a key on to its
-//! successor, so a key that is no longer trusted cannot make another one trusted.
+//! Notes prove nothing about the cluster, because anyone with an old key can write one. They only transfer
+//! trust from a key to its successor, so an untrusted key cannot make another key trusted.
 
 use bulkhead_proto::KeyId;
 use rcgen::{CertificateParams, DistinguishedName, DnType};
@@ -15,12 +16,13 @@ use x509_parser::oid_registry::OID_X509_COMMON_NAME;
 use crate::certificate::{attributes, parse};
 use crate::{Key, KeyError};
 
-/// Notes that a manager keeps: who knows only older keys of it joins again. With the usual certificates, of 90 days, these
-/// are more than two years; each costs a handshake between managers about 350 bytes.
-pub(crate) const NOTES: usize = 16;
+/// Number of notes that a manager keeps. A node that knows only older keys must join again. With the default
+/// 90-day certificates this covers more than two years; each note adds about 350 bytes to a handshake between
+/// managers.
+pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
 
-/// The note by which `old` names the key that follows it.
-pub(crate) fn note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
+/// Creates the note in which `old` names its successor.
+pub(crate) fn sign_note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params
@@ -30,40 +32,44 @@ pub(crate) fn note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
     Ok(note.der().to_vec())
 }
 
-/// Whether it is a note. All other certificates of a chain name a cluster.
+/// Returns whether `der` is a rollover note. All other certificates in a chain name a cluster.
 pub(crate) fn is_note(der: &[u8]) -> bool {
-    read(der).is_some()
+    parse_note(der).is_some()
 }
 
-/// The keys that a peer proved, newest first: `key`, and those before it of which each named the next. At most
-/// [`NOTES`] notes are looked at.
-pub(crate) fn lineage<'a>(key: KeyId, shown: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
-    let mut notes: Vec<Note> = shown.iter().filter_map(|der| read(der)).take(NOTES).collect();
+/// Returns the keys that a peer proved, newest first: `key` and its chain of predecessors. Considers at most
+/// [`MAX_ROLLOVER_NOTES`] notes.
+pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
+    let mut notes: Vec<RolloverNote> = presented
+        .iter()
+        .filter_map(|der| parse_note(der))
+        .take(MAX_ROLLOVER_NOTES)
+        .collect();
     let mut keys = vec![key];
     while let Some(newest) = keys.last().copied()
         && let Some(at) = notes.iter().position(|note| note.next == newest.to_string())
     {
         let note = notes.swap_remove(at);
-        // A note that its key did not sign is passed over; it was taken out, so the loop ends.
+        // Skip a note with an invalid signature. It has been removed, so the loop terminates.
         if parse(note.der).is_ok_and(|x509| x509.verify_signature(None).is_ok()) {
-            keys.push(note.by);
+            keys.push(note.signer);
         }
     }
     keys
 }
 
-struct Note<'a> {
+struct RolloverNote<'a> {
     der: &'a [u8],
-    by: KeyId,
+    signer: KeyId,
     next: String,
 }
 
-fn read(der: &[u8]) -> Option<Note<'_>> {
+fn parse_note(der: &[u8]) -> Option<RolloverNote<'_>> {
     let x509 = parse(der).ok()?;
     let [next] = attributes(x509.subject(), [OID_X509_COMMON_NAME])?;
-    Some(Note {
+    Some(RolloverNote {
         der,
-        by: KeyId::of_spki(x509.public_key().raw),
+        signer: KeyId::of_spki(x509.public_key().raw),
         next: next.to_owned(),
     })
 }
@@ -76,43 +82,46 @@ mod tests {
         std::array::from_fn(|_| Key::generate().expect("random"))
     }
 
-    fn shown(notes: &[(&Key, &Key)]) -> Vec<CertificateDer<'static>> {
-        let note = |(old, next): &(&Key, &Key)| note(old, next.key_id()).expect("signed").into();
+    fn signed_notes(notes: &[(&Key, &Key)]) -> Vec<CertificateDer<'static>> {
+        let note = |(old, next): &(&Key, &Key)| sign_note(old, next.key_id()).expect("signed").into();
         notes.iter().map(note).collect()
     }
 
     #[test]
-    fn a_key_leads_back_over_those_that_each_named_the_next() {
+    fn lineage_follows_chain_of_notes() {
         let [first, second, third, other] = keys();
         let ids = |keys: &[&Key]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
-        let all = shown(&[(&first, &second), (&second, &third)]);
-        assert_eq!(lineage(third.key_id(), &all), ids(&[&third, &second, &first]));
-        assert_eq!(lineage(second.key_id(), &all), ids(&[&second, &first]));
-        assert_eq!(lineage(other.key_id(), &all), ids(&[&other]));
-        assert_eq!(lineage(third.key_id(), &all[..1]), ids(&[&third]), "a gap");
+        let all = signed_notes(&[(&first, &second), (&second, &third)]);
+        assert_eq!(key_lineage(third.key_id(), &all), ids(&[&third, &second, &first]));
+        assert_eq!(key_lineage(second.key_id(), &all), ids(&[&second, &first]));
+        assert_eq!(key_lineage(other.key_id(), &all), ids(&[&other]));
+        assert_eq!(key_lineage(third.key_id(), &all[..1]), ids(&[&third]), "a gap");
     }
 
     #[test]
-    fn a_note_that_its_key_did_not_sign_leads_nowhere() {
+    fn forged_note_is_ignored() {
         let [old, next] = keys();
-        let mut forged = shown(&[(&old, &next)])[0].to_vec();
+        let mut forged = signed_notes(&[(&old, &next)])[0].to_vec();
         let last = forged.len() - 1;
         forged[last] ^= 1;
         assert!(is_note(&forged));
-        assert_eq!(lineage(next.key_id(), &[forged.into()]), [next.key_id()]);
+        assert_eq!(key_lineage(next.key_id(), &[forged.into()]), [next.key_id()]);
     }
 
     #[test]
-    fn keys_that_name_each_other_come_to_an_end() {
+    fn lineage_terminates_on_cycles_and_long_chains() {
         let [one, two] = keys();
-        let circle = shown(&[(&one, &two), (&two, &one)]);
+        let circle = signed_notes(&[(&one, &two), (&two, &one)]);
         assert_eq!(
-            lineage(one.key_id(), &circle),
+            key_lineage(one.key_id(), &circle),
             [one.key_id(), two.key_id(), one.key_id()]
         );
-        let keys = keys::<{ NOTES + 3 }>();
+        let keys = keys::<{ MAX_ROLLOVER_NOTES + 3 }>();
         let pairs: Vec<_> = keys.windows(2).map(|pair| (&pair[0], &pair[1])).collect();
-        let long = shown(&pairs[pairs.len() - NOTES..]);
-        assert_eq!(lineage(keys[NOTES + 2].key_id(), &long).len(), NOTES + 1);
+        let long = signed_notes(&pairs[pairs.len() - MAX_ROLLOVER_NOTES..]);
+        assert_eq!(
+            key_lineage(keys[MAX_ROLLOVER_NOTES + 2].key_id(), &long).len(),
+            MAX_ROLLOVER_NOTES + 1
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What the tests of this crate share: one authority, and credentials that it signed.
+//! Test fixtures: a CA and credentials issued by it.
 
 use bulkhead_proto::{ClusterId, NodeId, Role};
 

@@ -1,9 +1,9 @@
-//! The identity that a task shows to other tasks: a SPIFFE certificate (X.509-SVID) that is valid for an
+//! Workload identity: the SPIFFE certificate (X.509-SVID) that a task presents to other tasks, valid for an
 //! hour.
 //!
-//! It names a service and one of its tasks, and its issuer is no root of the cluster: no method of a manager accepts it, and no node's
-//! certificate passes here. The key is with the proxy of the node that runs the task; the task never sees it. What comes from outside by a published
-//! port has an identity as well, that of the worker where it entered.
+//! It names a service and one of its tasks. Its issuer is not a cluster root, so no manager RPC accepts it,
+//! and node certificates are not accepted here. The proxy on the task's node holds the key; the task never
+//! sees it. Ingress traffic from a published port has an identity too: that of the worker where it entered.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,59 +21,61 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::Key;
-use crate::certificate::CERTIFICATE_BYTES;
+use crate::certificate::MAX_CERTIFICATE_BYTES;
 use crate::seam::{Clock as _, SystemClock};
 use crate::tls::{finish_client, finish_server, provider, verifying_servers};
 
-/// The application protocol of calls between tasks (RFC 7301): HTTP/2.
+/// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";
-/// Issuers that count at once: one for each epoch of the key ring.
-pub const ISSUERS: usize = 16;
+/// Maximum number of issuers that are trusted at once: one per key ring epoch.
+pub const MAX_ISSUERS: usize = 16;
 
-/// Who calls a task, or is called, as the other end knows it.
+/// The SPIFFE identity of a client or server in the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Workload {
     /// The trust domain.
     pub cluster: ClusterId,
-    /// Who in it.
-    pub party: Party,
+    /// The identity within the trust domain.
+    pub path: WorkloadPath,
 }
 
-/// An end of a call.
+/// The path of a workload's SPIFFE id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Party {
+pub enum WorkloadPath {
     /// `spiffe://<cluster>/service/<service>/task/<task>`
     Task {
         /// The service's name.
         service: String,
-        /// Which of its tasks.
+        /// The task's id.
         task: TaskId,
     },
-    /// `spiffe://<cluster>/service/<service>`: a program of that service, which has the key itself. No node carries a call for it, so that a key
-    /// that got lost opens nothing there.
-    Program {
+    /// `spiffe://<cluster>/service/<service>`: an application that holds its own key, from the Workload API.
+    /// Proxies do not accept this identity, so a leaked key gives no access to the mesh.
+    Application {
         /// The service's name.
         service: String,
     },
-    /// `spiffe://<cluster>/ingress/<node>`: whoever called a published port at this worker. It calls, and is never called.
+    /// `spiffe://<cluster>/ingress/<node>`: external clients of a published port on this worker. It is only
+    /// ever a client.
     Ingress(NodeId),
 }
 
-/// A text or certificate that names none of them.
+/// An error from parsing or verifying a workload identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WorkloadError {
-    /// Another URI.
+    /// The URI is not a workload's SPIFFE id.
     #[error(
-        "an identity reads spiffe://<cluster>/service/<name>/task/<id>, /service/<name> or /ingress/<node>, this one does not"
+        "invalid workload identity: expected spiffe://<cluster>/service/<name>/task/<id>, /service/<name> \
+         or /ingress/<node>"
     )]
     Uri,
     /// Not X.509, too long, or without exactly one name, a URI (X509-SVID §2).
-    #[error("a task's certificate has one alternative name, a URI; this one does not")]
+    #[error("a task's certificate must have exactly one subject alternative name, which must be a URI")]
     Certificate,
-    /// No issuer of this cluster signed it, or its time is over.
-    #[error("no issuer of this cluster vouches for the certificate, or it has expired")]
+    /// No issuer of this cluster signed the certificate, or it has expired.
+    #[error("the certificate is not signed by an issuer of this cluster, or it has expired")]
     Untrusted,
-    /// Too many issuers, or one that is no certificate.
+    /// The list of issuers is invalid.
     #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]
     Issuers,
 }
@@ -81,10 +83,12 @@ pub enum WorkloadError {
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cluster = self.cluster;
-        match &self.party {
-            Party::Task { service, task } => write!(f, "spiffe://{cluster}/service/{service}/task/{task}"),
-            Party::Program { service } => write!(f, "spiffe://{cluster}/service/{service}"),
-            Party::Ingress(node) => write!(f, "spiffe://{cluster}/ingress/{node}"),
+        match &self.path {
+            WorkloadPath::Task { service, task } => {
+                write!(f, "spiffe://{cluster}/service/{service}/task/{task}")
+            }
+            WorkloadPath::Application { service } => write!(f, "spiffe://{cluster}/service/{service}"),
+            WorkloadPath::Ingress(node) => write!(f, "spiffe://{cluster}/ingress/{node}"),
         }
     }
 }
@@ -93,7 +97,7 @@ impl FromStr for Workload {
     type Err = WorkloadError;
 
     fn from_str(text: &str) -> Result<Self, WorkloadError> {
-        // One task has one name.
+        // Accept only the canonical form, so that each task has exactly one name.
         let read = parse(text).filter(|read| read.to_string() == text);
         read.ok_or(WorkloadError::Uri)
     }
@@ -101,61 +105,64 @@ impl FromStr for Workload {
 
 fn parse(text: &str) -> Option<Workload> {
     let (cluster, path) = text.strip_prefix("spiffe://")?.split_once('/')?;
-    let party = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
+    let workload_path = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
         ["service", "", ..] => return None,
-        ["service", service, "task", task] => Party::Task {
+        ["service", service, "task", task] => WorkloadPath::Task {
             service: service.to_owned(),
             task: task.parse().ok()?,
         },
-        ["service", service] => Party::Program {
+        ["service", service] => WorkloadPath::Application {
             service: service.to_owned(),
         },
-        ["ingress", node] => Party::Ingress(node.parse().ok()?),
+        ["ingress", node] => WorkloadPath::Ingress(node.parse().ok()?),
         _ => return None,
     };
     let cluster = cluster.parse().ok()?;
-    Some(Workload { cluster, party })
+    Some(Workload {
+        cluster,
+        path: workload_path,
+    })
 }
 
 impl Workload {
-    /// Whom a certificate names. Who signed it is for [`Issuers`] to say.
+    /// Returns the identity in a certificate. [`Issuers`] verifies the signature.
     ///
     /// # Errors
-    /// Where it names nobody.
-    pub fn of_certificate(der: &[u8]) -> Result<Self, WorkloadError> {
-        if der.len() > CERTIFICATE_BYTES {
+    /// Fails if the certificate has no valid workload identity.
+    pub fn from_certificate(der: &[u8]) -> Result<Self, WorkloadError> {
+        if der.len() > MAX_CERTIFICATE_BYTES {
             return Err(WorkloadError::Certificate);
         }
         let (rest, x509) = X509Certificate::from_der(der).map_err(|_| WorkloadError::Certificate)?;
-        // An extension that is there twice is an error here.
+        // A duplicate extension is an error here.
         let names = x509.subject_alternative_name().ok().flatten();
-        match (rest, names.map(|it| &it.value.general_names[..])) {
+        match (rest, names.map(|extension| &extension.value.general_names[..])) {
             ([], Some([GeneralName::URI(only)])) => only.parse(),
             _ => Err(WorkloadError::Certificate),
         }
     }
 
-    /// The task, where it is one.
+    /// Returns the task id, if this is a task's identity.
     fn task(&self) -> Option<TaskId> {
-        match &self.party {
-            Party::Task { task, .. } => Some(*task),
-            Party::Program { .. } | Party::Ingress(_) => None,
+        match &self.path {
+            WorkloadPath::Task { task, .. } => Some(*task),
+            WorkloadPath::Application { .. } | WorkloadPath::Ingress(_) => None,
         }
     }
 }
 
-/// How long a certificate is valid still, by this machine's clock; nothing for what is none.
-pub fn ends_in(der: &[u8]) -> Option<Duration> {
+/// Returns a certificate's remaining validity by this machine's clock, or `None` if it does not parse.
+pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
     let (_, x509) = X509Certificate::from_der(der).ok()?;
     let end = u64::try_from(x509.validity().not_after.timestamp()).ok()?;
     let now = Duration::from_millis(SystemClock::start().wall_millis());
     Some(Duration::from_secs(end).saturating_sub(now))
 }
 
-/// The key and certificate of a task, or of what enters by published ports.
+/// The key and certificate of a task or of a node's ingress.
 #[derive(Debug, Clone)]
 pub struct Svid {
-    /// Who it is.
+    /// The identity.
     pub workload: Workload,
     /// DER.
     pub certificate: Vec<u8>,
@@ -170,12 +177,12 @@ impl Svid {
     }
 }
 
-/// Who vouches for the tasks of a cluster.
+/// The trusted issuers of a cluster's workload certificates.
 #[derive(Debug, Clone)]
 pub struct Issuers(Arc<dyn ClientCertVerifier>);
 
 impl Issuers {
-    /// Reads their certificates, DER.
+    /// Parses the issuers' DER certificates.
     ///
     /// # Errors
     /// [`WorkloadError::Issuers`].
@@ -185,14 +192,15 @@ impl Issuers {
             let added = store.add(CertificateDer::from(der.to_vec()));
             added.map_err(|_| WorkloadError::Issuers)?;
         }
-        if store.len() > ISSUERS {
+        if store.len() > MAX_ISSUERS {
             return Err(WorkloadError::Issuers);
         }
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider()).build();
         clients.map(Self).map_err(|_| WorkloadError::Issuers)
     }
 
-    /// Whom a certificate proves. Tasks call and are called, so one question serves both ends.
+    /// Verifies a certificate and returns its identity. Tasks are both clients and servers, so one check
+    /// serves both sides.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -201,46 +209,47 @@ impl Issuers {
     ) -> Result<Workload, WorkloadError> {
         let verified = self.0.verify_client_cert(leaf, intermediates, now);
         verified.map_err(|_| WorkloadError::Untrusted)?;
-        Workload::of_certificate(leaf)
+        Workload::from_certificate(leaf)
     }
 }
 
-/// What a task is called with, which must be this one.
-pub fn client_config(caller: &Svid, issuers: &Issuers, called: TaskId) -> Arc<ClientConfig> {
+/// Returns the TLS configuration with which `client` connects to exactly the task `upstream`.
+pub fn client_config(client: &Svid, issuers: &Issuers, upstream: TaskId) -> Arc<ClientConfig> {
     let issuers = issuers.clone();
-    let cluster = caller.workload.cluster;
+    let cluster = client.workload.cluster;
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
         match issuers.verify(leaf, intermediates, now) {
-            Ok(found) if (found.cluster, found.task()) == (cluster, Some(called)) => Ok(()),
+            Ok(found) if (found.cluster, found.task()) == (cluster, Some(upstream)) => Ok(()),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }));
-    Arc::new(finish_client(builder, Some(caller.certified()), ALPN))
+    Arc::new(finish_client(builder, Some(client.certified()), ALPN))
 }
 
-/// By which name the caller asks for a task.
-pub fn server_name(called: TaskId) -> ServerName<'static> {
-    ServerName::try_from(format!("{called}.task")).expect("26 letters and digits are a DNS label")
+/// Returns the SNI name that selects a task.
+pub fn server_name(task: TaskId) -> ServerName<'static> {
+    ServerName::try_from(format!("{task}.task")).expect("26 letters and digits are a DNS label")
 }
 
-/// What the tasks of one node answer with. Who calls must have a certificate of the same issuers.
-pub fn server_config(tasks: &Tasks, issuers: &Issuers) -> Arc<ServerConfig> {
+/// Returns the TLS server configuration for a node's tasks. Clients must have a certificate from the same
+/// issuers.
+pub fn server_config(tasks: &TaskCertResolver, issuers: &Issuers) -> Arc<ServerConfig> {
     Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
 }
 
-/// The tasks of one node that can be called. Clones share them.
+/// The certificates of a node's tasks that accept connections. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Tasks(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
+pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
 
-impl Tasks {
-    /// These and no others.
+impl TaskCertResolver {
+    /// Replaces all certificates.
     pub fn set<'a>(&self, svids: impl Iterator<Item = &'a Svid>) {
         let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();
     }
 }
 
-impl ResolvesServerCert for Tasks {
+impl ResolvesServerCert for TaskCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let task = hello.server_name()?.strip_suffix(".task")?.parse().ok()?;
         let tasks = self.0.read().unwrap_or_else(PoisonError::into_inner);
@@ -251,10 +260,10 @@ impl ResolvesServerCert for Tasks {
 #[cfg(any(test, feature = "authority"))]
 pub use authority::Issuer;
 
-/// The issuing end, which managers have.
+/// Issuing of workload certificates, which only managers do.
 #[cfg(any(test, feature = "authority"))]
 mod authority {
-    use bulkhead_proto::limits::WORKLOAD_CERTIFICATE;
+    use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
     use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, PKCS_ED25519, SanType};
     use ring::hkdf::{HKDF_SHA256, Salt};
     use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -262,19 +271,19 @@ mod authority {
 
     use super::*;
     use crate::IssueError;
-    use crate::authority::{authority_params, params, serial, sign_leaf};
+    use crate::authority::{authority_params, base_params, generate_serial, sign_leaf};
     use crate::csr::PublicKey;
     use crate::seam::millis;
 
-    /// An Ed25519 key as PKCS#8 up to its 32 bytes (RFC 8410 §7).
-    const PKCS8: [u8; 16] = [
+    /// The PKCS#8 prefix of an Ed25519 key, before its 32 bytes (RFC 8410 §7).
+    const PKCS8_PREFIX: [u8; 16] = [
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
     ];
-    /// A clock may be behind that of the manager that signs.
-    const EARLIER_MS: i64 = 60_000;
+    /// Certificates are backdated, because a node's clock may be behind the signing manager's.
+    const BACKDATE_MS: i64 = 60_000;
 
-    /// Vouches for tasks. It follows from a secret that all managers have, so that each of them can sign without asking another, nothing
-    /// more has to be kept, and a new secret is a new issuer.
+    /// The CA for workload certificates. It is derived from a secret that all managers have, so each can sign
+    /// on its own, nothing extra is stored, and a new secret yields a new issuer.
     #[derive(Debug)] // rcgen prints no key
     pub struct Issuer {
         cluster: ClusterId,
@@ -283,25 +292,26 @@ mod authority {
     }
 
     impl Issuer {
-        /// The issuer of one epoch of a cluster's key ring.
+        /// Derives the issuer for one epoch of a cluster's key ring.
         ///
         /// # Errors
-        /// Where the certificate cannot be made.
+        /// Fails if the certificate cannot be created.
         pub fn derive(cluster: ClusterId, epoch: u32, secret: &[u8; 32]) -> Result<Self, IssueError> {
-            let mut pkcs8 = Zeroizing::new([0; PKCS8.len() + 32]);
-            pkcs8[..PKCS8.len()].copy_from_slice(&PKCS8);
+            let mut pkcs8 = Zeroizing::new([0; PKCS8_PREFIX.len() + 32]);
+            pkcs8[..PKCS8_PREFIX.len()].copy_from_slice(&PKCS8_PREFIX);
             let salt = Salt::new(HKDF_SHA256, b"bulkhead issuer of tasks 1");
             let info = [cluster.as_bytes().as_slice(), &epoch.to_be_bytes()];
             let extracted = salt.extract(secret);
             let expanded = extracted.expand(&info, HKDF_SHA256);
-            let filled = expanded.and_then(|key| key.fill(&mut pkcs8[PKCS8.len()..]));
+            let filled = expanded.and_then(|key| key.fill(&mut pkcs8[PKCS8_PREFIX.len()..]));
             filled.map_err(|_| IssueError::Key)?;
             let key = PrivatePkcs8KeyDer::from(pkcs8.as_slice());
             let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?;
-            // The same bytes at each manager: their times say nothing, and Ed25519 signs without chance.
+            // The certificate is identical on every manager: its times are fixed, and Ed25519 signatures are
+            // deterministic.
             let number = [&[1; 12][..], &epoch.to_be_bytes()].concat();
             let number = number.try_into().expect("16 bytes");
-            let validity = params(number, 0, i64::from(u32::MAX) * 1_000)?;
+            let validity = base_params(number, 0, i64::from(u32::MAX) * 1_000)?;
             let own = authority_params(validity, &cluster.to_string(), &format!("tasks {epoch}"), 0);
             let der = own.self_signed(&key)?.der().to_vec();
             let issuer = rcgen::Issuer::from_ca_cert_der(&CertificateDer::from(der.as_slice()), key)?;
@@ -313,10 +323,10 @@ mod authority {
             &self.der
         }
 
-        /// Vouches that a key is that of a workload, for [`WORKLOAD_CERTIFICATE`] from now on.
+        /// Issues a certificate for a workload's key, valid for [`WORKLOAD_CERTIFICATE_VALIDITY`] from now.
         ///
         /// # Errors
-        /// Where the time is out of range or the workload is of another cluster.
+        /// Fails if the time is out of range or the workload belongs to another cluster.
         pub fn issue(
             &self,
             workload: &Workload,
@@ -326,18 +336,18 @@ mod authority {
             if workload.cluster != self.cluster {
                 return Err(IssueError::Cluster(self.cluster));
             }
-            let from = now_ms.saturating_sub(EARLIER_MS).max(0);
-            let mut leaf = params(
-                serial()?,
+            let from = now_ms.saturating_sub(BACKDATE_MS).max(0);
+            let mut leaf = base_params(
+                generate_serial()?,
                 from,
-                now_ms.saturating_add(millis(WORKLOAD_CERTIFICATE)),
+                now_ms.saturating_add(millis(WORKLOAD_CERTIFICATE_VALIDITY)),
             )?;
             let name = &mut leaf.distinguished_name;
             name.push(DnType::OrganizationName, workload.cluster.to_string());
-            let id = match &workload.party {
-                Party::Task { task, .. } => task.to_string(),
-                Party::Program { service } => service.clone(),
-                Party::Ingress(node) => node.to_string(),
+            let id = match &workload.path {
+                WorkloadPath::Task { task, .. } => task.to_string(),
+                WorkloadPath::Application { service } => service.clone(),
+                WorkloadPath::Ingress(node) => node.to_string(),
             };
             name.push(DnType::CommonName, id);
             leaf.subject_alt_names = vec![SanType::URI(workload.to_string().try_into()?)];
@@ -357,13 +367,13 @@ mod tests {
     use crate::testing::{self, CLUSTER, HOUR_MS, now_ms};
 
     fn workload(service: &str, task: u8) -> Workload {
-        let party = Party::Task {
+        let party = WorkloadPath::Task {
             service: service.into(),
             task: TaskId::from_bytes([task; 16]),
         };
         Workload {
             cluster: CLUSTER,
-            party,
+            path: party,
         }
     }
 
@@ -381,37 +391,37 @@ mod tests {
         Issuer::derive(CLUSTER, epoch, &[7; 32]).expect("derived")
     }
 
-    /// Whom the called end sees, if both let the other in.
-    async fn call(caller: &Svid, called: &Svid, expected: u8, trusted: &Issuer) -> Option<Workload> {
+    /// Returns the client identity that the server sees, if the handshake succeeds on both sides.
+    async fn handshake(client: &Svid, server: &Svid, expected: u8, trusted: &Issuer) -> Option<Workload> {
         let issuers = Issuers::from_ders([trusted.der()]).expect("issuers");
         let expected = TaskId::from_bytes([expected; 16]);
-        let tasks = Tasks::default();
-        tasks.set([called].into_iter());
+        let tasks = TaskCertResolver::default();
+        tasks.set([server].into_iter());
         let acceptor = TlsAcceptor::from(server_config(&tasks, &issuers));
-        let connector = TlsConnector::from(client_config(caller, &issuers, expected));
+        let connector = TlsConnector::from(client_config(client, &issuers, expected));
         let (near, far) = tokio::io::duplex(1 << 16);
         let (near, far) = tokio::join!(
             connector.connect(server_name(expected), near),
             acceptor.accept(far)
         );
         let (_near, far) = (near.ok()?, far.ok()?);
-        let shown = far.get_ref().1.peer_certificates()?;
-        Workload::of_certificate(shown.first()?).ok()
+        let presented = far.get_ref().1.peer_certificates()?;
+        Workload::from_certificate(presented.first()?).ok()
     }
 
     #[test]
-    fn a_name_reads_back_and_nothing_else_is_one() {
+    fn spiffe_id_round_trips_and_malformed_is_rejected() {
         let name = workload("shop.web", 2);
         let text = name.to_string();
         assert_eq!(text.parse(), Ok(name));
         let entrance = Workload {
             cluster: CLUSTER,
-            party: Party::Ingress(NodeId::from_bytes([3; 16])),
+            path: WorkloadPath::Ingress(NodeId::from_bytes([3; 16])),
         };
         assert_eq!(entrance.to_string().parse(), Ok(entrance));
         let program = text.split("/task/").next().expect("a service");
         assert_eq!(
-            program.parse::<Workload>().map(|it| it.to_string()),
+            program.parse::<Workload>().map(|parsed| parsed.to_string()),
             Ok(program.to_owned())
         );
         for bad in [
@@ -427,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn all_managers_derive_one_issuer_and_another_epoch_is_another() {
+    fn issuer_is_deterministic_per_epoch_and_secret() {
         assert_eq!(issuer(1).der(), issuer(1).der());
         assert_ne!(issuer(1).der(), issuer(2).der());
         let other = Issuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");
@@ -435,17 +445,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_prove_themselves_to_each_other() {
+    async fn tasks_authenticate_each_other() {
         let (one, now) = (issuer(1), now_ms());
         let (web, api) = (
             svid(&one, workload("web", 1), now),
             svid(&one, workload("api", 2), now),
         );
-        assert_eq!(call(&web, &api, 2, &one).await, Some(web.workload.clone()));
+        assert_eq!(handshake(&web, &api, 2, &one).await, Some(web.workload.clone()));
 
         let another = workload("api", 3);
         assert_eq!(
-            call(&web, &api, 3, &one).await,
+            handshake(&web, &api, 3, &one).await,
             None,
             "another task of the service"
         );
@@ -454,17 +464,17 @@ mod tests {
             ..api.clone()
         };
         assert_eq!(
-            call(&web, &forged, 3, &one).await,
+            handshake(&web, &forged, 3, &one).await,
             None,
             "a task that shows another's certificate"
         );
         let outside = Workload {
             cluster: CLUSTER,
-            party: Party::Ingress(NodeId::from_bytes([2; 16])),
+            path: WorkloadPath::Ingress(NodeId::from_bytes([2; 16])),
         };
         let outside = svid(&one, outside, now);
         assert_eq!(
-            call(&outside, &api, 2, &one).await,
+            handshake(&outside, &api, 2, &one).await,
             Some(outside.workload.clone()),
             "a published port"
         );
@@ -473,18 +483,22 @@ mod tests {
             ..outside
         };
         assert_eq!(
-            call(&web, &posing, 2, &one).await,
+            handshake(&web, &posing, 2, &one).await,
             None,
             "a worker that poses as a task"
         );
         let expired = svid(&one, workload("web", 1), now - 2 * HOUR_MS);
-        assert_eq!(call(&expired, &api, 2, &one).await, None, "an hour is over");
+        assert_eq!(
+            handshake(&expired, &api, 2, &one).await,
+            None,
+            "an expired certificate"
+        );
         let former = svid(&issuer(2), workload("web", 1), now);
-        assert_eq!(call(&former, &api, 2, &one).await, None, "another issuer");
+        assert_eq!(handshake(&former, &api, 2, &one).await, None, "another issuer");
     }
 
     #[tokio::test]
-    async fn a_node_is_no_task_and_a_task_no_node() {
+    async fn node_and_task_certificates_are_not_interchangeable() {
         let (one, now) = (issuer(1), now_ms());
         let api = svid(&one, workload("api", 2), now);
         let authority = testing::authority();
@@ -494,7 +508,7 @@ mod tests {
             certificate: node.certificate.der().to_vec(),
             key: node.key.clone(),
         };
-        assert_eq!(call(&posing, &api, 2, &one).await, None);
+        assert_eq!(handshake(&posing, &api, 2, &one).await, None);
         let bundle = node.bundle.clone();
         let shown = CertificateDer::from(api.certificate.clone());
         assert!(bundle.verify_client(&shown, &[], UnixTime::now()).is_err());

@@ -1,49 +1,55 @@
-//! How long deciding takes as clusters grow. Prints one line of JSON, with one entry for each size.
+//! Measures how the leader's planning time scales with cluster size. Prints one line of JSON with one entry
+//! per size.
 //!
-//! `cargo bench -p bulkhead-manager --bench decide -- [NODES...]`. It is the leader's own agenda and the real state machine, in one
-//! thread and without Raft: each task reserves processor time and memory, is spread, and has three constraints.
-#![allow(clippy::unwrap_used, reason = "a measurement that cannot go on fails")]
-#![allow(clippy::disallowed_methods, reason = "it measures by the machine's clock")]
+//! Run with `cargo bench -p bulkhead-manager --bench decide -- [NODES...]`. It uses the leader's work queue
+//! and the real state machine, in one thread and without Raft. Each task reserves CPU and memory, is spread,
+//! and has three constraints.
+#![allow(clippy::unwrap_used, reason = "a benchmark should panic on failure")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark measures with the system clock"
+)]
 
 use std::time::{Duration, Instant};
 
-use bulkhead_manager::leader::{Agenda, pack};
+use bulkhead_manager::leader::{WorkQueue, pack};
 use bulkhead_manager::orchestrator::{Plan, Step, revision};
 use bulkhead_proto::{ServiceId, wire};
-use bulkhead_raft::state::{LEVEL, State};
+use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;
 use serde_json::{Value, json};
 
-/// As in the program.
+/// The same allocator as in the manager binary.
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
     zeroizing_alloc::ZeroAlloc(mimalloc::MiMalloc);
 
 const SIZES: [u32; 4] = [10, 100, 1_000, 5_000];
 const TASKS_PER_NODE: u32 = 20;
-/// Tasks for the rate of placements: as many at each size, so that nothing but the number of nodes differs.
-const RATED: u32 = 20_000;
+/// Number of tasks for measuring the placement rate. It is the same for each size, so that only the number of
+/// nodes varies.
+const RATE_TASKS: u32 = 20_000;
 const ROUNDS: usize = 11;
 const REPLICAS: u32 = 100;
 const NOW_MS: i64 = 1_000_000;
 
-/// A cluster and its leader's agenda, with the time that each took.
+/// A cluster state and its leader's work queue, with the time spent in each phase.
 #[derive(Default)]
 struct Cluster {
     state: State,
-    agenda: Agenda,
+    agenda: WorkQueue,
     services: u64,
-    /// Finding places, and how many.
+    /// Time spent placing tasks.
     placing: Duration,
     placed: usize,
-    /// All that the leader decides, what it keeps up to date for that included.
+    /// Total time spent planning, including cache updates.
     deciding: Duration,
-    /// Packing, encoding, and applying on one replica.
+    /// Time spent batching, encoding and applying on one replica.
     applying: Duration,
 }
 
 impl Cluster {
-    /// Nodes and the tasks on them, all of which were placed in the time that is noted.
+    /// Creates a cluster and places all of its tasks, recording the time taken.
     fn settled(nodes: u32, tasks: u32) -> Self {
         let mut cluster = Self::new(nodes);
         for _ in 0..tasks.div_ceil(REPLICAS) {
@@ -71,7 +77,7 @@ impl Cluster {
         for batch in pack(steps) {
             let index = self.state.index() + 1;
             let transaction = wire::Transaction {
-                level: LEVEL,
+                feature_version: FEATURE_VERSION,
                 request_id: u128::from(index).to_be_bytes().to_vec(),
                 at: NOW_MS,
                 preconditions: batch.preconditions,
@@ -114,7 +120,7 @@ impl Cluster {
         self.commit(vec![step]);
     }
 
-    fn decide(&mut self, decide: impl FnOnce(&mut Agenda) -> Plan) -> Plan {
+    fn decide(&mut self, decide: impl FnOnce(&mut WorkQueue) -> Plan) -> Plan {
         let start = Instant::now();
         self.agenda.follow(&self.state);
         let plan = decide(&mut self.agenda);
@@ -122,7 +128,7 @@ impl Cluster {
         plan
     }
 
-    /// One pass of the leader; whether it did anything.
+    /// Runs one pass of the leader, and returns whether it changed anything.
     fn pass(&mut self) -> bool {
         let plan = self.decide(|agenda| agenda.plan(NOW_MS));
         let planned = plan.steps.len();
@@ -130,7 +136,7 @@ impl Cluster {
         let mut placing = Duration::ZERO;
         let plan = self.decide(|agenda| {
             let start = Instant::now();
-            let plan = agenda.place(NOW_MS);
+            let plan = agenda.schedule(NOW_MS);
             placing = start.elapsed();
             plan
         });
@@ -141,10 +147,10 @@ impl Cluster {
         any
     }
 
-    /// The time of the leader's own part until nothing is left to do.
+    /// Runs passes until no work is left, and returns the leader's planning time.
     fn settle(&mut self) -> Duration {
         let before = self.deciding;
-        // A pass looks at some of the services; those of many may have nothing to do.
+        // A pass covers only some services, so an empty pass does not mean that all work is done.
         while self.pass() || !self.agenda.is_done() {}
         self.deciding - before
     }
@@ -177,19 +183,20 @@ fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// Placements a second at each size, medians. The sizes take turns, so that whatever else the machine does meets all alike.
+/// Returns the median placements per second for each size. Sizes are interleaved, so that background load
+/// affects them equally.
 fn rates(sizes: &[u32]) -> Vec<f64> {
     let round = |_| {
         sizes
             .iter()
-            .map(|nodes| Cluster::settled(*nodes, RATED).placing)
+            .map(|nodes| Cluster::settled(*nodes, RATE_TASKS).placing)
             .collect()
     };
     let rounds: Vec<Vec<Duration>> = (0..ROUNDS).map(round).collect();
     let median = |size: usize| {
         let mut took: Vec<_> = rounds.iter().map(|round| round[size]).collect();
         took.sort();
-        f64::from(RATED) / took[took.len() / 2].as_secs_f64()
+        f64::from(RATE_TASKS) / took[took.len() / 2].as_secs_f64()
     };
     (0..sizes.len()).map(median).collect()
 }
@@ -217,7 +224,7 @@ fn measure(nodes: u32, per_second: f64) -> Value {
     cluster.settle();
     let lost = start.elapsed();
 
-    cluster.agenda = Agenda::default();
+    cluster.agenda = WorkQueue::default();
     let before = cluster.deciding;
     cluster.pass();
     let begins = cluster.deciding - before;
@@ -226,9 +233,12 @@ fn measure(nodes: u32, per_second: f64) -> Value {
     cluster.service(10_000, 512 << 30);
     cluster.settle();
     let (placing, placed) = (cluster.placing, cluster.placed);
-    cluster.agenda.again();
+    cluster.agenda.requeue();
     cluster.pass();
-    assert_eq!(cluster.placed, placed, "they fit nowhere, and that was said");
+    assert_eq!(
+        cluster.placed, placed,
+        "the tasks are unschedulable, and the reason is already recorded"
+    );
     json!({
         "nodes": nodes,
         "tasks": tasks,
@@ -245,8 +255,12 @@ fn measure(nodes: u32, per_second: f64) -> Value {
 }
 
 fn main() {
-    let asked: Vec<u32> = std::env::args().filter_map(|size| size.parse().ok()).collect();
-    let sizes = if asked.is_empty() { SIZES.to_vec() } else { asked };
+    let requested: Vec<u32> = std::env::args().filter_map(|size| size.parse().ok()).collect();
+    let sizes = if requested.is_empty() {
+        SIZES.to_vec()
+    } else {
+        requested
+    };
     let rates = rates(&sizes);
     let measured: Vec<Value> = sizes
         .into_iter()

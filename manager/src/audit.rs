@@ -1,9 +1,10 @@
-//! Writes refusals to the audit log. A refusal changes no object, so `apply` cannot see it: it is noted here, gathered for a
-//! moment, and committed separately. The caller that was refused does not wait for that.
+//! Writes denied requests to the audit log. A denial changes no object, so `apply` cannot see it: it is
+//! buffered here briefly and committed separately. The denied client does not wait for that.
 //!
-//! Strangers cause these records, so they must not be able to push the others out of the log: alike ones are counted in
-//! one, and there is a budget. What is over it is counted until there is budget again. Strangers and known callers have
-//! tables and budgets of their own: a flood from outside must not hide what a node inside was refused.
+//! Unauthenticated clients can cause these records, so they must not be able to evict other records from the
+//! log. Identical denials are aggregated into one record, and writes are rate limited; denials over the limit
+//! are counted until it allows another record. Unauthenticated and authenticated clients have separate tables
+//! and limits, so that an external flood cannot hide a denied request from a node.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,34 +16,36 @@ use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Ste
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::Limiter;
-use crate::ca::clone::{Alarms, Shown};
+use crate::ca::clone::{CloneAlarms, CloneReport};
 use crate::context::Context;
-use crate::looks::Looks;
+use crate::looks::Ticker;
 
-/// Refusals are gathered for so long. Halving it writes twice as many records of one attack before the budget is spent.
-const GATHER: Duration = Duration::from_secs(2);
-/// After a record of one kind the next ones are counted for so long: a node that was cut off asks again each second.
-const QUIET: Duration = Duration::from_secs(600);
-/// Kinds of refusals of strangers, and of known callers, that are gathered apart. More are counted together.
-const KINDS: usize = 64;
-/// Records of strangers, and of known callers, that one manager writes at once, and then one each so often: at most 288 a
-/// day, so that strangers that attack three managers take more than a week to fill the log.
-const BUDGET: (u32, Duration) = (32, Duration::from_secs(300));
-/// Who is named where nobody proved who it is.
-const STRANGER: &str = "anonymous";
-/// Who is named for several known callers.
-const SEVERAL: &str = "several";
+/// Interval between writes of buffered denials. Halving it doubles the records of one attack before the rate
+/// limit applies.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after a record during which identical denials are only counted. A node that was removed retries every
+/// second.
+const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
+/// Maximum number of distinct denials per table. Further ones share one counter.
+const MAX_DISTINCT_NOTES: usize = 64;
+/// Burst size and refill interval of each table's records on one manager. This allows 288 records a day, so
+/// unauthenticated clients attacking three managers need more than a week to fill the log.
+const RATE_LIMIT: (u32, Duration) = (32, Duration::from_secs(300));
+/// The actor recorded for unauthenticated clients.
+const ANONYMOUS_ACTOR: &str = "anonymous";
+/// The actor recorded for a summary of several authenticated clients.
+const MULTIPLE_ACTORS: &str = "several";
 
-/// Refusals that are alike but for their number: they are one record.
+/// Identical denials, aggregated into one record.
 #[derive(Debug)]
-struct Kind {
-    /// It counts those that are not in the log yet.
+struct AggregatedNote {
+    /// The note, whose count is the number of denials that have not been written yet.
     note: AuditNote,
-    /// From when on they may be written.
+    /// The earliest time at which the note may be written.
     due: Duration,
 }
 
-impl Kind {
+impl AggregatedNote {
     fn new(note: AuditNote) -> Self {
         let due = Duration::ZERO;
         Self { note, due }
@@ -54,87 +57,87 @@ impl Kind {
             == (note.action, &note.actor, &note.address, &note.detail)
     }
 
-    fn is_waiting(&self, now: Duration) -> bool {
+    fn is_due(&self, now: Duration) -> bool {
         self.note.count > 0 && self.due <= now
     }
 
     fn take(&mut self, now: Duration) -> AuditNote {
         let note = self.note.clone();
         self.note.count = 0;
-        self.due = now + QUIET;
+        self.due = now + SUPPRESSION_PERIOD;
         note
     }
 }
 
-/// What was noted and is not in the log yet.
+/// The notes that have not been written to the audit log yet.
 #[derive(Debug)]
-struct Gathered {
-    strangers: Table,
-    known: Table,
+struct PendingNotes {
+    anonymous: NoteTable,
+    authenticated: NoteTable,
 }
 
-impl Default for Gathered {
+impl Default for PendingNotes {
     fn default() -> Self {
         Self {
-            strangers: Table::new(STRANGER),
-            known: Table::new(SEVERAL),
+            anonymous: NoteTable::new(ANONYMOUS_ACTOR),
+            authenticated: NoteTable::new(MULTIPLE_ACTORS),
         }
     }
 }
 
-impl Gathered {
+impl PendingNotes {
     fn add(&mut self, note: AuditNote) {
         match (note.action(), note.actor.as_str()) {
-            // Once in the life of a program: it neither waits for others nor is only counted with them.
-            (AuditAction::Unlock, _) => self.known.kinds.push_front(Kind::new(note)),
-            (_, STRANGER) => self.strangers.add(note),
-            (_, _) => self.known.add(note),
+            // Happens once per process, so it skips the queue and is never folded into the overflow counter.
+            (AuditAction::Unlock, _) => self.authenticated.kinds.push_front(AggregatedNote::new(note)),
+            (_, ANONYMOUS_ACTOR) => self.anonymous.add(note),
+            (_, _) => self.authenticated.add(note),
         }
     }
 
-    /// What is due and within the budgets.
+    /// Takes the notes that are due and within the rate limits.
     fn take(&mut self, now: Duration) -> Vec<AuditNote> {
-        let mut notes = self.known.take(now);
-        notes.append(&mut self.strangers.take(now));
+        let mut notes = self.authenticated.take(now);
+        notes.append(&mut self.anonymous.take(now));
         notes
     }
 }
 
-/// What was noted of strangers, or of known callers.
+/// The pending notes of either unauthenticated or authenticated clients.
 #[derive(Debug)]
-struct Table {
-    /// Who waits longest comes first.
-    kinds: VecDeque<Kind>,
-    /// Of further kinds.
-    others: Kind,
+struct NoteTable {
+    /// Ordered by waiting time, longest first.
+    kinds: VecDeque<AggregatedNote>,
+    /// The counter for denials that do not fit into the table.
+    overflow: AggregatedNote,
     budget: Limiter<()>,
 }
 
-impl Table {
+impl NoteTable {
     fn new(others_are: &str) -> Self {
         let others = AuditNote {
             action: AuditAction::Refuse.into(),
             actor: others_are.into(),
-            detail: "further callers or reasons, too many to tell apart".into(),
+            detail: "further clients or reasons, too many to record individually".into(),
             ..Default::default()
         };
         Self {
             kinds: VecDeque::new(),
-            others: Kind::new(others),
-            budget: Limiter::new(BUDGET.0, BUDGET.1),
+            overflow: AggregatedNote::new(others),
+            budget: Limiter::new(RATE_LIMIT.0, RATE_LIMIT.1),
         }
     }
 
     fn add(&mut self, note: AuditNote) {
-        let is_full = self.kinds.len() >= KINDS;
+        let is_full = self.kinds.len() >= MAX_DISTINCT_NOTES;
         match self.kinds.iter_mut().find(|kind| kind.is_like(&note)) {
             Some(kind) => kind.note.count += 1,
-            None if is_full => self.others.note.count += 1,
-            None => self.kinds.push_back(Kind::new(note)),
+            None if is_full => self.overflow.note.count += 1,
+            None => self.kinds.push_back(AggregatedNote::new(note)),
         }
     }
 
-    /// What is due and within the budget, the longest waiting first.
+    /// Takes the notes that are due and within the rate limit, longest waiting first.
     fn take(&mut self, now: Duration) -> Vec<AuditNote> {
         self.kinds.retain(|kind| kind.note.count > 0 || now < kind.due);
         let mut notes = Vec::new();
@@ -147,8 +150,8 @@ impl Table {
     }
 
     fn next(&mut self, now: Duration) -> Option<AuditNote> {
-        let Some(at) = self.kinds.iter().position(|kind| kind.is_waiting(now)) else {
-            return self.others.is_waiting(now).then(|| self.others.take(now));
+        let Some(at) = self.kinds.iter().position(|kind| kind.is_due(now)) else {
+            return self.overflow.is_due(now).then(|| self.overflow.take(now));
         };
         let mut kind = self.kinds.remove(at)?;
         let note = kind.take(now);
@@ -157,28 +160,29 @@ impl Table {
     }
 }
 
-/// Where refusals are noted. Clones note in the same place; [`commit`] must run, and [`clone::watch`](crate::ca::clone::watch).
+/// A buffer for audit notes. Clones share it. [`commit`] and [`clone::watch`](crate::ca::clone::watch) must
+/// be running.
 #[derive(Debug, Clone, Default)]
-pub struct Notes {
-    gathered: Arc<Mutex<Gathered>>,
-    pub(crate) clones: Alarms,
+pub struct AuditBuffer {
+    pending: Arc<Mutex<PendingNotes>>,
+    pub(crate) clones: CloneAlarms,
 }
 
-impl Notes {
-    /// Notes that somebody was refused. `what` and why is said in words that the caller did not choose, so that alike
-    /// refusals are alike here.
-    pub(crate) fn refused(&self, actor: &str, from: Option<IpAddr>, what: impl fmt::Display) {
+impl AuditBuffer {
+    /// Records a denied request. `what` must not contain text chosen by the client, so that identical denials
+    /// are aggregated.
+    pub(crate) fn record_denial(&self, actor: &str, from: Option<IpAddr>, what: impl fmt::Display) {
         self.note(AuditAction::Refuse, actor, from, what.to_string());
     }
 
-    /// Notes that this manager waited for its unlock key, and was given it.
-    pub(crate) fn unlocked(&self, actor: &str, generation: u32) {
+    /// Records that this manager was unlocked with the unlock key.
+    pub(crate) fn record_unlock(&self, actor: &str, generation: u32) {
         let what = format!("with unlock key {generation}");
         self.note(AuditAction::Unlock, actor, None, what);
     }
 
-    /// Tells of somebody with a superseded key: that changes the node's record, and is no mere note.
-    pub(crate) fn saw_clone(&self, shown: Shown) {
+    /// Reports a client with a superseded key. Unlike a note, this changes the node's record.
+    pub(crate) fn report_clone(&self, shown: CloneReport) {
         self.clones.raise(shown);
     }
 
@@ -186,36 +190,36 @@ impl Notes {
         self.lock().add(AuditNote {
             action: action.into(),
             actor: actor.to_owned(),
-            address: from.map_or_else(String::new, |it| it.to_string()),
+            address: from.map_or_else(String::new, |ip| ip.to_string()),
             detail,
             count: 1,
         });
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Gathered> {
-        self.gathered.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, PendingNotes> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Commits what was noted until it is stopped. What was noted in the last moment before a crash is lost.
+/// Commits buffered notes until `stop` is cancelled. Notes buffered just before a crash are lost.
 pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
-    let mut looks = Looks::each(GATHER, &stop);
-    while looks.next().await {
+    let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
+    while ticker.next().await {
         let notes = context.notes.lock().take(context.clock.monotonic());
-        let changes: Vec<Change> = notes.into_iter().map(|it| Step::Note(it).into()).collect();
+        let changes: Vec<Change> = notes.into_iter().map(|note| Step::Note(note).into()).collect();
         if changes.is_empty() {
             continue;
         }
-        // Apply passes over the notes of a request that it has.
+        // Retries are safe: `apply` skips the notes of a request that it has already recorded.
         let committed = tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            committed = context.proposer.own_until_known(changes) => committed,
+            committed = context.proposer.propose_own_with_retry(changes) => committed,
         };
         match committed.map(|outcome| outcome.rejection) {
             Ok(None) => {}
-            Ok(Some(it)) => tracing::error!(detail = it.detail, "a note for the audit log was rejected"),
-            Err(error) => tracing::error!(%error, "notes for the audit log were not committed"),
+            Ok(Some(rejection)) => tracing::error!(detail = rejection.detail, "an audit note was rejected"),
+            Err(error) => tracing::error!(%error, "failed to commit audit notes"),
         }
     }
 }
@@ -224,7 +228,7 @@ pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
 mod tests {
     use super::*;
 
-    fn refusal(actor: &str, address: impl ToString, detail: &str) -> AuditNote {
+    fn denial(actor: &str, address: impl ToString, detail: &str) -> AuditNote {
         AuditNote {
             action: AuditAction::Refuse.into(),
             actor: actor.into(),
@@ -234,28 +238,28 @@ mod tests {
         }
     }
 
-    fn gathered(refusals: &[(u32, &str)]) -> Gathered {
-        let mut gathered = Gathered::default();
+    fn gathered(refusals: &[(u32, &str)]) -> PendingNotes {
+        let mut gathered = PendingNotes::default();
         for (address, detail) in refusals {
-            gathered.add(refusal(STRANGER, address, detail));
+            gathered.add(denial(ANONYMOUS_ACTOR, address, detail));
         }
         gathered
     }
 
-    fn taken(gathered: &mut Gathered, now: Duration) -> Vec<(String, u64)> {
+    fn taken(gathered: &mut PendingNotes, now: Duration) -> Vec<(String, u64)> {
         let notes = gathered.take(now).into_iter();
         notes
-            .map(|it| {
+            .map(|note| {
                 (
-                    format!("{} {}", it.address, it.detail).trim().to_owned(),
-                    it.count,
+                    format!("{} {}", note.address, note.detail).trim().to_owned(),
+                    note.count,
                 )
             })
             .collect()
     }
 
     #[test]
-    fn alike_refusals_are_one_note_and_each_is_counted_once() {
+    fn identical_denials_are_aggregated_and_counted_once() {
         let mut gathered = gathered(&[(1, "join"), (1, "join"), (2, "join"), (1, "call"), (1, "join")]);
         let expected = |all: &[(&str, u64)]| -> Vec<(String, u64)> {
             all.iter()
@@ -264,69 +268,79 @@ mod tests {
         };
         let first = taken(&mut gathered, Duration::ZERO);
         assert_eq!(first, expected(&[("1 join", 3), ("2 join", 1), ("1 call", 1)]));
-        // What goes on is counted, and written once a while.
-        let again = || refusal(STRANGER, 1, "join");
+        // Ongoing denials are counted, and written once per suppression period.
+        let again = || denial(ANONYMOUS_ACTOR, 1, "join");
         gathered.add(again());
         gathered.add(again());
-        assert_eq!(taken(&mut gathered, QUIET - Duration::from_secs(1)), []);
+        assert_eq!(
+            taken(&mut gathered, SUPPRESSION_PERIOD - Duration::from_secs(1)),
+            []
+        );
         gathered.add(again());
-        assert_eq!(taken(&mut gathered, QUIET), expected(&[("1 join", 3)]));
-        assert_eq!(taken(&mut gathered, 3 * QUIET), []);
-        assert_eq!(gathered.strangers.kinds.len(), 0, "what stopped is forgotten");
+        assert_eq!(
+            taken(&mut gathered, SUPPRESSION_PERIOD),
+            expected(&[("1 join", 3)])
+        );
+        assert_eq!(taken(&mut gathered, 3 * SUPPRESSION_PERIOD), []);
+        assert_eq!(gathered.anonymous.kinds.len(), 0, "idle entries are removed");
     }
 
     #[test]
-    fn an_attacker_neither_fills_the_log_nor_goes_uncounted() {
+    fn flood_is_rate_limited_but_fully_counted() {
         let mut gathered = gathered(&[]);
         let (mut refused, mut written, mut counted) = (0, 0, 0);
         let hours = 4;
         for second in 0..hours * 3_600_u64 {
             // From a new address each time.
             for n in 0..10 {
-                gathered.add(refusal(STRANGER, format!("{second}.{n}"), "join"));
+                gathered.add(denial(ANONYMOUS_ACTOR, format!("{second}.{n}"), "join"));
                 refused += 1;
             }
             let notes = gathered.take(Duration::from_secs(second));
             written += notes.len();
-            counted += notes.iter().map(|it| it.count).sum::<u64>();
-            assert!(gathered.strangers.kinds.len() <= KINDS);
+            counted += notes.iter().map(|note| note.count).sum::<u64>();
+            assert!(gathered.anonymous.kinds.len() <= MAX_DISTINCT_NOTES);
         }
         assert!(written <= 32 + 4 * 12, "{written} records");
-        let waiting = &gathered.strangers;
+        let waiting = &gathered.anonymous;
         let waiting =
-            waiting.kinds.iter().map(|kind| kind.note.count).sum::<u64>() + waiting.others.note.count;
+            waiting.kinds.iter().map(|kind| kind.note.count).sum::<u64>() + waiting.overflow.note.count;
         assert_eq!(counted + waiting, refused);
         assert!(counted > 0);
     }
 
     #[test]
-    fn a_flood_of_strangers_hides_no_known_caller() {
+    fn anonymous_flood_does_not_hide_authenticated_denial() {
         let mut gathered = gathered(&[]);
-        for n in 0..10 * KINDS {
-            gathered.add(refusal(STRANGER, n, "join"));
+        for n in 0..10 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
         }
-        assert_eq!(gathered.take(Duration::ZERO).len(), 32, "the strangers' budget");
-        for n in 0..10 * KINDS {
-            gathered.add(refusal(STRANGER, n, "join"));
+        assert_eq!(
+            gathered.take(Duration::ZERO).len(),
+            32,
+            "the burst for anonymous clients"
+        );
+        for n in 0..10 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
         }
-        gathered.add(refusal("worker/x", "10.0.0.2", "call: denied"));
+        gathered.add(denial("worker/x", "10.0.0.2", "call: denied"));
         let notes = gathered.take(Duration::ZERO);
-        let said: Vec<_> = notes
+        let recorded: Vec<_> = notes
             .iter()
-            .map(|it| (it.actor.as_str(), it.detail.as_str()))
+            .map(|note| (note.actor.as_str(), note.detail.as_str()))
             .collect();
-        assert_eq!(said, [("worker/x", "call: denied")]);
+        assert_eq!(recorded, [("worker/x", "call: denied")]);
     }
 
     #[test]
-    fn an_unlock_is_told_apart_however_many_known_callers_are_refused() {
+    fn unlock_is_recorded_even_if_table_is_full() {
         let mut gathered = gathered(&[]);
-        for n in 0..2 * KINDS {
-            gathered.add(refusal(&format!("worker/{n}"), "", "call: denied"));
+        for n in 0..2 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(&format!("worker/{n}"), "", "call: denied"));
         }
         gathered.add(AuditNote {
             action: AuditAction::Unlock.into(),
-            ..refusal("operator/x", "", "with unlock key 2")
+            ..denial("operator/x", "", "with unlock key 2")
         });
         let mut notes = gathered.take(Duration::ZERO);
         assert_eq!(
@@ -334,11 +348,14 @@ mod tests {
             (AuditAction::Unlock, "operator/x")
         );
         for n in 1..100 {
-            notes.extend(gathered.take(BUDGET.1 * n));
+            notes.extend(gathered.take(RATE_LIMIT.1 * n));
         }
-        let unlocks = notes.iter().filter(|it| it.action() == AuditAction::Unlock);
+        let unlocks = notes.iter().filter(|note| note.action() == AuditAction::Unlock);
         assert_eq!(unlocks.count(), 1);
-        let others = notes.iter().find(|it| it.actor == SEVERAL).map(|it| it.count);
-        assert_eq!(others, Some(u64::try_from(KINDS).expect("few")));
+        let others = notes
+            .iter()
+            .find(|note| note.actor == MULTIPLE_ACTORS)
+            .map(|note| note.count);
+        assert_eq!(others, Some(u64::try_from(MAX_DISTINCT_NOTES).expect("few")));
     }
 }

@@ -8,71 +8,71 @@ use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use crate::audit::Notes;
+use crate::audit::AuditBuffer;
 use crate::authz::Principal;
-use crate::dispatcher::{Reports, Sessions};
-use crate::freshness::Fresh;
+use crate::dispatcher::{ReportSender, Sessions};
+use crate::freshness::FreshnessMonitor;
 use crate::key_ring::KeyRing;
-use crate::leader::Signs;
+use crate::leader::WorkerHeartbeats;
 use crate::orchestrator::Step;
 use crate::proposer::Proposer;
-use crate::refusal::overtaken;
+use crate::refusal::contention_error;
 
-/// A decision that other changes overtook is made again so often.
-pub(crate) const ATTEMPTS: usize = 8;
+/// Maximum number of attempts for a change that conflicts with concurrent changes.
+pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;
 
-/// One manager's state, and the means to change it.
+/// Handles for reading and changing a manager's state.
 #[derive(Debug)]
 pub struct Context {
-    /// This manager.
+    /// This manager's node id.
     pub node: NodeId,
-    /// The state.
+    /// The Raft replica, for reading the state.
     pub replica: Replica,
-    /// Through which it is changed.
+    /// Proposes changes to the state.
     pub proposer: Proposer,
-    /// Whether this manager may decide; asked again before anything leaves that is secret.
-    pub fresh: Fresh,
-    /// Opens secrets.
+    /// Whether the replica is fresh enough to act on. Checked again before any secret is sent.
+    pub fresh: FreshnessMonitor,
+    /// Decrypts secrets.
     pub key_ring: KeyRing,
-    /// Workers that are connected here.
+    /// The sessions of the workers connected to this manager.
     pub sessions: Sessions,
-    /// Their signs of life.
-    pub signs: Signs,
-    /// What they report of their tasks; its [`Committer`](crate::dispatcher::Committer) must run.
-    pub reports: Reports,
-    /// Where refusals are noted for the audit log.
-    pub notes: Notes,
-    /// Time.
+    /// The workers' heartbeats.
+    pub heartbeats: WorkerHeartbeats,
+    /// The workers' task status reports. Its [`Committer`](crate::dispatcher::Committer) must be running.
+    pub reports: ReportSender,
+    /// The buffer of denied requests for the audit log.
+    pub notes: AuditBuffer,
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Random bytes.
+    /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
 }
 
 impl Context {
-    /// The time, in milliseconds since 1970.
+    /// Returns the time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> i64 {
         self.clock.now_ms()
     }
 
-    /// The term that this manager leads in, if it leads.
+    /// Returns the current term if this manager is the leader.
     pub(crate) fn leading(&self) -> Option<u64> {
         self.replica.leadership().borrow().leading
     }
 
-    /// An id for a request of this manager's own; nothing where the system gives no random bytes.
+    /// Generates an id for a request of this manager itself, or returns `None` if the entropy source fails.
     pub(crate) fn request_id(&self) -> Option<RequestId> {
         random(&*self.entropy).ok().map(RequestId::from_bytes)
     }
 
-    /// Commits what `decide` makes of the newest state, and decides again where others were faster. The index of the commit; nothing where
-    /// there was nothing to commit.
+    /// Commits the step that `decide` plans from the latest state, and plans again after a conflict. Returns
+    /// the commit index, or `None` if there was nothing to commit.
     pub(crate) async fn change(
         &self,
         actor: &str,
         request: RequestId,
         decide: impl Fn(&State) -> Result<Option<Step>, Status>,
     ) -> Result<Option<u64>, Status> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_CONFLICT_ATTEMPTS {
             let Some(step) = decide(&self.replica.state())? else {
                 return Ok(None);
             };
@@ -81,12 +81,12 @@ impl Context {
                 return Ok(committed);
             }
         }
-        Err(overtaken())
+        Err(contention_error())
     }
 
-    /// Notes what a node was refused, in words that it did not choose.
-    pub(crate) fn refused(&self, caller: &Principal, what: &'static str) {
-        tracing::warn!(target: "audit", caller = caller.actor, what, "refused");
-        self.notes.refused(&caller.actor, caller.ip(), what);
+    /// Logs and audits a denied request of a node. `what` is static, so the node cannot control it.
+    pub(crate) fn record_denial(&self, caller: &Principal, what: &'static str) {
+        tracing::warn!(target: "audit", caller = caller.actor, what, "request denied");
+        self.notes.record_denial(&caller.actor, caller.ip(), what);
     }
 }

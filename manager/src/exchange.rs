@@ -1,4 +1,4 @@
-//! One HTTP request over a connection of its own.
+//! Sends a single HTTP request over a dedicated connection.
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -8,7 +8,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The answer, whose headers have at most so many bytes, and the connection: it lasts until its handle is dropped.
+/// Sends `request` and returns the response, whose headers are limited to `header_bytes`. The connection
+/// stays open until the returned handle is dropped.
 pub(crate) async fn exchange<B>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<B>,
@@ -21,7 +22,7 @@ where
         .max_buf_size(header_bytes)
         .handshake(TokioIo::new(stream))
         .await?;
-    // Why it ended, the answer says as well.
+    // A connection error also surfaces through the response.
     let connection = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
     Ok((sender.send_request(request).await?, connection))
 }

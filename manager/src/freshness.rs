@@ -1,41 +1,42 @@
 //! Tracks whether this manager's replica is recent enough to base decisions on. It does no I/O: a loop that
 //! polls the leader feeds it.
 //!
-//! A replica that is cut off keeps answering from what it last knew, so a revoked key would stay good there for ever.
-//! It is fresh only for a short time after a question that the leader answered and that it has applied past.
-//! The time counts from when the question was *sent*: the answer says nothing about what was committed later. And a manager
-//! whose clock is far off the others' is never fresh: it would judge by its clock what is expired and what is not.
+//! A partitioned replica keeps its last state, so it would accept a revoked key indefinitely. A replica is
+//! therefore fresh only for a short window after it obtained a read index from the leader and applied up to
+//! it. The window starts when the request was *sent*, because the response does not cover later commits. A
+//! manager with a large clock skew is never fresh, because it would misjudge expiry times.
 
 mod clocks;
 mod follow;
 mod keep;
 
-pub use clocks::{Clocks, is_off};
-pub use follow::Fresh;
-pub(crate) use keep::keep;
+pub use clocks::{ClockMonitor, is_skewed};
+pub use follow::FreshnessMonitor;
+pub(crate) use keep::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// A gap in freshness is looked back at for so long: an election takes less.
-const LOOK_BACK: Duration = Duration::from_secs(5);
+/// How long a gap in freshness is remembered. An election takes less time.
+const GAP_RETENTION: Duration = Duration::from_secs(5);
 
-/// Answers waiting to be applied. A window has time for three and a third requests, so no more than four can still count; the rest is slack.
-const WAITING_MAX: usize = 8;
+/// Maximum number of read indexes waiting to be applied. A window spans 3.3 requests, so at most four can
+/// still matter; the rest is slack.
+const MAX_PENDING_READS: usize = 8;
 
-/// What this replica knows about its own age. Times are readings of one monotonic clock.
+/// Freshness state of this replica. All times come from one monotonic clock.
 #[derive(Debug)]
 pub struct Freshness {
     /// How long one read index keeps the replica fresh.
     window: Duration,
     applied: u64,
     confirmed_sent_at: Option<Duration>,
-    waiting: VecDeque<Answer>,
-    /// The last time without freshness: when it was over, and how long it lasted.
+    pending: VecDeque<ReadIndexResponse>,
+    /// End time and duration of the last stale period.
     gap: Option<(Duration, Duration)>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Answer {
+struct ReadIndexResponse {
     sent_at: Duration,
     read_index: u64,
 }
@@ -47,52 +48,56 @@ impl Freshness {
             window,
             applied: 0,
             confirmed_sent_at: None,
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             gap: None,
         }
     }
 
-    /// The leader answered the question sent at `sent_at` with this read index.
-    pub fn answered(&mut self, sent_at: Duration, read_index: u64) {
-        // Older answers stay: under steady writes the newest is never applied yet when the next one arrives.
-        if self.waiting.len() == WAITING_MAX {
-            self.waiting.pop_front();
+    /// Records the leader's response to the read index request sent at `sent_at`.
+    pub fn record_read_index(&mut self, sent_at: Duration, read_index: u64) {
+        // Keep older responses: under steady writes, the latest one is never applied before the next one
+        // arrives.
+        if self.pending.len() == MAX_PENDING_READS {
+            self.pending.pop_front();
         }
-        self.waiting.push_back(Answer { sent_at, read_index });
+        self.pending.push_back(ReadIndexResponse { sent_at, read_index });
         self.confirm();
     }
 
-    /// The state machine has applied every entry up to `index`.
-    pub fn applied(&mut self, index: u64) {
+    /// Records that the state machine has applied every entry up to `index`.
+    pub fn record_applied(&mut self, index: u64) {
         self.applied = self.applied.max(index);
         self.confirm();
     }
 
-    /// Until when the replica is fresh; nothing before the first confirmed answer.
+    /// Returns the time at which the replica becomes stale, or `None` before the first confirmed read index.
     pub fn fresh_until(&self) -> Option<Duration> {
         self.confirmed_sent_at.map(|sent_at| sent_at + self.window)
     }
 
-    /// Whether the replica may decide at `now`.
+    /// Returns whether the replica is fresh at `now`.
     pub fn is_fresh(&self, now: Duration) -> bool {
         self.fresh_until().is_some_and(|until| now < until)
     }
 
-    /// How long the replica has not been fresh, or was not until a moment ago. It is for ever before it first was: what the
-    /// others did meanwhile is not known.
-    pub fn silence(&self, now: Duration) -> Duration {
+    /// Returns the length of the current or recently ended stale period. The period before the replica first
+    /// became fresh counts as infinite, because what the cluster did in that time is unknown.
+    pub fn stale_duration(&self, now: Duration) -> Duration {
         match (self.fresh_until(), self.gap) {
             (None, _) => Duration::MAX,
             (Some(until), _) if until <= now => now - until,
-            (Some(_), Some((over, lasted))) if now.saturating_sub(over) <= LOOK_BACK => lasted,
+            (Some(_), Some((over, lasted))) if now.saturating_sub(over) <= GAP_RETENTION => lasted,
             (Some(_), _) => Duration::ZERO,
         }
     }
 
     fn confirm(&mut self) {
         let applied = self.applied;
-        let reached = self.waiting.iter().filter(|answer| answer.read_index <= applied);
-        let Some(sent_at) = reached.map(|answer| answer.sent_at).max() else {
+        let reached = self
+            .pending
+            .iter()
+            .filter(|response| response.read_index <= applied);
+        let Some(sent_at) = reached.map(|response| response.sent_at).max() else {
             return;
         };
         match self.fresh_until() {
@@ -100,9 +105,9 @@ impl Freshness {
             Some(until) if until < sent_at => self.gap = Some((sent_at, sent_at - until)),
             Some(_) => {}
         }
-        // `max`: answers may arrive out of order, and an older one must not take time away.
+        // Responses may arrive out of order, and an older one must not shorten the window.
         self.confirmed_sent_at = self.confirmed_sent_at.max(Some(sent_at));
-        self.waiting.retain(|answer| answer.read_index > applied);
+        self.pending.retain(|response| response.read_index > applied);
     }
 }
 
@@ -117,82 +122,82 @@ mod tests {
     }
 
     #[test]
-    fn a_new_replica_is_stale() {
+    fn new_replica_is_stale() {
         assert!(!Freshness::new(FRESH_FOR).is_fresh(ms(0)));
     }
 
     #[test]
-    fn an_answer_counts_from_its_question_and_ends_on_time() {
+    fn window_starts_when_request_is_sent() {
         let mut freshness = Freshness::new(FRESH_FOR);
-        freshness.applied(7);
-        freshness.answered(ms(100), 7);
+        freshness.record_applied(7);
+        freshness.record_read_index(ms(100), 7);
         assert!(freshness.is_fresh(ms(599)));
         assert!(!freshness.is_fresh(ms(600)));
     }
 
     #[test]
-    fn an_answer_counts_only_once_applied() {
+    fn read_index_counts_only_once_applied() {
         let mut freshness = Freshness::new(FRESH_FOR);
-        freshness.answered(ms(100), 9);
-        freshness.applied(8);
+        freshness.record_read_index(ms(100), 9);
+        freshness.record_applied(8);
         assert!(!freshness.is_fresh(ms(200)));
-        freshness.applied(9);
+        freshness.record_applied(9);
         assert!(freshness.is_fresh(ms(200)));
     }
 
     #[test]
-    fn a_replica_that_lags_under_steady_writes_still_gets_fresh() {
+    fn lagging_replica_becomes_fresh_under_steady_writes() {
         let mut freshness = Freshness::new(FRESH_FOR);
-        freshness.answered(ms(100), 10);
-        freshness.answered(ms(250), 20);
-        freshness.applied(10);
+        freshness.record_read_index(ms(100), 10);
+        freshness.record_read_index(ms(250), 20);
+        freshness.record_applied(10);
         assert_eq!(freshness.fresh_until(), Some(ms(600)));
     }
 
     #[test]
-    fn a_late_answer_to_an_old_question_takes_no_time_away() {
+    fn out_of_order_response_does_not_shorten_window() {
         let mut freshness = Freshness::new(FRESH_FOR);
-        freshness.answered(ms(250), 0);
-        freshness.answered(ms(100), 0);
+        freshness.record_read_index(ms(250), 0);
+        freshness.record_read_index(ms(100), 0);
         assert_eq!(freshness.fresh_until(), Some(ms(750)));
     }
 
     #[test]
-    fn a_silence_is_remembered_for_a_moment_after_it_was_over() {
+    fn stale_period_is_remembered_briefly() {
         let mut freshness = Freshness::new(FRESH_FOR);
-        assert_eq!(freshness.silence(ms(10)), Duration::MAX);
-        freshness.answered(ms(100), 0);
+        assert_eq!(freshness.stale_duration(ms(10)), Duration::MAX);
+        freshness.record_read_index(ms(100), 0);
         assert_eq!(
-            freshness.silence(ms(200)),
+            freshness.stale_duration(ms(200)),
             Duration::MAX,
-            "what was before it began"
+            "the time before startup counts as infinite"
         );
         assert_eq!(
-            freshness.silence(ms(100) + LOOK_BACK + ms(1)),
-            LOOK_BACK - FRESH_FOR + ms(1)
+            freshness.stale_duration(ms(100) + GAP_RETENTION + ms(1)),
+            GAP_RETENTION - FRESH_FOR + ms(1)
         );
-        freshness.answered(ms(500), 0);
-        freshness.answered(ms(9_000), 0);
-        freshness.answered(ms(9_150), 0);
+        freshness.record_read_index(ms(500), 0);
+        freshness.record_read_index(ms(9_000), 0);
+        freshness.record_read_index(ms(9_150), 0);
         assert_eq!(
-            freshness.silence(ms(9_200)),
+            freshness.stale_duration(ms(9_200)),
             ms(8_000),
-            "from 1,000 on nobody answered"
+            "stale from 1,000 ms on"
         );
         for n in 1..40 {
-            freshness.answered(ms(9_150 + n * 150), 0);
+            freshness.record_read_index(ms(9_150 + n * 150), 0);
         }
-        assert_eq!(freshness.silence(ms(15_100)), Duration::ZERO);
+        assert_eq!(freshness.stale_duration(ms(15_100)), Duration::ZERO);
     }
 
     #[test]
-    fn unapplied_answers_are_bounded() {
+    fn pending_read_indexes_are_bounded() {
         let mut freshness = Freshness::new(FRESH_FOR);
         for n in 0..1000 {
-            freshness.answered(ms(n), 1);
+            freshness.record_read_index(ms(n), 1);
         }
-        assert_eq!(freshness.waiting.len(), WAITING_MAX);
-        freshness.applied(1);
+        assert_eq!(freshness.pending.len(), MAX_PENDING_READS);
+        freshness.record_applied(1);
         assert_eq!(freshness.fresh_until(), Some(ms(999) + FRESH_FOR));
     }
 }

@@ -29,5 +29,5 @@ pub mod validate;
 pub mod view;
 
 pub use context::Context;
-pub use freshness::{Fresh, Freshness};
+pub use freshness::{Freshness, FreshnessMonitor};
 pub use proposer::Proposer;

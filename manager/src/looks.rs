@@ -8,23 +8,23 @@ use bulkhead_raft::state::State;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-/// Times to look. One that was missed is not made up for.
+/// A cancelable periodic timer. Missed ticks are not made up for.
 #[derive(Debug)]
-pub(crate) struct Looks {
+pub(crate) struct Ticker {
     ticks: Interval,
     stop: CancellationToken,
 }
 
-impl Looks {
-    /// The first at once, then one each period.
-    pub(crate) fn each(period: Duration, stop: &CancellationToken) -> Self {
+impl Ticker {
+    /// Creates a ticker that fires immediately and then once per `period`.
+    pub(crate) fn new(period: Duration, stop: &CancellationToken) -> Self {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stop = stop.clone();
         Self { ticks, stop }
     }
 
-    /// Waits for the next; false once there is none. Cancel-safe: it only says that it is time.
+    /// Waits for the next tick. Returns `false` once stopped. Cancel-safe.
     pub(crate) async fn next(&mut self) -> bool {
         tokio::select! {
             biased;
@@ -33,32 +33,37 @@ impl Looks {
         }
     }
 
-    /// Waits for the next, or until something was applied; nothing once there is none. Cancel-safe, too.
-    pub(crate) async fn next_or(&mut self, applied: &mut Receiver<u64>) -> Option<Look> {
+    /// Waits for the next tick or applied entry. Returns `None` once stopped. Cancel-safe.
+    pub(crate) async fn next_or_applied(&mut self, applied: &mut Receiver<u64>) -> Option<Tick> {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => None,
-            _ = self.ticks.tick() => Some(Look { is_due: true }),
-            changed = applied.changed() => changed.ok().map(|()| Look { is_due: false }),
+            _ = self.ticks.tick() => Some(Tick { is_periodic: true }),
+            changed = applied.changed() => changed.ok().map(|()| Tick { is_periodic: false }),
         }
     }
 }
 
-/// A time to look.
+/// One wake-up of a [`Ticker`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Look {
-    /// Whether it came by itself, and not because something was applied.
-    pub(crate) is_due: bool,
+pub(crate) struct Tick {
+    /// Whether the timer caused the wake-up, rather than an applied entry.
+    pub(crate) is_periodic: bool,
 }
 
-/// Shows `look` each new state with the one that it saw before, until it is to stop. The first one is compared with the empty state.
-pub(crate) async fn follow(replica: &Replica, stop: &CancellationToken, look: impl Fn(&State, &State)) {
+/// Calls `on_change` with each new state and the previous one, until stopped. The first state is compared
+/// with the empty state.
+pub(crate) async fn watch_state(
+    replica: &Replica,
+    stop: &CancellationToken,
+    on_change: impl Fn(&State, &State),
+) {
     let mut applied = replica.applied();
-    let mut seen = State::default();
+    let mut previous = State::default();
     loop {
         let state = replica.state();
-        look(&state, &seen);
-        seen = state;
+        on_change(&state, &previous);
+        previous = state;
         tokio::select! {
             biased;
             () = stop.cancelled() => return,

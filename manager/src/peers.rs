@@ -1,10 +1,10 @@
-//! The other managers: one connection to each, over mutual TLS, for everything that managers say to each other.
+//! Connections to the other managers: one mTLS connection each, shared by all manager-to-manager RPCs.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bulkhead_identity::tls::{self, Expect};
-use bulkhead_identity::{Identity, Known};
+use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::{Identity, PinnedKeys};
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::{MemberId, limits};
 use bulkhead_raft::transport::{Dial, DialError};
@@ -13,21 +13,22 @@ use tonic::transport::Channel;
 
 use crate::registry;
 
-/// Connections by member. A member whose address changed gets a new one, and everyone does when this node's credentials
-/// changed; the exact node id is checked at connect, so an address that another machine took over leads nowhere.
+/// Connection cache by member id. A connection is replaced when the member's address or this node's
+/// credentials change. The node id is verified on connect, so another machine that takes over an address is
+/// rejected.
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
     identity: Identity,
-    known: Known,
-    channels: Arc<Mutex<HashMap<u64, Dialled>>>,
+    known: PinnedKeys,
+    channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
 }
 
-/// The member as it was dialled, with which credentials, and the connection.
-type Dialled = (Member, u64, Channel);
+/// The dialed member, the generation of the credentials used, and the channel.
+type CachedChannel = (Member, u64, Channel);
 
 impl Dialer {
-    /// Connects as this identity, to managers that `known` knows by their keys.
-    pub(crate) fn new(identity: Identity, known: Known) -> Self {
+    /// Creates a dialer that connects as `identity` and verifies managers against the keys in `known`.
+    pub(crate) fn new(identity: Identity, known: PinnedKeys) -> Self {
         Dialer {
             identity,
             known,
@@ -37,7 +38,7 @@ impl Dialer {
 }
 
 impl Dial for Dialer {
-    /// The connection to a member; made when first used.
+    /// Returns the channel to a member, creating it on first use.
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let credentials = *self.identity.changed().borrow();
@@ -46,7 +47,7 @@ impl Dial for Dialer {
         {
             return Ok(channel.clone());
         }
-        let expect = Expect::Manager(member.node, self.known.clone());
+        let expect = ExpectedServer::Manager(member.node, self.known.clone());
         let channel = tls::channel(&self.identity, &member.address, expect);
         let channel = channel.map_err(|error| DialError(error.to_string()))?;
         channels.insert(id, (member.clone(), credentials, channel.clone()));
@@ -62,12 +63,12 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// The members that this replica knows.
+    /// Creates the peer set for the members of `replica`.
     pub(crate) fn new(replica: Replica, dialer: Dialer) -> Self {
         Peers { replica, dialer }
     }
 
-    /// A client of one member, if it is one.
+    /// Returns a client for `member`, or `None` if it is not a member or cannot be dialed.
     pub(crate) fn client(&self, member: u64) -> Option<PeerClient<Channel>> {
         let members = self.replica.members();
         let channel = self.dialer.channel(member, members.nodes.get(&member)?).ok()?;
@@ -86,9 +87,9 @@ impl registry::Peers for Peers {
     }
 }
 
-/// The service that managers offer each other, with this project's bounds on a message.
+/// Creates a peer client with Bulkhead's message size limits.
 pub(crate) fn client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel)
-        .max_decoding_message_size(limits::MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MESSAGE_BYTES)
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
 }

@@ -1,7 +1,7 @@
 //! Submits transactions to the Raft log. Any manager forwards a client's transaction to the current leader. A
 //! controller's transaction is accepted only from the leader of the term in which it was planned.
 //!
-//! A `Proposer` cannot read the state, as a view cannot write it.
+//! A `Proposer` can only write, just as a view can only read.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -18,138 +18,146 @@ use tonic::Status;
 
 use crate::orchestrator::Step;
 use crate::peers::Peers;
-use crate::refusal::{self, not_proposed, unmet};
+use crate::refusal::{self, failed_precondition, propose_error_status};
 
-/// A client's transaction waits this long for a manager to lead. An election takes a third of a second; longer than
-/// this, a caller is better told.
-const LEADER_WAIT: Duration = Duration::from_secs(5);
-/// Between looks for a leader that nobody announced.
-const LEADER_POLL: Duration = Duration::from_millis(20);
-/// A forwarded transaction is answered within this time, or its outcome is unknown.
-const FORWARD_WAIT: Duration = Duration::from_secs(10);
-/// After a commit the local replica is waited for this long, so that the caller reads what it wrote.
-const APPLY_WAIT: Duration = Duration::from_secs(2);
-/// Between attempts to commit what is not known to be committed.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Time that a client's transaction waits for a leader. An election takes about a third of a second; after
+/// this long, an error is more useful to the caller.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Poll interval while no leader is known.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for a forwarded transaction, after which its outcome is unknown.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time to wait for the local replica to apply a commit, so that the caller reads its own writes.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between attempts to commit a transaction whose outcome is not known.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Why a transaction has no outcome.
+/// The reason why a proposal has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No manager leads: there is no quorum, or an election takes too long. Nothing was proposed.
-    #[error("no manager leads")]
+    /// There is no leader: the quorum is lost, or an election is taking too long. Nothing was proposed.
+    #[error("there is no leader")]
     NoLeader,
-    /// This manager does not lead in the term of the plan any more. Nothing was proposed.
+    /// This manager is no longer the leader in the plan's term. Nothing was proposed.
     #[error("the Raft term in which this was planned is over")]
     TermOver,
-    /// Too many proposals are under way; nothing was proposed.
-    #[error("too many proposals are under way")]
+    /// Too many proposals are in flight. Nothing was proposed.
+    #[error("too many proposals are in flight")]
     Busy,
-    /// The leader's disk is at its reserve; nothing was proposed.
+    /// The leader's free disk space is down to its reserve. Nothing was proposed.
     #[error("the leader's disk is full")]
     Full,
-    /// Larger than any transaction; nothing was proposed.
-    #[error("a transaction has at most {limit} bytes, this one has {bytes}", limit = limits::TRANSACTION_BYTES)]
+    /// The transaction exceeds the size limit. Nothing was proposed.
+    #[error("the transaction is too large: {bytes} bytes (the limit is {limit})", limit = limits::MAX_TRANSACTION_BYTES)]
     TooLarge {
-        /// Its size.
+        /// The encoded size.
         bytes: usize,
     },
-    /// It may or may not be committed: ask again with the same request id.
+    /// The transaction may or may not be committed. Retry with the same request id.
     #[error("the outcome is unknown")]
     Unknown,
 }
 
-/// A handle that can only write. Clones share everything.
+/// A write-only handle to the Raft log. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Proposer {
     replica: Replica,
     peers: Peers,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    /// The principal of what this manager changes by itself.
-    own: Arc<str>,
+    /// The actor name for this manager's own changes.
+    own_actor: Arc<str>,
 }
 
 impl Proposer {
-    /// Proposes to the replica of these peers, or through them to another, as the manager `node`.
+    /// Creates a proposer for the manager `node`, which proposes to its own replica or forwards to a peer.
     pub(crate) fn new(peers: Peers, clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>, node: NodeId) -> Self {
         Proposer {
             replica: peers.replica.clone(),
             peers,
             clock,
             entropy,
-            own: format!("manager/{node}").into(),
+            own_actor: format!("manager/{node}").into(),
         }
     }
 
-    /// Proposes what a client asked for, here or at whoever leads, and returns once this replica shows it. A
-    /// transaction that apply refused is an outcome with its rejection.
+    /// Proposes a client's transaction through the current leader, and returns once the local replica has
+    /// applied it. A transaction that the state machine rejects yields an outcome with a rejection.
     ///
     /// # Errors
-    /// [`ProposeError`]; after `Unknown` the same `request` may be tried again.
-    pub async fn client(&self, actor: &str, request: RequestId, step: Step) -> Result<Outcome, ProposeError> {
+    /// Returns [`ProposeError`] if there is no outcome. After `Unknown`, the same `request` may be retried.
+    pub async fn propose_for_client(
+        &self,
+        actor: &str,
+        request: RequestId,
+        step: Step,
+    ) -> Result<Outcome, ProposeError> {
         let transaction = self.encode(actor, request, 0, step)?;
-        let outcome = self.place(transaction).await?;
+        let outcome = self.submit_to_leader(transaction).await?;
         let applied = self.replica.wait_applied(outcome.index);
-        // A replica that lags that far shows an older state; the answer still says which commit it is about.
-        let _late = timeout(APPLY_WAIT, applied).await;
+        // If the replica lags longer, reads may be stale, but the response still carries the commit index.
+        let _late = timeout(APPLY_TIMEOUT, applied).await;
         Ok(outcome)
     }
 
-    /// The same with what becomes of it said to the client: the index of the commit, or nothing where others were faster, and the client's
-    /// wish has to be decided again.
+    /// Like [`Proposer::propose_for_client`], but maps errors to gRPC statuses. Returns the commit index, or
+    /// `None` if a concurrent change conflicted and the request must be planned again.
     pub(crate) async fn commit(
         &self,
         actor: &str,
         request: RequestId,
         step: Step,
     ) -> Result<Option<u64>, Status> {
-        let proposed = self.client(actor, request, step).await;
-        let outcome = proposed.map_err(|error| not_proposed(&error))?;
+        let proposed = self.propose_for_client(actor, request, step).await;
+        let outcome = proposed.map_err(|error| propose_error_status(&error))?;
         let Some(rejection) = outcome.rejection else {
             return Ok(Some(outcome.index));
         };
         match rejection.code() {
-            // A task that was placed on a node meanwhile refers to it, and changes nothing of its record.
+            // A task that was assigned concurrently refers to its node without changing the node's record.
             RejectionCode::Stale | RejectionCode::Referenced => Ok(None),
-            _ => Err(unmet(Code::Conflict, rejection.detail, "try again")),
+            _ => Err(failed_precondition(Code::Conflict, rejection.detail, "try again")),
         }
     }
 
-    /// Proposes what this manager says by itself, whoever leads.
-    pub(crate) async fn own(&self, step: Step) -> Result<Outcome, ProposeError> {
-        self.client(&self.own, self.request_id()?, step).await
+    /// Proposes this manager's own change through the current leader.
+    pub(crate) async fn propose_own(&self, step: Step) -> Result<Outcome, ProposeError> {
+        self.propose_for_client(&self.own_actor, self.request_id()?, step)
+            .await
     }
 
-    /// The same again and again while nothing is known of its outcome. What is changed must bear to be there twice.
-    pub(crate) async fn own_until_known(&self, changes: Vec<Change>) -> Result<Outcome, ProposeError> {
+    /// Like [`Proposer::propose_own`], but retries until the outcome is known. The changes must be
+    /// idempotent.
+    pub(crate) async fn propose_own_with_retry(&self, changes: Vec<Change>) -> Result<Outcome, ProposeError> {
         let request = self.request_id()?;
         loop {
             let step = Step {
                 changes: changes.clone(),
                 ..Step::default()
             };
-            match self.client(&self.own, request, step).await {
+            match self.propose_for_client(&self.own_actor, request, step).await {
                 Err(error @ ProposeError::TooLarge { .. }) => return Err(error),
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(RETRY_DELAY).await,
                 known => return known,
             }
         }
     }
 
-    /// Proposes what a controller of this manager planned in `term`, which it must still lead.
+    /// Proposes a step that a controller planned in `term`. This manager must still be the leader in that
+    /// term.
     ///
     /// # Errors
-    /// [`ProposeError`]; plan again from the state of then.
-    pub async fn controller(&self, term: u64, step: Step) -> Result<Outcome, ProposeError> {
+    /// Returns [`ProposeError`] if there is no outcome. The caller must plan again from the current state.
+    pub async fn propose_in_term(&self, term: u64, step: Step) -> Result<Outcome, ProposeError> {
         if self.replica.leadership().borrow().leading != Some(term) {
             return Err(ProposeError::TermOver);
         }
-        let transaction = self.encode(&self.own, self.request_id()?, term, step)?;
-        let answer = self.propose_here(transaction).await?;
-        answer.outcome.ok_or(ProposeError::TermOver)
+        let transaction = self.encode(&self.own_actor, self.request_id()?, term, step)?;
+        let response = self.propose_here(transaction).await?;
+        response.outcome.ok_or(ProposeError::TermOver)
     }
 
-    /// Without random bytes the same is to be tried later.
+    /// Generates a request id. A failure of the random source is reported as `Busy`, so that callers retry.
     fn request_id(&self) -> Result<RequestId, ProposeError> {
         let random = random(&*self.entropy).map_err(|_| ProposeError::Busy)?;
         Ok(RequestId::from_bytes(random))
@@ -157,7 +165,7 @@ impl Proposer {
 
     fn encode(&self, actor: &str, request: RequestId, term: u64, step: Step) -> Result<Bytes, ProposeError> {
         let transaction = Transaction {
-            level: raft::state::LEVEL,
+            feature_version: raft::state::FEATURE_VERSION,
             request_id: request.to_wire(),
             actor: actor.to_owned(),
             at: self.clock.now_ms(),
@@ -167,39 +175,40 @@ impl Proposer {
             term,
         };
         let bytes = transaction.encoded_len();
-        if bytes > limits::TRANSACTION_BYTES {
+        if bytes > limits::MAX_TRANSACTION_BYTES {
             return Err(ProposeError::TooLarge { bytes });
         }
         Ok(transaction.encode_to_vec().into())
     }
 
-    /// Tries whoever leads until the transaction was taken once. Only what was certainly not proposed is tried again
-    /// here: whether to repeat the rest is for the client, which knows what it asked for.
-    async fn place(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
-        let until = Instant::now() + LEADER_WAIT;
+    /// Submits the transaction to the current leader. Retries only if it was certainly not proposed; in other
+    /// cases the client decides whether to retry.
+    async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
+        let until = Instant::now() + LEADER_TIMEOUT;
         let mut hint = None;
         loop {
             let leader = hint.take().or(self.replica.leadership().borrow().leader);
             if let Some(leader) = leader {
-                let answer = match leader == self.replica.member() {
+                let response = match leader == self.replica.member() {
                     true => self.propose_here(transaction.clone()).await?,
                     false => self.forward(leader, transaction.clone()).await?,
                 };
-                if let Some(outcome) = answer.outcome {
+                if let Some(outcome) = response.outcome {
                     return Ok(outcome);
                 }
-                hint = Some(answer.leader).filter(|other| *other != 0 && *other != leader);
+                hint = Some(response.leader).filter(|other| *other != 0 && *other != leader);
             }
             if Instant::now() >= until {
                 return Err(ProposeError::NoLeader);
             }
             if hint.is_none() {
-                sleep(LEADER_POLL).await;
+                sleep(LEADER_POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Proposes to this manager's own replica. An answer without an outcome says that it does not lead, and who does; 0: unknown.
+    /// Proposes to the local replica. A response without an outcome means that it is not the leader, and
+    /// names the leader (0 if unknown).
     pub(crate) async fn propose_here(&self, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
         let (outcome, leader) = match self.replica.propose(transaction).await {
             Ok(outcome) => (Some(outcome), self.replica.member()),
@@ -214,28 +223,29 @@ impl Proposer {
         Ok(ForwardResponse { outcome, leader })
     }
 
-    /// Has another member [propose it](Self::propose_here). One that is not reached counts as one that knows no leader.
+    /// Asks another member to [propose the transaction](Self::propose_here). An unreachable member is treated
+    /// like one that knows no leader.
     async fn forward(&self, member: u64, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
         let Some(mut client) = self.peers.client(member) else {
             return Ok(ForwardResponse::default());
         };
-        match timeout(FORWARD_WAIT, client.forward(ForwardRequest { transaction })).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        match timeout(FORWARD_TIMEOUT, client.forward(ForwardRequest { transaction })).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => final_error(&status).map_or(Ok(ForwardResponse::default()), Err),
             Err(_) => Err(ProposeError::Unknown),
         }
     }
 }
 
-/// What a failed call to forward comes to; nothing where the transaction was certainly not proposed, and is tried again. In doubt
-/// its outcome is unknown.
+/// Classifies a failed forward. Returns `None` if the transaction was certainly not proposed and can be
+/// retried. When in doubt, the outcome is unknown.
 fn final_error(status: &Status) -> Option<ProposeError> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
     match refusal::code(status) {
         Some(Code::Busy) => Some(ProposeError::Busy),
         Some(Code::StorageFull) => Some(ProposeError::Full),
-        // Refused before the method ran: the other replica is stale or does not know this manager yet.
-        // Or this manager's clock is wrong: nothing of it is taken until it is set.
+        // Rejected before it was proposed: the other replica is stale or does not know this manager yet, or
+        // this manager's clock is skewed.
         Some(Code::NoQuorum | Code::UnknownCaller | Code::ClockSkew) => None,
         _ if causes.any(|error| error.is::<tonic::ConnectError>()) => None,
         _ => Some(ProposeError::Unknown),
@@ -249,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_certainly_not_proposed_may_be_tried_again() {
+    fn only_unproposed_transactions_are_retried() {
         let coded = |code: Code| {
             let mut status = tonic::Status::unavailable("");
             let value = code.as_str().parse().expect("a code is ASCII");

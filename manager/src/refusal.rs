@@ -1,66 +1,66 @@
-//! Turns errors into the gRPC statuses with which a manager refuses a call.
+//! Helpers that convert errors to the gRPC statuses that a manager returns.
 
 use bulkhead_proto::Code;
-pub use bulkhead_proto::refusal::{code, refuse};
+pub use bulkhead_proto::refusal::{code, error_status};
 use tonic::Status;
 
 use crate::proposer::ProposeError;
 
-/// An error with its causes, for the local log: the wire says less.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error with its chain of causes for the local log. Responses contain less detail.
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// A refusal of what cannot be done as things stand: something else comes first.
-pub fn unmet(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
-    refuse(code, tonic::Code::FailedPrecondition, message, hint)
+/// Returns a `FailedPrecondition` status: the operation is not possible in the current state.
+pub fn failed_precondition(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    error_status(code, tonic::Code::FailedPrecondition, message, hint)
 }
 
-/// A refusal of a caller that may not do this.
+/// Returns a `PermissionDenied` status.
 pub(crate) fn denied(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
-    refuse(code, tonic::Code::PermissionDenied, message, hint)
+    error_status(code, tonic::Code::PermissionDenied, message, hint)
 }
 
-/// A refusal of a request that is wrong in itself, with a code that says how.
+/// Returns an `InvalidArgument` status with a specific error code.
 pub(crate) fn malformed(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
-    refuse(code, tonic::Code::InvalidArgument, message, hint)
+    error_status(code, tonic::Code::InvalidArgument, message, hint)
 }
 
-/// A refusal of a request that is wrong in itself, where no code says more.
+/// Returns an `InvalidArgument` status with the generic error code.
 pub(crate) fn invalid(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
     malformed(Code::Invalid, message, hint)
 }
 
-/// A refusal because no leader can decide now; the caller may try again.
+/// Returns an `Unavailable` status because there is no leader with a quorum. The caller may retry.
 pub(crate) fn no_quorum(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
-    refuse(Code::NoQuorum, tonic::Code::Unavailable, message, hint)
+    error_status(Code::NoQuorum, tonic::Code::Unavailable, message, hint)
 }
 
-/// A change that has no outcome.
-pub fn not_proposed(error: &ProposeError) -> Status {
+/// Converts a [`ProposeError`] to a status.
+pub fn propose_error_status(error: &ProposeError) -> Status {
     let (code, hint) = match error {
         ProposeError::NoLeader | ProposeError::TermOver => (
             Code::NoQuorum,
-            "try again; `bulkhead cluster status` says who is missing",
+            "try again; `bulkhead cluster status` shows which managers are unreachable",
         ),
         ProposeError::Busy => (Code::Busy, "try again shortly"),
         ProposeError::Full => (
             Code::StorageFull,
-            "free some space under the data folder of the leading manager",
+            "free some space in the leader's data directory",
         ),
-        ProposeError::TooLarge { .. } => (Code::OverLimit, "make it smaller"),
+        ProposeError::TooLarge { .. } => (Code::OverLimit, "reduce the size of the request"),
         ProposeError::Unknown => (
             Code::OutcomeUnknown,
-            "ask again with the same request id, or check whether the change was made",
+            "retry with the same request id, or check whether the change was applied",
         ),
     };
-    code.refuse(error.to_string(), hint)
+    code.to_status(error.to_string(), hint)
 }
 
-/// Other changes came before this one, however often it was decided again.
-pub(crate) fn overtaken() -> Status {
-    refuse(
+/// Returns the status for a change that conflicted with concurrent changes on every attempt.
+pub(crate) fn contention_error() -> Status {
+    error_status(
         Code::Busy,
         tonic::Code::Aborted,
         "every attempt conflicted with a concurrent change",
@@ -68,10 +68,10 @@ pub(crate) fn overtaken() -> Status {
     )
 }
 
-/// What went wrong is in this manager's log; a caller can do nothing with it.
+/// Logs an internal error, and returns a status without the details, which are of no use to the caller.
 pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
-    tracing::error!(error = chain(error), "{what}");
-    Code::Internal.refuse(
+    tracing::error!(error = format_error_chain(error), "{what}");
+    Code::Internal.to_status(
         format!("this manager {what}"),
         "see this manager's log, and try another manager",
     )

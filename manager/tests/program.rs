@@ -1,4 +1,4 @@
-//! The whole program, in this process: what the local socket offers before, during and after a cluster.
+//! Runs the manager daemon in-process and tests its local socket before, during and after cluster membership.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use bulkhead_identity::seam::SystemEntropy;
 use bulkhead_identity::store::KeyFile;
 use bulkhead_identity::{UnlockKey, local};
-use bulkhead_manager::program::{self, Config, ProgramError};
+use bulkhead_manager::program::{self, Config, DaemonError};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ConfirmUnlockKeyRequest, CreateTicketRequest, GetClusterStatusRequest, GetLocalStatusRequest,
+    ConfirmUnlockKeyRequest, CreateJoinTokenRequest, GetClusterStatusRequest, GetLocalStatusRequest,
     GetUnlockKeyRequest, InitRequest, JoinProgress, JoinRequest, LeaveRequest, LocalStatus, Phase, Role,
     RotateUnlockKeyRequest, StepState, UnlockRequest, UpdateClusterRequest,
 };
@@ -21,16 +21,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// A bound for a program that hangs, far above what any step takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Detects a hung daemon. Far longer than any step takes.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Running {
+struct RunningManager {
     stop: CancellationToken,
-    ended: JoinHandle<Result<(), ProgramError>>,
+    handle: JoinHandle<Result<(), DaemonError>>,
     socket: PathBuf,
 }
 
-fn start(data: &Path) -> Running {
+fn start(data: &Path) -> RunningManager {
     let stop = CancellationToken::new();
     let socket = data.join("manager.sock");
     let config = Config {
@@ -40,22 +40,23 @@ fn start(data: &Path) -> Running {
         unlock_key_file: None,
         role: bulkhead_proto::Role::Manager,
     };
-    Running {
-        ended: tokio::spawn(program::run(config, stop.clone())),
+    RunningManager {
+        handle: tokio::spawn(program::run(config, stop.clone())),
         stop,
         socket,
     }
 }
 
-impl Running {
+impl RunningManager {
     fn client(&self) -> LocalClient<Channel> {
         LocalClient::new(local::connect(&self.socket))
     }
 
-    async fn status(&self, wanted: impl Fn(&LocalStatus) -> bool) -> LocalStatus {
-        let asked = async {
+    async fn wait_for_status(&self, wanted: impl Fn(&LocalStatus) -> bool) -> LocalStatus {
+        let poll = async {
             loop {
-                // A connection each time: the program hands it to whoever serves it then.
+                // Reconnect for each request: a connection stays with the server of the phase that accepted
+                // it.
                 if let Ok(status) = self.client().get_status(GetLocalStatusRequest {}).await
                     && wanted(status.get_ref())
                 {
@@ -64,16 +65,18 @@ impl Running {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(PATIENCE, asked).await.expect("the program comes there")
+        timeout(TEST_TIMEOUT, poll)
+            .await
+            .expect("the daemon reaches the expected status")
     }
 
-    async fn end(self) {
+    async fn shut_down(self) {
         self.stop.cancel();
-        let ended = timeout(PATIENCE, self.ended)
+        let ended = timeout(TEST_TIMEOUT, self.handle)
             .await
-            .expect("it ends")
+            .expect("the daemon exits")
             .expect("no panic");
-        ended.expect("it ends well");
+        ended.expect("the daemon exits without an error");
     }
 }
 
@@ -98,37 +101,41 @@ fn code(status: &Status) -> Option<Code> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_begins_and_outlives_its_program() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let first = start(folder.path());
+async fn single_node_cluster_survives_restart() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let first = start(directory.path());
     first
-        .status(|status| status.phase() == Phase::Uninitialised)
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
     let address = free_address();
-    let made = first
+    let response = first
         .client()
         .init(init(&address))
         .await
-        .expect("it is free to begin")
+        .expect("init succeeds")
         .into_inner();
-    assert_eq!(made.name, "first");
-    let before = first.status(|status| status.ready && status.leader).await;
-    assert_eq!(before.node_id, made.node_id);
-    let refused = first
+    assert_eq!(response.name, "first");
+    let before = first
+        .wait_for_status(|status| status.ready && status.leader)
+        .await;
+    assert_eq!(before.node_id, response.node_id);
+    let error = first
         .client()
         .init(init(&address))
         .await
-        .expect_err("there is one already");
-    assert_eq!(code(&refused), Some(Code::AlreadyMember));
-    first.end().await;
+        .expect_err("the node is already in a cluster");
+    assert_eq!(code(&error), Some(Code::AlreadyMember));
+    first.shut_down().await;
 
-    let again = start(folder.path());
-    let after = again.status(|status| status.ready && status.leader).await;
+    let again = start(directory.path());
+    let after = again
+        .wait_for_status(|status| status.ready && status.leader)
+        .await;
     assert_eq!(
         (after.node_id, after.cluster_id),
         (before.node_id, before.cluster_id)
     );
-    again.end().await;
+    again.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,14 +143,14 @@ async fn init_completes_when_its_client_disconnects() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let manager = start(directory.path());
     manager
-        .status(|status| status.phase() == Phase::Uninitialised)
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
     let mut client = manager.client();
     let mut observer = manager.client();
     let has_started = async {
         loop {
             let status = observer.get_status(GetLocalStatusRequest {}).await;
-            if status.expect("it responds").get_ref().phase() != Phase::Uninitialised {
+            if status.expect("it responds").get_ref().phase() != Phase::Uninitialized {
                 return;
             }
         }
@@ -152,28 +159,30 @@ async fn init_completes_when_its_client_disconnects() {
         _ = client.init(init(&free_address())) => {}
         () = has_started => {}
     }
-    manager.status(|status| status.ready && status.leader).await;
-    manager.end().await;
+    manager
+        .wait_for_status(|status| status.ready && status.leader)
+        .await;
+    manager.shut_down().await;
 }
 
-async fn ticket(manager: &Running, role: Role, uses: u32) -> String {
-    let request = CreateTicketRequest {
+async fn join_token(manager: &RunningManager, role: Role, uses: u32) -> String {
+    let request = CreateJoinTokenRequest {
         request_id: RandomId::next(),
-        ticket_id: RandomId::next(),
+        join_token_id: RandomId::next(),
         role: role.into(),
         uses,
         ..Default::default()
     };
     let mut control = ControlClient::new(local::connect(&manager.socket));
     control
-        .create_ticket(request)
+        .create_join_token(request)
         .await
-        .expect("a ticket")
+        .expect("a join token")
         .into_inner()
-        .ticket
+        .join_token
 }
 
-/// Ids of this process's own requests.
+/// Generator of random request ids.
 struct RandomId;
 
 impl RandomId {
@@ -184,10 +193,10 @@ impl RandomId {
     }
 }
 
-async fn join(manager: &Running, ticket: &str, address: &str) -> Vec<JoinProgress> {
+async fn join(manager: &RunningManager, join_token: &str, address: &str) -> Vec<JoinProgress> {
     let listen = free_address();
     let request = JoinRequest {
-        ticket: ticket.to_owned(),
+        join_token: join_token.to_owned(),
         addresses: vec![address.to_owned()],
         listen: listen.clone(),
         advertise: listen,
@@ -197,24 +206,30 @@ async fn join(manager: &Running, ticket: &str, address: &str) -> Vec<JoinProgres
         .client()
         .join(request)
         .await
-        .expect("a checklist")
+        .expect("a progress stream")
         .into_inner();
     let mut seen = Vec::new();
-    while let Ok(Some(step)) = timeout(PATIENCE, steps.message()).await.expect("the next step") {
+    while let Ok(Some(step)) = timeout(TEST_TIMEOUT, steps.message())
+        .await
+        .expect("the next step")
+    {
         seen.push(step);
     }
     seen
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_managers_join_with_tickets_and_one_may_leave() {
-    let folders: Vec<_> = (0..3)
-        .map(|_| tempfile::tempdir().expect("a temporary folder"))
+async fn three_managers_join_with_tokens_and_one_leaves() {
+    let directories: Vec<_> = (0..3)
+        .map(|_| tempfile::tempdir().expect("a temporary directory"))
         .collect();
-    let managers: Vec<Running> = folders.iter().map(|folder| start(folder.path())).collect();
+    let managers: Vec<RunningManager> = directories
+        .iter()
+        .map(|directory| start(directory.path()))
+        .collect();
     for manager in &managers {
         manager
-            .status(|status| status.phase() == Phase::Uninitialised)
+            .wait_for_status(|status| status.phase() == Phase::Uninitialized)
             .await;
     }
     let address = free_address();
@@ -222,118 +237,137 @@ async fn three_managers_join_with_tickets_and_one_may_leave() {
         .client()
         .init(init(&address))
         .await
-        .expect("it is free to begin");
-    managers[0].status(|status| status.ready).await;
-    let ticket = ticket(&managers[0], Role::Manager, 2).await;
+        .expect("init succeeds");
+    managers[0].wait_for_status(|status| status.ready).await;
+    let join_token = join_token(&managers[0], Role::Manager, 2).await;
     for manager in &managers[1..] {
-        let steps = join(manager, &ticket, &address).await;
+        let steps = join(manager, &join_token, &address).await;
         let last = steps.last().expect("steps");
         assert_eq!(
             (last.step.as_str(), last.state()),
             ("raft", StepState::Done),
             "{steps:?}"
         );
-        manager.status(|status| status.ready).await;
+        manager.wait_for_status(|status| status.ready).await;
     }
     let mut control = ControlClient::new(local::connect(&managers[2].socket));
     let status = control
         .get_cluster_status(GetClusterStatusRequest {})
         .await
-        .expect("it always answers");
+        .expect("the status is always available");
     let status = status.into_inner();
     assert_eq!(
         (
-            status.members.iter().filter(|it| it.voter).count(),
+            status.members.iter().filter(|member| member.voter).count(),
             status.can_lose
         ),
         (3, 1)
     );
 
-    // A third join on a ticket for two is refused, and nothing is left of it.
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let late = start(folder.path());
-    late.status(|status| status.phase() == Phase::Uninitialised).await;
-    let steps = join(&late, &ticket, &address).await;
+    // A third join with a token for two uses is denied and leaves nothing behind.
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let late = start(directory.path());
+    late.wait_for_status(|status| status.phase() == Phase::Uninitialized)
+        .await;
+    let steps = join(&late, &join_token, &address).await;
     assert_eq!(
-        steps.last().map(|it| it.state()),
+        steps.last().map(|step| step.state()),
         Some(StepState::Failed),
         "{steps:?}"
     );
-    late.end().await;
+    late.shut_down().await;
 
     let left = managers[1].client().leave(LeaveRequest::default()).await;
-    assert!(left.expect("two of three stay").into_inner().told);
+    assert!(
+        left.expect("two of three managers remain")
+            .into_inner()
+            .deregistered
+    );
     let free = managers[1]
-        .status(|status| status.phase() == Phase::Uninitialised)
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
-    assert!(free.detail.contains("kept nothing"), "{}", free.detail);
-    let kept = std::fs::read_dir(folders[1].path()).expect("a folder").flatten();
+    assert!(free.detail.contains("removed all of its data"), "{}", free.detail);
+    let kept = std::fs::read_dir(directories[1].path())
+        .expect("a directory")
+        .flatten();
     let kept: Vec<_> = kept.map(|entry| entry.file_name()).collect();
     assert_eq!(kept, ["manager.sock"]);
     let two = async {
         loop {
             let mut control = ControlClient::new(local::connect(&managers[2].socket));
             let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
-            if status.is_ok_and(|it| it.get_ref().members.len() == 2) {
+            if status.is_ok_and(|response| response.get_ref().members.len() == 2) {
                 return;
             }
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, two).await.expect("the others count two");
+    timeout(TEST_TIMEOUT, two)
+        .await
+        .expect("the cluster shrinks to two members");
     for manager in managers {
-        manager.end().await;
+        manager.shut_down().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_done_is_refused_before_anything_is_written() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let program = start(folder.path());
-    program
-        .status(|status| status.phase() == Phase::Uninitialised)
+async fn invalid_init_or_join_is_rejected_before_writing() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let manager = start(directory.path());
+    manager
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
-    let refused = |request| async { program.client().init(request).await.expect_err("refused") };
-    assert_eq!(code(&refused(init("nowhere")).await), Some(Code::Invalid));
-    assert_eq!(code(&refused(init("0.0.0.0:7443")).await), Some(Code::Invalid));
+    let init_error = |request| async {
+        manager
+            .client()
+            .init(request)
+            .await
+            .expect_err("init is rejected")
+    };
+    assert_eq!(code(&init_error(init("nowhere")).await), Some(Code::Invalid));
+    assert_eq!(code(&init_error(init("0.0.0.0:7443")).await), Some(Code::Invalid));
     let busy = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let taken = busy.local_addr().expect("an address").to_string();
-    let status = refused(init(&taken)).await;
+    let status = init_error(init(&taken)).await;
     assert!(status.message().contains(&taken), "{status}");
     let join = JoinRequest {
-        ticket: "SWMTKN-1-x".to_owned(),
+        join_token: "SWMTKN-1-x".to_owned(),
         addresses: vec![free_address()],
         listen: free_address(),
         ..Default::default()
     };
-    let status = program.client().join(join).await.expect_err("no ticket");
-    assert_eq!(code(&status), Some(Code::BadTicket));
-    assert!(!folder.path().join("keys").exists(), "a key file is left");
-    program
-        .status(|status| status.phase() == Phase::Uninitialised)
+    let status = manager
+        .client()
+        .join(join)
+        .await
+        .expect_err("not a valid join token");
+    assert_eq!(code(&status), Some(Code::BadJoinToken));
+    assert!(!directory.path().join("keys").exists(), "a key file is left");
+    manager
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
-    program.end().await;
+    manager.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_program_on_the_folder_is_refused() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let first = start(folder.path());
-    first.status(|_| true).await;
-    let second = timeout(PATIENCE, start(folder.path()).ended)
+async fn second_daemon_on_same_data_directory_fails() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let first = start(directory.path());
+    first.wait_for_status(|_| true).await;
+    let second = timeout(TEST_TIMEOUT, start(directory.path()).handle)
         .await
-        .expect("it ends")
+        .expect("the daemon exits")
         .expect("no panic");
-    let error = second.expect_err("the folder is taken");
-    assert!(matches!(error, ProgramError::InUse(_)), "{error}");
-    first.status(|_| true).await;
-    first.end().await;
+    let error = second.expect_err("the directory is in use");
+    assert!(matches!(error, DaemonError::InUse(_)), "{error}");
+    first.wait_for_status(|_| true).await;
+    first.shut_down().await;
 }
 
-/// Every file below a folder, sockets apart.
-fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+/// Returns the path and content of every regular file under a directory.
+fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
+    for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
         let path = entry.path();
         let kind = entry.file_type().expect("a kind");
         if kind.is_dir() {
@@ -345,10 +379,10 @@ fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
-/// What opens this manager's store and envelopes, and speaks for it.
-fn secrets(folder: &Path, unlock: &UnlockKey) -> Vec<Vec<u8>> {
-    let keys = KeyFile::open(&folder.join("keys"), Some(unlock)).expect("its own unlock key");
-    let part = keys.manager.as_ref().expect("a manager's");
+/// Returns the manager's secret keys: data keys, envelope key, unlock key and identity key.
+fn secrets(directory: &Path, unlock: &UnlockKey) -> Vec<Vec<u8>> {
+    let keys = KeyFile::open(&directory.join("keys"), Some(unlock)).expect("its own unlock key");
+    let part = keys.manager.as_ref().expect("manager keys");
     let former = part.former_data_key.iter().map(|key| key.to_vec());
     [
         part.data_key.to_vec(),
@@ -361,26 +395,29 @@ fn secrets(folder: &Path, unlock: &UnlockKey) -> Vec<Vec<u8>> {
     .collect()
 }
 
-fn assert_on_no_disk(folder: &Path, secrets: &[Vec<u8>]) {
-    for (path, content) in files(folder) {
+fn assert_not_on_disk(directory: &Path, secrets: &[Vec<u8>]) {
+    for (path, content) in files(directory) {
         for secret in secrets {
             let found = content
                 .windows(secret.len())
                 .any(|window| window == secret.as_slice());
-            assert!(!found, "a key stands in {}", path.display());
+            assert!(!found, "found a plaintext key in {}", path.display());
         }
     }
 }
 
-/// With the next key everything on disk is sealed anew, and no key of before is of use.
-async fn next_unlock_key(program: &Running) -> UnlockKey {
-    let mut control = ControlClient::new(local::connect(&program.socket));
+/// Rotates the unlock key, waits until everything on disk is re-encrypted, and returns the new key.
+async fn rotate_unlock_key(manager: &RunningManager) -> UnlockKey {
+    let mut control = ControlClient::new(local::connect(&manager.socket));
     let request = RotateUnlockKeyRequest {
         request_id: RandomId::next(),
     };
-    control.rotate_unlock_key(request).await.expect("it is on");
-    let shown = control.get_unlock_key(GetUnlockKeyRequest::default()).await;
-    let second: UnlockKey = shown
+    control
+        .rotate_unlock_key(request)
+        .await
+        .expect("autolock is enabled");
+    let response = control.get_unlock_key(GetUnlockKeyRequest::default()).await;
+    let second: UnlockKey = response
         .expect("a key")
         .into_inner()
         .unlock_key
@@ -393,100 +430,113 @@ async fn next_unlock_key(program: &Running) -> UnlockKey {
     control
         .confirm_unlock_key(confirm)
         .await
-        .expect("it is the newest");
+        .expect("generation 2 is the newest");
     let settled = async {
         loop {
             let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
-            let status = status.expect("it always answers").into_inner();
+            let status = status.expect("the status is always available").into_inner();
             let member = &status.members[0];
-            if (member.locked_with, member.resealed) == (2, status.reseal) {
+            if (member.unlock_key_generation, member.resealed) == (2, status.reseal) {
                 return;
             }
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, settled).await.expect("it takes the new key up");
+    timeout(TEST_TIMEOUT, settled)
+        .await
+        .expect("the manager switches to the new key");
     second
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_manager_has_no_key_on_disk_and_waits_for_one() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let program = start(folder.path());
-    program
-        .status(|status| status.phase() == Phase::Uninitialised)
+async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let manager = start(directory.path());
+    manager
+        .wait_for_status(|status| status.phase() == Phase::Uninitialized)
         .await;
     let request = InitRequest {
         autolock: true,
         ..init(&free_address())
     };
-    let made = program
+    let response = manager
         .client()
         .init(request)
         .await
-        .expect("it begins")
+        .expect("init succeeds")
         .into_inner();
-    program.status(|status| status.ready).await;
-    let first: UnlockKey = made.unlock_key.parse().expect("an unlock key");
-    let before = secrets(folder.path(), &first);
-    assert_on_no_disk(folder.path(), &before);
-    program.end().await;
+    manager.wait_for_status(|status| status.ready).await;
+    let first: UnlockKey = response.unlock_key.parse().expect("an unlock key");
+    let before = secrets(directory.path(), &first);
+    assert_not_on_disk(directory.path(), &before);
+    manager.shut_down().await;
 
-    let program = start(folder.path());
-    let locked = program.status(|status| status.phase() == Phase::Locked).await;
+    let manager = start(directory.path());
+    let locked = manager
+        .wait_for_status(|status| status.phase() == Phase::Locked)
+        .await;
     assert_eq!(
-        (locked.locked_with, locked.ready, locked.name.as_str()),
+        (locked.unlock_key_generation, locked.ready, locked.name.as_str()),
         (1, false, "first")
     );
-    let unlock = async |program: &Running, key: &UnlockKey| {
+    let unlock = async |manager: &RunningManager, key: &UnlockKey| {
         let unlock_key = key.to_text().to_string();
-        program.client().unlock(UnlockRequest { unlock_key }).await
+        manager.client().unlock(UnlockRequest { unlock_key }).await
     };
     let wrong = UnlockKey::generate(1, &SystemEntropy).expect("random bytes");
-    let refused = unlock(&program, &wrong).await.expect_err("another key");
-    assert_eq!(code(&refused), Some(Code::WrongUnlockKey));
-    let refused = program
+    let error = unlock(&manager, &wrong).await.expect_err("another key");
+    assert_eq!(code(&error), Some(Code::WrongUnlockKey));
+    let error = manager
         .client()
         .init(init(&free_address()))
         .await
         .expect_err("locked");
-    assert_eq!(code(&refused), Some(Code::Locked));
-    let mut control = ControlClient::new(local::connect(&program.socket));
+    assert_eq!(code(&error), Some(Code::Locked));
+    let mut control = ControlClient::new(local::connect(&manager.socket));
     control
         .get_cluster_status(GetClusterStatusRequest {})
         .await
-        .expect_err("a locked manager serves nothing of its cluster");
-    unlock(&program, &first).await.expect("its own key");
-    program.status(|status| status.ready).await;
+        .expect_err("a locked manager does not serve the control API");
+    unlock(&manager, &first).await.expect("its own key");
+    manager.wait_for_status(|status| status.ready).await;
 
-    let second = next_unlock_key(&program).await;
-    program.end().await;
-    let after = secrets(folder.path(), &second);
-    assert_ne!(after[0], before[0], "the data key stayed");
-    assert_eq!(after.len(), 4, "the data key of before is still needed");
-    assert_on_no_disk(folder.path(), &[before, after].concat());
+    let second = rotate_unlock_key(&manager).await;
+    manager.shut_down().await;
+    let after = secrets(directory.path(), &second);
+    assert_ne!(after[0], before[0], "the data key was not rotated");
+    assert_eq!(after.len(), 4, "the previous data key is still needed");
+    assert_not_on_disk(directory.path(), &[before, after].concat());
 
-    let program = start(folder.path());
-    program.status(|status| status.phase() == Phase::Locked).await;
-    let refused = unlock(&program, &first).await.expect_err("the key of before");
-    assert!(refused.message().contains("unlock key 2"), "{refused}");
-    unlock(&program, &second).await.expect("its own key");
-    program.status(|status| status.ready).await;
+    let manager = start(directory.path());
+    manager
+        .wait_for_status(|status| status.phase() == Phase::Locked)
+        .await;
+    let error = unlock(&manager, &first)
+        .await
+        .expect_err("the previous unlock key");
+    assert!(error.message().contains("unlock key 2"), "{error}");
+    unlock(&manager, &second).await.expect("its own key");
+    manager.wait_for_status(|status| status.ready).await;
     let off = UpdateClusterRequest {
         request_id: RandomId::next(),
         autolock: Some(false),
         ..Default::default()
     };
-    let mut control = ControlClient::new(local::connect(&program.socket));
-    control.update_cluster(off).await.expect("it may go off");
+    let mut control = ControlClient::new(local::connect(&manager.socket));
+    control
+        .update_cluster(off)
+        .await
+        .expect("autolock can be disabled");
     let open = async {
-        while KeyFile::load(&folder.path().join("keys")).is_err() {
+        while KeyFile::load(&directory.path().join("keys")).is_err() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, open).await.expect("the file stands open again");
-    program.end().await;
-    let program = start(folder.path());
-    program.status(|status| status.ready).await;
-    program.end().await;
+    timeout(TEST_TIMEOUT, open)
+        .await
+        .expect("the key file is no longer encrypted");
+    manager.shut_down().await;
+    let manager = start(directory.path());
+    manager.wait_for_status(|status| status.ready).await;
+    manager.shut_down().await;
 }

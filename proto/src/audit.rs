@@ -1,7 +1,9 @@
-//! The chain of the audit log: each record's hash covers the record before it, so one hash stands for all that led to it.
+//! The hash chain of the audit log. Each record's hash covers the previous record, so one hash commits to the
+//! whole history.
 //!
-//! Managers append and operators check with the same few lines. They find what was rewritten, left out or moved; whoever
-//! may write the log could still write another one, so a head that was kept elsewhere is what proves that nobody did.
+//! Managers append and operators verify with the same code. Verification detects modified, missing and
+//! reordered records. An attacker who can write the log can still replace all of it, so only a head stored
+//! elsewhere proves that this did not happen.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,36 +13,36 @@ use sha2::{Digest as _, Sha256};
 
 use crate::wire::{AuditAction, AuditHead, AuditRecord};
 
-/// Separates these hashes from all others, and this encoding from later ones.
+/// Domain separator, which also versions the encoding.
 const DOMAIN: &[u8] = b"bulkhead audit record 1";
 
-/// The end of a part of the log: its newest record's number and hash. The default is before the first record.
+/// The sequence number and hash of the last record of a log prefix. The default is the head of an empty log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Head {
-    /// Number of the newest record; 0: there is none.
+    /// Sequence number of the newest record, or 0 if there is none.
     pub sequence: u64,
-    /// Its hash.
+    /// Hash of the newest record.
     pub hash: [u8; 32],
 }
 
-/// Where a log is not what was written.
+/// A failed verification of the hash chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Broken {
-    /// Records are missing, or in another order.
-    #[error("record {expected} should come next, but record {found} does")]
+pub enum AuditChainError {
+    /// Records are missing or out of order.
+    #[error("expected record {expected}, but found record {found}")]
     Order {
-        /// The number that follows.
+        /// The expected sequence number.
         expected: u64,
-        /// The number that came.
+        /// The actual sequence number.
         found: u64,
     },
-    /// The record, or one before it, is not the one that was written.
+    /// This record or an earlier one was modified.
     #[error("the hash of record {0} does not match its content and the records before it")]
     Hash(u64),
 }
 
 impl Head {
-    /// Appends a record: numbers it and gives it its hash.
+    /// Appends a record, assigning its sequence number and hash.
     pub fn append(&mut self, mut record: AuditRecord) -> AuditRecord {
         record.sequence = self.sequence + 1;
         (self.sequence, self.hash) = (record.sequence, hash(&self.hash, &record));
@@ -48,25 +50,25 @@ impl Head {
         record
     }
 
-    /// Goes on to the record that follows.
+    /// Verifies the next record and advances the head to it.
     ///
     /// # Errors
-    /// [`Broken`]; the head stays where it was.
-    pub fn follow(&mut self, record: &AuditRecord) -> Result<(), Broken> {
+    /// Returns [`AuditChainError`] and leaves the head unchanged.
+    pub fn verify_next(&mut self, record: &AuditRecord) -> Result<(), AuditChainError> {
         let expected = self.sequence.saturating_add(1);
         let found = record.sequence;
         if found != expected {
-            return Err(Broken::Order { expected, found });
+            return Err(AuditChainError::Order { expected, found });
         }
         let hash = hash(&self.hash, record);
         if record.hash != hash {
-            return Err(Broken::Hash(found));
+            return Err(AuditChainError::Hash(found));
         }
         (self.sequence, self.hash) = (found, hash);
         Ok(())
     }
 
-    /// The head as messages carry it.
+    /// Converts the head to its protobuf form.
     pub fn to_wire(self) -> AuditHead {
         AuditHead {
             sequence: self.sequence,
@@ -74,7 +76,7 @@ impl Head {
         }
     }
 
-    /// A head from outside; none where it is malformed.
+    /// Parses a head from its protobuf form. Returns `None` if it is malformed.
     pub fn from_wire(head: &AuditHead) -> Option<Self> {
         Some(Head {
             sequence: head.sequence,
@@ -89,9 +91,9 @@ impl fmt::Display for Head {
     }
 }
 
-/// A text that is no head.
+/// An error from parsing a [`Head`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a head is a number, a colon and 64 hexadecimal digits")]
+#[error("invalid audit head: expected a number, a colon and 64 hexadecimal digits")]
 pub struct ParseHeadError;
 
 impl FromStr for Head {
@@ -107,10 +109,11 @@ impl FromStr for Head {
     }
 }
 
-/// SHA-256 of the domain, the hash before, and every field in the order of its number: integers as eight bytes, little end
-/// first; texts and bytes after their length, as such an integer. So no two records are the same bytes.
+/// Returns the SHA-256 of the domain, the previous hash and all fields. Integers are encoded as 8
+/// little-endian bytes, and strings and byte strings are prefixed with their length, so the encoding is
+/// unambiguous.
 fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
-    // Named one by one: a field that is added does not build until it is covered here.
+    // Exhaustive destructuring: a new field does not compile until it is hashed here.
     let AuditRecord {
         sequence,
         index,
@@ -134,7 +137,7 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
     let mut hasher = Sha256::new();
     hasher.update(DOMAIN);
     hasher.update(before);
-    let [object, related] = [object, related].map(|it| it.clone().unwrap_or_default());
+    let [object, related] = [object, related].map(|reference| reference.clone().unwrap_or_default());
     let mut number = |value: [u8; 8]| hasher.update(value);
     number(sequence.to_le_bytes());
     number(index.to_le_bytes());
@@ -163,8 +166,8 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// The action's word, as people and scripts read it: its name in `audit.proto`, as in `key-ring`.
-pub fn word(action: AuditAction) -> String {
+/// Returns the action's display name, derived from its name in `audit.proto`, for example `key-ring`.
+pub fn action_name(action: AuditAction) -> String {
     match action.as_str_name().trim_start_matches("AUDIT_ACTION_") {
         "UNSPECIFIED" => "unknown".to_owned(),
         name => name.to_lowercase().replace('_', "-"),
@@ -211,14 +214,14 @@ mod tests {
         (records, head)
     }
 
-    fn check(records: &[AuditRecord]) -> Result<Head, Broken> {
+    fn check(records: &[AuditRecord]) -> Result<Head, AuditChainError> {
         let mut head = Head::default();
-        records.iter().try_for_each(|it| head.follow(it))?;
+        records.iter().try_for_each(|record| head.verify_next(record))?;
         Ok(head)
     }
 
     #[test]
-    fn what_was_appended_is_followed_to_the_same_head() {
+    fn appended_records_verify_to_same_head() {
         let (records, head) = log(5);
         assert_eq!(check(&records), Ok(head));
         assert_eq!(head.sequence, 5);
@@ -226,9 +229,9 @@ mod tests {
         assert_eq!(Head::from_wire(&head.to_wire()), Some(head));
     }
 
-    /// The encoding is an interface: a head that was kept years ago must still be found.
+    /// The encoding is a stable interface: a head stored years ago must still verify.
     #[test]
-    fn the_hash_stays_what_it_is() {
+    fn hash_is_stable() {
         let (_, head) = log(1);
         assert_eq!(
             head.to_string(),
@@ -237,19 +240,19 @@ mod tests {
     }
 
     #[test]
-    fn one_flipped_bit_anywhere_is_found() {
+    fn any_flipped_bit_is_detected() {
         let (records, head) = log(4);
         for at in 0..records.len() {
             let bytes = records[at].encode_to_vec();
             for bit in 0..bytes.len() * 8 {
                 let mut bytes = bytes.clone();
                 bytes[bit / 8] ^= 1 << (bit % 8);
-                // What does not decode is found before it is hashed.
+                // A record that does not decode is detected before hashing.
                 let Ok(damaged) = AuditRecord::decode(bytes.as_slice()) else {
                     continue;
                 };
                 if damaged == records[at] {
-                    continue; // a flip in the encoding of what the message does not have
+                    continue; // the flip did not change the decoded message
                 }
                 let mut log = records.clone();
                 log[at] = damaged;
@@ -259,9 +262,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_moved_or_repeated_is_found() {
+    fn missing_reordered_or_repeated_records_are_detected() {
         let (records, _) = log(4);
-        let order = |expected, found| Err(Broken::Order { expected, found });
+        let order = |expected, found| Err(AuditChainError::Order { expected, found });
         let without = [&records[..1], &records[2..]].concat();
         assert_eq!(check(&without), order(2, 3));
         let mut moved = records.clone();
@@ -271,11 +274,11 @@ mod tests {
         assert_eq!(check(&repeated), order(3, 2));
         let mut renumbered = without;
         renumbered[1].sequence = 2;
-        assert_eq!(check(&renumbered), Err(Broken::Hash(2)));
+        assert_eq!(check(&renumbered), Err(AuditChainError::Hash(2)));
     }
 
     #[test]
-    fn what_is_no_head_is_refused() {
+    fn malformed_head_is_rejected() {
         let whole = Head::default().to_string();
         for text in [
             "",

@@ -1,42 +1,43 @@
 //! Placement constraints: `node.labels.zone==eu`, `node.role!=manager`, `node.labels.zone in eu,us`, `node.labels.ssd exists`,
 //! `node.labels.cores>=8`.
 //!
-//! Keys are case-sensitive. Ids and label values compare exactly; host names and roles ignore ASCII case, as DNS
-//! (RFC 4343) and our own command line do. `!=` also holds where a label is missing.
+//! Keys are case-sensitive. Ids and label values compare exactly; host names and roles ignore ASCII case, as
+//! DNS (RFC 4343) and our CLI do. `!=` also matches if the label is missing.
 //!
-//! A node chooses its own host name. So for a service with secrets `node.hostname` holds on no node, in either
-//! direction: otherwise a worker could rename itself into a secret.
+//! A node chooses its own host name. For a service with secrets, a `node.hostname` constraint therefore
+//! matches no node, with any operator. Otherwise a worker could obtain a secret by renaming itself.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::{limits, wire};
 
-/// What a constraint looks at.
+/// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Attribute {
     /// `node.id`
     Id,
-    /// `node.hostname`, or `node.name`: what the node is called here, and what it says of itself.
+    /// `node.hostname` or `node.name`: matches the node's name in the cluster and its self-reported host
+    /// name.
     Hostname,
     /// `node.role`
     Role,
-    /// `node.labels.<key>`: set by tickets and operators only.
+    /// `node.labels.<key>`: set only by join tokens and operators.
     Label(String),
 }
 
-/// How the attribute must relate to the value.
+/// A constraint's comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Relation {
     /// `==`
     Equal,
     /// `!=`
     NotEqual,
-    /// `in`: one of several, with commas between.
+    /// `in`: one of several comma-separated values.
     In,
-    /// `exists`, of a label.
+    /// `exists`, for labels only.
     Exists,
-    /// `>=`, of numbers.
+    /// `>=`, for numbers.
     AtLeast,
     /// `<=`
     AtMost,
@@ -52,9 +53,9 @@ impl Relation {
         Relation::Exists,
     ];
 
-    /// How it is written, and stands in messages. Who does not know the newer ones reads `==`, which holds on no node that it
-    /// should not.
-    fn written(self) -> (&'static str, wire::Relation, bool) {
+    /// Returns the operator's text and its wire encoding. A version that does not know the newer operators
+    /// reads them as `==`, which never matches a node that it should not.
+    fn encoding(self) -> (&'static str, wire::Relation, bool) {
         match self {
             Relation::Equal => ("==", wire::Relation::Unspecified, true),
             Relation::NotEqual => ("!=", wire::Relation::Unspecified, false),
@@ -71,47 +72,47 @@ impl Relation {
 pub struct Constraint {
     /// Left side.
     pub attribute: Attribute,
-    /// How both relate.
+    /// The operator.
     pub relation: Relation,
     /// Right side.
     pub value: String,
 }
 
-/// Whether the task receives secrets, and so whether what a node says of itself may count.
+/// Whether the task receives secrets, in which case self-reported node attributes are not trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Guards {
+pub enum SecretExposure {
     /// The service has no secrets.
-    Nothing,
-    /// A secret goes where the task goes.
-    Secret,
+    NoSecrets,
+    /// The task's node receives a secret.
+    HasSecrets,
 }
 
-/// A text that is no constraint.
+/// An error from parsing a constraint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// Nothing that compares.
+    /// The operator is missing.
     #[error(
         "'{0}' has no comparison operator; write for example node.labels.zone==eu, or with !=, >=, <=, 'in a,b' or 'exists'"
     )]
     Operator(String),
-    /// The left side names nothing we know.
+    /// The attribute is unknown.
     #[error(
         "'{0}' is not an attribute of a node; known: node.id, node.name, node.hostname, node.role, node.labels.<key>"
     )]
     Attribute(String),
-    /// A number is due.
+    /// The operator requires a number.
     #[error("'{0}' is not a number")]
     Number(String),
-    /// Only a label may be there or not.
+    /// `exists` was used on something other than a label.
     #[error("every node has '{0}'; 'exists' applies only to labels")]
     Exists(String),
     /// The right side is empty.
     #[error("the value after '{0}' is empty")]
     EmptyValue(String),
-    /// A side is longer than a label may be.
-    #[error("a constraint's key and value have at most {max} characters each")]
+    /// The key or value exceeds the label length limit.
+    #[error("constraint too long: its key and value are limited to {max} characters each")]
     TooLong {
-        /// The bound.
+        /// The limit, in characters.
         max: usize,
     },
 }
@@ -121,7 +122,7 @@ const LABEL_PREFIX: &str = "node.labels.";
 impl Constraint {
     fn new(key: &str, relation: Relation, value: &str) -> Result<Self, ConstraintError> {
         let (key, value) = (key.trim(), value.trim());
-        let max = limits::LABEL_CHARS;
+        let max = limits::MAX_LABEL_CHARS;
         if key.chars().count() > max + LABEL_PREFIX.len() || value.chars().count() > max {
             return Err(ConstraintError::TooLong { max });
         }
@@ -152,19 +153,19 @@ impl Constraint {
         })
     }
 
-    /// Whether the node satisfies the constraint.
-    pub fn holds(&self, node: &wire::Node, guards: Guards) -> bool {
-        if self.attribute == Attribute::Hostname && guards == Guards::Secret {
+    /// Returns whether the node satisfies the constraint.
+    pub fn is_satisfied_by(&self, node: &wire::Node, guards: SecretExposure) -> bool {
+        if self.attribute == Attribute::Hostname && guards == SecretExposure::HasSecrets {
             return false;
         }
         let has = |value: &str| self.values(node).iter().any(|own| self.is_equal(own, value));
         let number = |compare: fn(&f64, &f64) -> bool| {
-            let asked = self.value.parse::<f64>();
+            let bound = self.value.parse::<f64>();
             let own = self
                 .values(node)
                 .into_iter()
                 .filter_map(|own| own.parse::<f64>().ok());
-            asked.is_ok_and(|asked| own.into_iter().any(|own| compare(&own, &asked)))
+            bound.is_ok_and(|bound| own.into_iter().any(|own| compare(&own, &bound)))
         };
         match self.relation {
             Relation::Equal => has(&self.value),
@@ -176,7 +177,7 @@ impl Constraint {
         }
     }
 
-    /// What the node has there.
+    /// Returns the node's values for the attribute.
     fn values(&self, node: &wire::Node) -> Vec<String> {
         match &self.attribute {
             Attribute::Id => {
@@ -184,8 +185,11 @@ impl Constraint {
                 id.into_iter().map(|id| id.to_string()).collect()
             }
             Attribute::Hostname => {
-                let said = node.description.as_ref().map(|said| said.hostname.clone());
-                said.into_iter().chain([node.name.clone()]).collect()
+                let hostname = node
+                    .description
+                    .as_ref()
+                    .map(|description| description.hostname.clone());
+                hostname.into_iter().chain([node.name.clone()]).collect()
             }
             Attribute::Role => {
                 // As in Swarm, a machine that runs tasks is either a manager or a worker.
@@ -219,8 +223,8 @@ impl FromStr for Constraint {
     fn from_str(text: &str) -> Result<Self, ConstraintError> {
         let found = Relation::ALL
             .into_iter()
-            .filter_map(|it| Some((text.find(it.written().0)?, it.written().0, it)))
-            // The first operator divides: a value may contain another one.
+            .filter_map(|relation| Some((text.find(relation.encoding().0)?, relation.encoding().0, relation)))
+            // Split at the first operator, because the value may contain another one.
             .min_by_key(|(at, ..)| *at);
         match found {
             Some((at, operator, relation)) => Self::new(&text[..at], relation, &text[at + operator.len()..]),
@@ -233,29 +237,30 @@ impl TryFrom<&wire::Constraint> for Constraint {
     type Error = ConstraintError;
 
     fn try_from(wire: &wire::Constraint) -> Result<Self, ConstraintError> {
-        let said = |it: &Relation| {
-            let (_, relation, equal) = it.written();
+        let is_encoded = |candidate: &Relation| {
+            let (_, relation, equal) = candidate.encoding();
             relation as i32 == wire.relation && (wire.relation != 0 || equal == wire.equal)
         };
-        match Relation::ALL.into_iter().find(said) {
+        match Relation::ALL.into_iter().find(is_encoded) {
             Some(relation) => Self::new(&wire.key, relation, &wire.value),
             None => Err(ConstraintError::Operator(wire.key.clone())),
         }
     }
 }
 
-/// A constraint as people write it.
-pub fn text(it: &wire::Constraint) -> String {
-    Constraint::try_from(it).map_or_else(|_| it.key.clone(), |it| it.to_string())
+/// Formats a constraint in its command-line syntax.
+pub fn text(constraint: &wire::Constraint) -> String {
+    Constraint::try_from(constraint)
+        .map_or_else(|_| constraint.key.clone(), |constraint| constraint.to_string())
 }
 
 impl From<&Constraint> for wire::Constraint {
-    fn from(it: &Constraint) -> Self {
-        let (_, relation, equal) = it.relation.written();
+    fn from(constraint: &Constraint) -> Self {
+        let (_, relation, equal) = constraint.relation.encoding();
         Self {
-            key: it.attribute.to_string(),
+            key: constraint.attribute.to_string(),
             equal,
-            value: it.value.clone(),
+            value: constraint.value.clone(),
             relation: relation.into(),
         }
     }
@@ -274,7 +279,7 @@ impl fmt::Display for Attribute {
 
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (operator, ..) = self.relation.written();
+        let (operator, ..) = self.relation.encoding();
         write!(f, "{}{operator}{}", self.attribute, self.value)
     }
 }
@@ -303,72 +308,78 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(text: &str, guards: Guards, holds: bool) {
+    fn check(text: &str, guards: SecretExposure, holds: bool) {
         let constraint: Constraint = text.parse().expect("a valid constraint");
-        assert_eq!(constraint.holds(&node(), guards), holds, "{text}");
+        assert_eq!(constraint.is_satisfied_by(&node(), guards), holds, "{text}");
     }
 
     #[test]
     fn constraints_compare_by_their_rules() {
-        check("node.labels.zone==eu", Guards::Secret, true);
-        check("node.labels.zone==EU", Guards::Secret, false);
-        check("node.labels.disk!=ssd", Guards::Secret, true);
-        check("node.labels.zone!=eu", Guards::Secret, false);
-        check("node.role == WORKER", Guards::Secret, true);
-        check("node.role!=manager", Guards::Secret, true);
-        check("node.hostname==box-1", Guards::Nothing, true);
-        check("node.name==worker-7", Guards::Nothing, true);
-        check("node.hostname!=worker-7", Guards::Nothing, false);
-        check("node.labels.zone in us, eu", Guards::Secret, true);
-        check("node.labels.zone in us,asia", Guards::Secret, false);
-        check("node.labels.zone exists", Guards::Secret, true);
-        check("node.labels.ssd exists", Guards::Secret, false);
-        check("node.labels.cores>=8", Guards::Secret, true);
-        check("node.labels.cores >= 16.5", Guards::Secret, false);
-        check("node.labels.cores<=16", Guards::Secret, true);
-        check("node.labels.zone>=1", Guards::Secret, false);
+        check("node.labels.zone==eu", SecretExposure::HasSecrets, true);
+        check("node.labels.zone==EU", SecretExposure::HasSecrets, false);
+        check("node.labels.disk!=ssd", SecretExposure::HasSecrets, true);
+        check("node.labels.zone!=eu", SecretExposure::HasSecrets, false);
+        check("node.role == WORKER", SecretExposure::HasSecrets, true);
+        check("node.role!=manager", SecretExposure::HasSecrets, true);
+        check("node.hostname==box-1", SecretExposure::NoSecrets, true);
+        check("node.name==worker-7", SecretExposure::NoSecrets, true);
+        check("node.hostname!=worker-7", SecretExposure::NoSecrets, false);
+        check("node.labels.zone in us, eu", SecretExposure::HasSecrets, true);
+        check("node.labels.zone in us,asia", SecretExposure::HasSecrets, false);
+        check("node.labels.zone exists", SecretExposure::HasSecrets, true);
+        check("node.labels.ssd exists", SecretExposure::HasSecrets, false);
+        check("node.labels.cores>=8", SecretExposure::HasSecrets, true);
+        check("node.labels.cores >= 16.5", SecretExposure::HasSecrets, false);
+        check("node.labels.cores<=16", SecretExposure::HasSecrets, true);
+        check("node.labels.zone>=1", SecretExposure::HasSecrets, false);
         let id = crate::ids::NodeId::from_bytes([7; 16]);
-        check(&format!("node.id=={id}"), Guards::Secret, true);
+        check(&format!("node.id=={id}"), SecretExposure::HasSecrets, true);
     }
 
     #[test]
-    fn a_host_name_never_guards_a_secret() {
-        check("node.hostname==box-1", Guards::Secret, false);
-        check("node.hostname!=other", Guards::Secret, false);
+    fn hostname_constraint_never_matches_with_secrets() {
+        check("node.hostname==box-1", SecretExposure::HasSecrets, false);
+        check("node.hostname!=other", SecretExposure::HasSecrets, false);
     }
 
     #[test]
-    fn what_is_no_constraint_is_refused() {
-        let refused = |text: &str| text.parse::<Constraint>().expect_err("no constraint");
+    fn invalid_constraint_is_rejected() {
+        let parse_error = |text: &str| text.parse::<Constraint>().expect_err("no constraint");
         assert_eq!(
-            refused("node.role=worker"),
+            parse_error("node.role=worker"),
             ConstraintError::Operator("node.role=worker".into())
         );
-        assert_eq!(refused("engine==x"), ConstraintError::Attribute("engine".into()));
         assert_eq!(
-            refused("node.labels.==x"),
+            parse_error("engine==x"),
+            ConstraintError::Attribute("engine".into())
+        );
+        assert_eq!(
+            parse_error("node.labels.==x"),
             ConstraintError::Attribute("node.labels.".into())
         );
         assert_eq!(
-            refused("node.id=="),
+            parse_error("node.id=="),
             ConstraintError::EmptyValue("node.id".into())
         );
-        assert_eq!(refused("node.labels.a>=b"), ConstraintError::Number("b".into()));
         assert_eq!(
-            refused("node.id exists"),
+            parse_error("node.labels.a>=b"),
+            ConstraintError::Number("b".into())
+        );
+        assert_eq!(
+            parse_error("node.id exists"),
             ConstraintError::Exists("node.id".into())
         );
-        let long = format!("node.id=={}", "x".repeat(limits::LABEL_CHARS + 1));
+        let long = format!("node.id=={}", "x".repeat(limits::MAX_LABEL_CHARS + 1));
         assert_eq!(
-            refused(&long),
+            parse_error(&long),
             ConstraintError::TooLong {
-                max: limits::LABEL_CHARS
+                max: limits::MAX_LABEL_CHARS
             }
         );
     }
 
     #[test]
-    fn the_first_operator_divides_and_the_text_survives() {
+    fn constraint_splits_at_first_operator_and_round_trips() {
         for text in [
             "node.labels.a==b!=c",
             "node.labels.a!=b==c",

@@ -1,7 +1,8 @@
-//! Places outside of the cluster that a service may call, as they are written: `api.example.com:443`, `*.debian.org:443`,
-//! `10.1.2.0/24:5432`, `*:443` for every place with that port, and `any`.
+//! The syntax of egress destinations: `api.example.com:443`, `*.debian.org:443`, `10.1.2.0/24:5432`, `*:443`
+//! for any host on that port, and `any`.
 //!
-//! The command line, managers and workers all read them with this grammar. It refuses addresses of the node itself and of the cluster's network.
+//! The CLI, managers and workers all use this parser. It rejects node-local addresses and the service
+//! network.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,11 +11,11 @@ use std::str::FromStr;
 use crate::text::quoted;
 use crate::wire;
 
-/// The network that tasks and services have among themselves. It is the same in each task, and leads nowhere from outside.
-pub const TASKS: Host = Host::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
+/// The virtual network of tasks and services. It is the same in every task and is not routable from outside.
+pub const SERVICE_NETWORK: Host = Host::Network(Ipv4Addr::new(10, 64, 0, 0), 12);
 
-/// Where a cloud gives its machines their credentials, besides link-local addresses: Azure, Alibaba, Oracle, Amazon, Google.
-const CREDENTIALS: [IpAddr; 5] = [
+/// Cloud metadata endpoints that are not link-local: Azure, Alibaba, Oracle, Amazon, Google.
+const METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
@@ -22,90 +23,95 @@ const CREDENTIALS: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// Whom a service calls.
+/// The host part of an egress destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// `*`: everybody.
+    /// `*`: any host.
     Any,
-    /// One name, in small letters.
+    /// A single host name, in lowercase.
     Name(String),
-    /// `*.debian.org`: every name that ends in `.debian.org`, which is kept. `debian.org` itself is none of them.
-    Below(String),
-    /// An address with the length of its network's prefix; 32 for it alone.
+    /// `*.debian.org`: any name with the stored suffix `.debian.org`. It does not match `debian.org` itself.
+    Subdomains(String),
+    /// An address and a prefix length, which is 32 for a single address.
     Network(Ipv4Addr, u8),
 }
 
-/// A place outside of the cluster.
+/// An egress destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Egress {
-    /// Whom.
+    /// The host.
     pub host: Host,
-    /// On which port; 0 for all of them.
+    /// The port, or 0 for all ports.
     pub port: u16,
 }
 
-/// A text that is no such place.
+/// An error from parsing an egress destination.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EgressError {
-    /// No port, or none that is one.
+    /// The port is missing or invalid.
     #[error("'{0}' has no port from 1 to 65535")]
     Port(String),
     /// Neither a name nor an address.
     #[error("'{0}' is neither a name nor an IPv4 address or network")]
     Host(String),
-    /// An address of the node itself, or next to it.
+    /// A node-local, cloud metadata or service network address.
     #[error(
-        "'{0}' is not outside: it leads to the node itself, to its cloud's credentials, or into the tasks' own network"
+        "'{0}' is not a valid egress destination: node-local, cloud metadata and service network \
+         addresses are blocked"
     )]
-    Inward(String),
+    Blocked(String),
 }
 
 impl EgressError {
-    /// What to write instead.
+    /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Port(_) => "write HOST:PORT, like api.example.com:443, or 'any' for everything outside",
+            Self::Port(_) => {
+                "write HOST:PORT, like api.example.com:443, or 'any' for all external destinations"
+            }
             Self::Host(_) => {
                 "write a name, *.NAME, an address like 10.1.2.3 or a network like 10.1.2.0/24; for an IPv6-only host, use its name"
             }
-            Self::Inward(_) => {
-                "call another service with --calls; a program that runs on a node itself cannot be called, so run it as a service"
+            Self::Blocked(_) => {
+                "use --upstream to connect to another service; a process that runs directly on a node is \
+                 not reachable, so run it as a service"
             }
         }
     }
 }
 
-/// Whether an address leads to the node itself, next to it, or to its cloud's credentials. What listens there trusts whoever reaches it.
-pub fn is_inward(address: IpAddr) -> bool {
+/// Returns whether an address is node-local, link-local, multicast or a cloud metadata endpoint. Servers at
+/// such addresses often trust any client that reaches them.
+pub fn is_blocked_address(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let near = match address {
-        IpAddr::V4(it) => it.octets()[0] == 0 || it.is_link_local() || it.is_broadcast(),
-        IpAddr::V6(it) => it.is_unicast_link_local(),
+        IpAddr::V4(ip) => ip.octets()[0] == 0 || ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     near || address.is_loopback()
         || address.is_unspecified()
         || address.is_multicast()
-        || CREDENTIALS.contains(&address)
+        || METADATA_ADDRESSES.contains(&address)
 }
 
 impl Host {
-    /// Whether it means this name, which is in small letters.
-    pub fn has_name(&self, name: &str) -> bool {
+    /// Returns whether this matches `name`, which must be lowercase.
+    pub fn matches_name(&self, name: &str) -> bool {
         match self {
             Self::Any => true,
             Self::Name(only) => only == name,
-            Self::Below(end) => name.len() > end.len() && name.ends_with(end),
+            Self::Subdomains(end) => name.len() > end.len() && name.ends_with(end),
             Self::Network(..) => false,
         }
     }
 
-    /// Whether it means this address, where a program calls that and no name.
-    pub fn has_address(&self, address: Ipv4Addr) -> bool {
+    /// Returns whether this matches a connection made directly to `address`, without a name.
+    pub fn matches_address(&self, address: Ipv4Addr) -> bool {
         match self {
             Self::Any => true,
-            Self::Name(_) | Self::Below(_) => false,
+            Self::Name(_) | Self::Subdomains(_) => false,
             Self::Network(first, prefix) => {
-                let network = |it: Ipv4Addr| u64::from(it.to_bits()) >> (32 - prefix);
+                let network = |ip: Ipv4Addr| u64::from(ip.to_bits()) >> (32 - prefix);
                 network(address) == network(*first)
             }
         }
@@ -116,31 +122,41 @@ impl FromStr for Host {
     type Err = EgressError;
 
     fn from_str(text: &str) -> Result<Self, EgressError> {
-        let refuse = || EgressError::Host(quoted(text));
+        let invalid = || EgressError::Host(quoted(text));
         if text == "*" {
             return Ok(Self::Any);
         }
         if let Some(end) = text.strip_prefix("*.") {
-            return Ok(Self::Below(format!(".{}", name(end).ok_or_else(refuse)?)));
+            return Ok(Self::Subdomains(format!(
+                ".{}",
+                parse_hostname(end).ok_or_else(invalid)?
+            )));
         }
         let (address, prefix) = text.split_once('/').unwrap_or((text, "32"));
         if let Ok(address) = address.parse::<Ipv4Addr>() {
-            let prefix = prefix.parse().ok().filter(|it| *it <= 32).ok_or_else(refuse)?;
-            return match (prefix == 32 && is_inward(address.into())) || TASKS.has_address(address) {
-                true => Err(EgressError::Inward(quoted(text))),
+            let prefix = prefix
+                .parse()
+                .ok()
+                .filter(|length| *length <= 32)
+                .ok_or_else(invalid)?;
+            return match (prefix == 32 && is_blocked_address(address.into()))
+                || SERVICE_NETWORK.matches_address(address)
+            {
+                true => Err(EgressError::Blocked(quoted(text))),
                 false => Ok(Self::Network(address, prefix)),
             };
         }
-        let name = name(text).ok_or_else(refuse)?;
+        let name = parse_hostname(text).ok_or_else(invalid)?;
         match name == "localhost" || name.ends_with(".localhost") {
-            true => Err(EgressError::Inward(quoted(text))),
+            true => Err(EgressError::Blocked(quoted(text))),
             false => Ok(Self::Name(name)),
         }
     }
 }
 
-/// A host name in small letters (RFC 1123 §2.1), and with `_`, which some have. The last part of an address is a number, that of a name is not.
-fn name(text: &str) -> Option<String> {
+/// Validates and lowercases a host name (RFC 1123 §2.1). `_` is allowed because some real names contain it.
+/// The last label must not be numeric, which distinguishes names from addresses.
+fn parse_hostname(text: &str) -> Option<String> {
     let text = text.strip_suffix('.').unwrap_or(text);
     let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     let part =
@@ -155,7 +171,7 @@ impl fmt::Display for Host {
         match self {
             Self::Any => f.write_str("*"),
             Self::Name(name) => f.write_str(name),
-            Self::Below(end) => write!(f, "*{end}"),
+            Self::Subdomains(end) => write!(f, "*{end}"),
             Self::Network(address, 32) => write!(f, "{address}"),
             Self::Network(address, prefix) => write!(f, "{address}/{prefix}"),
         }
@@ -193,10 +209,10 @@ impl fmt::Display for Egress {
 }
 
 impl From<Egress> for wire::Egress {
-    fn from(place: Egress) -> Self {
+    fn from(egress: Egress) -> Self {
         Self {
-            host: place.host.to_string(),
-            port: place.port.into(),
+            host: egress.host.to_string(),
+            port: egress.port.into(),
         }
     }
 }
@@ -204,13 +220,13 @@ impl From<Egress> for wire::Egress {
 impl TryFrom<&wire::Egress> for Egress {
     type Error = EgressError;
 
-    fn try_from(told: &wire::Egress) -> Result<Self, EgressError> {
-        let host: Host = told.host.parse()?;
-        let port = u16::try_from(told.port).ok();
-        // Without a port only everything is meant: nobody writes a part of it by mistake.
+    fn try_from(message: &wire::Egress) -> Result<Self, EgressError> {
+        let host: Host = message.host.parse()?;
+        let port = u16::try_from(message.port).ok();
+        // Port 0 is valid only with `*`, so that omitting a port never opens all ports of a host by accident.
         let port = port.filter(|port| *port > 0 || host == Host::Any);
         Ok(Self {
-            port: port.ok_or_else(|| EgressError::Port(quoted(&told.host)))?,
+            port: port.ok_or_else(|| EgressError::Port(quoted(&message.host)))?,
             host,
         })
     }
@@ -220,12 +236,12 @@ impl TryFrom<&wire::Egress> for Egress {
 mod tests {
     use super::*;
 
-    fn place(text: &str) -> Result<Egress, EgressError> {
+    fn parse_egress(text: &str) -> Result<Egress, EgressError> {
         text.parse()
     }
 
     #[test]
-    fn what_is_written_reads_back_from_the_wire() {
+    fn destination_round_trips_through_wire_format() {
         for (text, shown) in [
             ("any", "any"),
             ("*:443", "*:443"),
@@ -236,16 +252,16 @@ mod tests {
             ("0.0.0.0/0:443", "0.0.0.0/0:443"),
             ("_srv.db-1:1", "_srv.db-1:1"),
         ] {
-            let read = place(text).expect(text);
+            let read = parse_egress(text).expect(text);
             assert_eq!(read.to_string(), shown);
             assert_eq!(Egress::try_from(&wire::Egress::from(read.clone())), Ok(read));
         }
     }
 
     #[test]
-    fn what_is_no_place_is_refused_with_its_reason() {
+    fn invalid_destination_is_rejected_with_reason() {
         for text in ["example.com", "example.com:0", "a:65536", ""] {
-            assert!(matches!(place(text), Err(EgressError::Port(_))), "{text}");
+            assert!(matches!(parse_egress(text), Err(EgressError::Port(_))), "{text}");
         }
         for text in [
             ":1",
@@ -257,7 +273,7 @@ mod tests {
             "*a.b:1",
             "http://a:1",
         ] {
-            assert!(matches!(place(text), Err(EgressError::Host(_))), "{text}");
+            assert!(matches!(parse_egress(text), Err(EgressError::Host(_))), "{text}");
         }
         for text in [
             "127.0.0.1:1",
@@ -267,7 +283,10 @@ mod tests {
             "0.0.0.0:1",
             "10.72.0.5:80",
         ] {
-            assert!(matches!(place(text), Err(EgressError::Inward(_))), "{text}");
+            assert!(
+                matches!(parse_egress(text), Err(EgressError::Blocked(_))),
+                "{text}"
+            );
         }
         let all_of_a_name = wire::Egress {
             host: "example.com".into(),
@@ -277,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_means_names_or_addresses() {
+    fn host_matches_names_or_addresses() {
         let host = |text: &str| text.parse::<Host>().expect(text);
         for (text, name, means) in [
             ("a.org", "a.org", true),
@@ -289,7 +308,7 @@ mod tests {
             ("*", "a.org", true),
             ("10.0.0.0/8", "a.org", false),
         ] {
-            assert_eq!(host(text).has_name(name), means, "{text} {name}");
+            assert_eq!(host(text).matches_name(name), means, "{text} {name}");
         }
         for (text, address, means) in [
             ("10.1.2.9/24", [10, 1, 2, 200], true),
@@ -299,7 +318,7 @@ mod tests {
             ("a.org", [10, 1, 2, 3], false),
         ] {
             assert_eq!(
-                host(text).has_address(address.into()),
+                host(text).matches_address(address.into()),
                 means,
                 "{text} {address:?}"
             );
@@ -307,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_trusts_its_neighbours_is_not_outside() {
+    fn local_and_metadata_addresses_are_blocked() {
         for (address, inward) in [
             ("127.1.2.3", true),
             ("::1", true),
@@ -321,7 +340,11 @@ mod tests {
             ("10.0.0.1", false),
             ("2001:db8::1", false),
         ] {
-            assert_eq!(is_inward(address.parse().expect(address)), inward, "{address}");
+            assert_eq!(
+                is_blocked_address(address.parse().expect(address)),
+                inward,
+                "{address}"
+            );
         }
     }
 }

@@ -1,90 +1,92 @@
-//! Grants: which folders, devices and networks of their hosts services may use.
+//! Grants: the host directories, devices and networks that services may use.
 
 use std::fmt;
 use std::path::Path;
 
-use crate::wire::{Grant, HostFolder, ServiceSpec};
+use crate::wire::{BindMount, Grant, ServiceSpec};
 
-/// One thing that a service asks for of its hosts.
+/// A host resource that a service requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum OfHost<'a> {
-    /// A folder, file or device.
-    Path(&'a HostFolder),
-    /// To be in the host's network.
+pub enum HostAccess<'a> {
+    /// A directory, file or device.
+    Path(&'a BindMount),
+    /// The host's network.
     Network,
 }
 
-impl<'a> OfHost<'a> {
-    /// All that a service asks for.
+impl<'a> HostAccess<'a> {
+    /// Returns all host resources that `spec` requests.
     pub fn of(spec: &'a ServiceSpec) -> impl Iterator<Item = Self> + use<'a> {
         let network = spec.host_network.then_some(Self::Network);
-        spec.host_folders.iter().map(Self::Path).chain(network)
+        spec.bind_mounts.iter().map(Self::Path).chain(network)
     }
 }
 
-impl fmt::Display for OfHost<'_> {
+impl fmt::Display for HostAccess<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Path(it) => write!(f, "{} of the host", it.source),
+            Self::Path(mount) => write!(f, "host path {}", mount.source),
             Self::Network => f.write_str("the host's network"),
         }
     }
 }
 
-/// Whether a path is that of devices, or of one.
+/// Returns whether `path` is under `/dev`.
 pub fn is_device(path: &str) -> bool {
     path.starts_with("/dev/")
 }
 
-/// What every task has in `/dev`.
-const EVERY_TASKS: [&str; 13] = [
+/// The entries that every task has in `/dev`.
+const DEFAULT_DEV_ENTRIES: [&str; 13] = [
     "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty", "urandom",
     "zero",
 ];
 
-/// Whether a device of the host can be at this path in a task: it takes the place of none that every task has.
-pub fn is_device_place(path: &str) -> bool {
-    let name = path.strip_prefix("/dev/").and_then(|it| it.split('/').next());
-    name.is_some_and(|it| !EVERY_TASKS.contains(&it))
+/// Returns whether a host device can be mounted at `path` in a task without replacing a default entry of
+/// `/dev`.
+pub fn is_valid_device_target(path: &str) -> bool {
+    let name = path.strip_prefix("/dev/").and_then(|rest| rest.split('/').next());
+    name.is_some_and(|name| !DEFAULT_DEV_ENTRIES.contains(&name))
 }
 
-/// Whether a service may have this under this grant.
-pub fn covers(grant: &Grant, spec: &ServiceSpec, asked: OfHost<'_>) -> bool {
-    let is_its = match grant.stack.is_empty() {
+/// Returns whether `grant` allows the service to use the requested resource.
+pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> bool {
+    let matches_service = match grant.stack.is_empty() {
         true => grant.service == spec.name,
         false => grant.stack == spec.stack,
     };
-    let is_it = match asked {
-        OfHost::Network => grant.host_network,
-        OfHost::Path(folder) => {
-            let is_enough = folder.read_only || !grant.read_only;
-            // Every path is below an empty one. Who may have all folders may not have the disk that they are on.
-            let is_alike = is_device(&folder.source) == is_device(&grant.host_folder);
-            let is_below = Path::new(&folder.source).starts_with(&grant.host_folder);
-            is_enough && is_alike && is_below && !grant.host_folder.is_empty()
+    let matches_resource = match requested {
+        HostAccess::Network => grant.host_network,
+        HostAccess::Path(directory) => {
+            let is_enough = directory.read_only || !grant.read_only;
+            // Every path starts with the empty path. A grant for all directories must not include the disk
+            // devices.
+            let is_alike = is_device(&directory.source) == is_device(&grant.host_path);
+            let is_below = Path::new(&directory.source).starts_with(&grant.host_path);
+            is_enough && is_alike && is_below && !grant.host_path.is_empty()
         }
     };
-    is_its && is_it
+    matches_service && matches_resource
 }
 
-/// The first thing that a service asks for and none of the grants covers.
-pub fn missing<'a>(grants: &[&Grant], spec: &'a ServiceSpec) -> Option<OfHost<'a>> {
-    let is_covered = |asked| grants.iter().any(|grant| covers(grant, spec, asked));
-    OfHost::of(spec).find(|asked| !is_covered(*asked))
+/// Returns the first requested resource that no grant covers.
+pub fn missing<'a>(grants: &[&Grant], spec: &'a ServiceSpec) -> Option<HostAccess<'a>> {
+    let is_covered = |requested| grants.iter().any(|grant| covers(grant, spec, requested));
+    HostAccess::of(spec).find(|requested| !is_covered(*requested))
 }
 
-/// The command that grants a service this, and no more.
-pub fn command(spec: &ServiceSpec, asked: OfHost<'_>) -> String {
+/// Returns the command that grants the service exactly this resource.
+pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
     let whose = match spec.stack.is_empty() {
         true => format!("--service {}", spec.name),
         false => format!("--stack {}", spec.stack),
     };
-    let what = match asked {
-        OfHost::Network => "host-network".to_owned(),
-        OfHost::Path(it) if is_device(&it.source) => format!("device {}", it.source),
-        OfHost::Path(it) => format!("host-folder {}", it.source),
+    let what = match requested {
+        HostAccess::Network => "host-network".to_owned(),
+        HostAccess::Path(mount) if is_device(&mount.source) => format!("device {}", mount.source),
+        HostAccess::Path(mount) => format!("bind-mount {}", mount.source),
     };
-    let is_read = matches!(asked, OfHost::Path(it) if it.read_only);
+    let is_read = matches!(requested, HostAccess::Path(mount) if mount.read_only);
     let read_only = if is_read { " --read-only" } else { "" };
     format!("bulkhead grant create {what} {whose}{read_only}")
 }
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_takes_no_place_that_every_task_needs() {
+    fn device_cannot_replace_default_dev_entry() {
         for (path, can) in [
             ("/dev/fuse", true),
             ("/dev/net/tun", true),
@@ -104,14 +106,14 @@ mod tests {
             ("/dev/null", false),
             ("/srv", false),
         ] {
-            assert_eq!(is_device_place(path), can, "{path}");
+            assert_eq!(is_valid_device_target(path), can, "{path}");
         }
     }
 
     #[test]
-    fn a_grant_is_for_its_stack_or_service_and_for_no_more_than_it_says() {
-        let grant = |folder: &str, read_only, stack: &str, service: &str| Grant {
-            host_folder: folder.into(),
+    fn grant_covers_only_its_scope_path_and_mode() {
+        let grant = |directory: &str, read_only, stack: &str, service: &str| Grant {
+            host_path: directory.into(),
             read_only,
             stack: stack.into(),
             service: service.into(),
@@ -122,86 +124,91 @@ mod tests {
             stack: "media".into(),
             ..Default::default()
         };
-        let folder = |source: &str, read_only| HostFolder {
+        let directory = |source: &str, read_only| BindMount {
             source: source.into(),
             path: "/x".into(),
             read_only,
         };
-        for (grant, folder, may) in [
+        for (grant, directory, may) in [
             (
                 grant("/srv/media", false, "media", ""),
-                folder("/srv/media", false),
+                directory("/srv/media", false),
                 true,
             ),
             (
                 grant("/srv/media", false, "", "media_web"),
-                folder("/srv/media/films", false),
+                directory("/srv/media/films", false),
                 true,
             ),
             (
                 grant("/srv/media", false, "media", ""),
-                folder("/srv/media2", true),
+                directory("/srv/media2", true),
                 false,
             ),
             (
                 grant("/srv/media", false, "media", ""),
-                folder("/srv", true),
+                directory("/srv", true),
                 false,
             ),
             (
                 grant("/srv/media", true, "media", ""),
-                folder("/srv/media", false),
+                directory("/srv/media", false),
                 false,
             ),
             (
                 grant("/srv/media", true, "media", ""),
-                folder("/srv/media", true),
+                directory("/srv/media", true),
                 true,
             ),
             (
                 grant("/srv/media", false, "other", ""),
-                folder("/srv/media", true),
+                directory("/srv/media", true),
                 false,
             ),
             (
                 grant("/srv/media", false, "", "web"),
-                folder("/srv/media", true),
+                directory("/srv/media", true),
                 false,
             ),
             (
                 grant("/srv/media", false, "", ""),
-                folder("/srv/media", true),
+                directory("/srv/media", true),
                 false,
             ),
         ] {
-            let asked = OfHost::Path(&folder);
-            assert_eq!(covers(&grant, &spec, asked), may, "{grant:?} {folder:?}");
+            let asked = HostAccess::Path(&directory);
+            assert_eq!(covers(&grant, &spec, asked), may, "{grant:?} {directory:?}");
         }
     }
 
     #[test]
-    fn a_grant_of_the_network_is_none_of_folders_and_the_other_way_round() {
-        let folder = HostFolder {
+    fn network_and_path_grants_are_independent() {
+        let directory = BindMount {
             source: "/dev/ttyUSB0".into(),
             ..Default::default()
         };
         let spec = ServiceSpec {
             name: "home".into(),
-            host_folders: vec![folder.clone()],
+            bind_mounts: vec![directory.clone()],
             host_network: true,
             ..Default::default()
         };
-        let of = |host_network: bool, host_folder: &str| Grant {
+        let of = |host_network: bool, host_path: &str| Grant {
             host_network,
-            host_folder: host_folder.into(),
+            host_path: host_path.into(),
             service: "home".into(),
             ..Default::default()
         };
         let (network, root, stick) = (of(true, ""), of(false, "/"), of(false, "/dev/ttyUSB0"));
-        assert_eq!(missing(&[&network, &root], &spec), Some(OfHost::Path(&folder)));
-        assert_eq!(missing(&[&stick], &spec), Some(OfHost::Network));
+        assert_eq!(
+            missing(&[&network, &root], &spec),
+            Some(HostAccess::Path(&directory))
+        );
+        assert_eq!(missing(&[&stick], &spec), Some(HostAccess::Network));
         assert_eq!(missing(&[&stick, &network], &spec), None);
-        let commands = OfHost::of(&spec).map(|it| command(&spec, it)).collect::<Vec<_>>();
+        let commands = HostAccess::of(&spec)
+            .map(|access| command(&spec, access))
+            .collect::<Vec<_>>();
         let expected = [
             "bulkhead grant create device /dev/ttyUSB0 --service home",
             "bulkhead grant create host-network --service home",

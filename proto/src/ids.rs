@@ -1,7 +1,7 @@
-//! The ids of things. Each kind has its own newtype, so that ids of different kinds cannot be confused.
+//! Identifiers. Each kind has its own newtype, so that ids of different kinds cannot be confused.
 //!
-//! Object ids are 128 random bits chosen by the client (stable across its retries) and written as 26 lower-case
-//! base32 characters (RFC 4648 §6, no padding). What a person may type instead is in [`crate::selector`].
+//! Object ids are 128 random bits chosen by the client (stable across its retries) and written as 26
+//! lowercase base32 characters (RFC 4648 §6, no padding). See [`crate::selector`] for names and id prefixes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,33 +21,33 @@ pub const ID_CHARS: usize = 26;
 static BASE32_LOWER: LazyLock<Encoding> = LazyLock::new(|| {
     let mut spec = Specification::new();
     spec.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
-    // Trailing bits are 0 in everything we print; a text that differs only there would be a second name for one id.
+    // Trailing bits must be 0. Otherwise one id would have several spellings.
     spec.encoding()
         .expect("the RFC 4648 alphabet is a valid specification")
 });
 
-/// The lower-case base32 that ids and tickets are written in.
+/// Returns the lowercase base32 encoding used for ids and join tokens.
 pub fn base32_lower() -> &'static Encoding {
     &BASE32_LOWER
 }
 
-/// A text that is not an id of the expected kind.
+/// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
     /// The text does not decode.
     #[error("'{text}' is not a {kind} id: expected {ID_CHARS} characters of a-z and 2-7")]
     Text {
-        /// What was expected.
+        /// The expected kind of id.
         kind: &'static str,
-        /// What came (cut to 64 characters).
+        /// The input, truncated to 64 characters.
         text: String,
     },
-    /// The wire field has another length than an id.
-    #[error("a {kind} id has {ID_BYTES} bytes, this one has {got}")]
+    /// The wire field has the wrong length.
+    #[error("invalid {kind} id: expected {ID_BYTES} bytes, got {got}")]
     Length {
-        /// What was expected.
+        /// The expected kind of id.
         kind: &'static str,
-        /// Bytes that came.
+        /// The actual length in bytes.
         got: usize,
     },
 }
@@ -59,7 +59,7 @@ macro_rules! object_ids {
         pub struct $name([u8; ID_BYTES]);
 
         impl $name {
-            /// Makes the id from random bytes chosen by the caller.
+            /// Creates the id from random bytes chosen by the caller.
             pub const fn from_bytes(bytes: [u8; ID_BYTES]) -> Self {
                 Self(bytes)
             }
@@ -74,7 +74,7 @@ macro_rules! object_ids {
                 self.0.to_vec()
             }
 
-            /// Its first characters: what tables show.
+            /// Returns the short prefix that is shown in tables.
             pub fn short(&self) -> String {
                 self.to_string()[..SHORT_ID_CHARS].to_owned()
             }
@@ -95,12 +95,12 @@ macro_rules! object_ids {
         impl FromStr for $name {
             type Err = ParseIdError;
             fn from_str(text: &str) -> Result<Self, ParseIdError> {
-                let refuse = || ParseIdError::Text { kind: $kind, text: text.chars().take(64).collect() };
+                let invalid = || ParseIdError::Text { kind: $kind, text: text.chars().take(64).collect() };
                 if text.len() != ID_CHARS {
-                    return Err(refuse());
+                    return Err(invalid());
                 }
-                let bytes = BASE32_LOWER.decode(text.as_bytes()).map_err(|_| refuse())?;
-                Ok(Self(bytes.try_into().map_err(|_| refuse())?))
+                let bytes = BASE32_LOWER.decode(text.as_bytes()).map_err(|_| invalid())?;
+                Ok(Self(bytes.try_into().map_err(|_| invalid())?))
             }
         }
 
@@ -117,7 +117,7 @@ macro_rules! object_ids {
 object_ids! {
     /// A cluster, for its whole life; the `O=` of every certificate and the trust domain of every SPIFFE id.
     ClusterId = "cluster";
-    /// A node: one program of one role on one host. The `CN=` of its certificate.
+    /// A node: one daemon with one role on one host. The `CN=` of its certificate.
     NodeId = "node";
     /// A service.
     ServiceId = "service";
@@ -129,13 +129,13 @@ object_ids! {
     VolumeId = "volume";
     /// An image known to the cluster's own store.
     ImageId = "image";
-    /// A join ticket.
-    TicketId = "ticket";
+    /// A join token.
+    JoinTokenId = "token";
     /// One request of a client, the same on each of its retries.
     RequestId = "request";
 }
 
-/// A Raft member: never reused, so a voter that lost its store cannot come back as itself.
+/// A Raft member id. Ids are never reused, so a voter that lost its store cannot rejoin as the same member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct MemberId(pub u64);
 
@@ -145,12 +145,12 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// SHA-256 of a public key's DER SubjectPublicKeyInfo (RFC 5280 §4.1.2.7): who a caller is.
+/// The SHA-256 of a public key's DER SubjectPublicKeyInfo (RFC 5280 §4.1.2.7). It identifies a caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId([u8; 32]);
 
 impl KeyId {
-    /// The id of the key whose SubjectPublicKeyInfo this is.
+    /// Computes the id from a DER SubjectPublicKeyInfo.
     pub fn of_spki(spki_der: &[u8]) -> Self {
         Self(Sha256::digest(spki_der).into())
     }
@@ -214,7 +214,7 @@ impl Digest {
         &self.0
     }
 
-    /// The 64 hex characters without the algorithm: a file's name in a blob folder.
+    /// Returns the 64 hex characters without the algorithm, as used for file names in a blob directory.
     pub fn hex(&self) -> String {
         HEXLOWER.encode(&self.0)
     }
@@ -240,23 +240,23 @@ pub struct ParseDigestError(String);
 impl FromStr for Digest {
     type Err = ParseDigestError;
     fn from_str(text: &str) -> Result<Self, ParseDigestError> {
-        let refuse = || ParseDigestError(text.chars().take(80).collect());
-        let hex = text.strip_prefix("sha256:").ok_or_else(refuse)?;
-        let bytes = HEXLOWER.decode(hex.as_bytes()).map_err(|_| refuse())?;
-        Ok(Self(bytes.try_into().map_err(|_| refuse())?))
+        let invalid = || ParseDigestError(text.chars().take(80).collect());
+        let hex = text.strip_prefix("sha256:").ok_or_else(invalid)?;
+        let bytes = HEXLOWER.decode(hex.as_bytes()).map_err(|_| invalid())?;
+        Ok(Self(bytes.try_into().map_err(|_| invalid())?))
     }
 }
 
-/// What a node is allowed to be. One node has one role; a host may run one of each.
+/// A node's role. Each node has one role; a host may run one node of each role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Replicates the state and decides.
+    /// Replicates the state and makes scheduling decisions.
     Manager,
     /// Runs tasks.
     Worker,
-    /// A person or script that commands the cluster.
+    /// A person or script that administers the cluster.
     Operator,
-    /// A manager program that waits to be promoted.
+    /// A manager daemon that is waiting to be promoted.
     Standby,
 }
 
@@ -264,7 +264,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Role; 4] = [Role::Manager, Role::Worker, Role::Operator, Role::Standby];
 
-    /// The role as the `OU=` of a certificate and a word of the command line.
+    /// Returns the role's name, as used in a certificate's `OU=` and on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Role::Manager => "manager",
@@ -274,7 +274,7 @@ impl Role {
         }
     }
 
-    /// The role in messages.
+    /// Converts the role to its protobuf form.
     pub const fn to_wire(self) -> wire::Role {
         match self {
             Role::Manager => wire::Role::Manager,
@@ -284,7 +284,7 @@ impl Role {
         }
     }
 
-    /// The role that a message names; none where it names none.
+    /// Converts a protobuf role. Returns `None` if it is unspecified.
     pub fn from_wire(wire: wire::Role) -> Option<Self> {
         Role::ALL.into_iter().find(|role| role.to_wire() == wire)
     }
@@ -296,7 +296,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A text that names no role.
+/// An error from parsing a [`Role`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a role: manager, worker, operator or standby")]
 pub struct ParseRoleError(String);
@@ -316,18 +316,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_survives_its_text() {
+    fn id_round_trips_through_text() {
         let id = NodeId::from_bytes([0xA5; ID_BYTES]);
         assert_eq!(id.to_string().len(), ID_CHARS);
         assert_eq!(id.to_string().parse::<NodeId>(), Ok(id));
     }
 
     #[test]
-    fn a_second_spelling_of_an_id_is_refused() {
+    fn non_canonical_id_is_rejected() {
         let text = NodeId::from_bytes([0; ID_BYTES]).to_string();
         let mut twin = text.clone();
         twin.pop();
-        twin.push('b'); // differs only in bits that decode to nothing
+        twin.push('b'); // differs only in the trailing bits
         assert!(twin.parse::<NodeId>().is_err());
         assert!(text.to_uppercase().parse::<NodeId>().is_err());
     }

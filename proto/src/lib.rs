@@ -1,4 +1,4 @@
-//! Wire types, ids, limits and the caller table: the words that every program of the cluster shares.
+//! Wire types, ids, limits and the RPC authorization table, shared by all Bulkhead binaries.
 //!
 //! Nothing here opens a socket, reads a clock or spawns a task, so each crate may depend on it.
 
@@ -11,8 +11,8 @@ pub mod grant;
 pub mod ids;
 pub mod limits;
 pub mod method;
+pub mod mutants;
 pub mod object;
-pub mod planted;
 pub mod policy;
 pub mod port;
 pub mod refusal;
@@ -28,7 +28,7 @@ pub mod wire;
 pub use code::{CODE_KEY, Code, Exit, HINT_KEY};
 pub use digest_of_state::StateDigest;
 pub use ids::{
-    ClusterId, Digest, ImageId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId, TaskId,
-    TicketId, VolumeId,
+    ClusterId, Digest, ImageId, JoinTokenId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId,
+    TaskId, VolumeId,
 };
-pub use method::{Caller, Method, Standing};
+pub use method::{Caller, KeyCheck, Method};

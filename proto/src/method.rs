@@ -1,23 +1,24 @@
-//! Who may call what: one exhaustive table. A service without a row does not build.
+//! The RPC authorization table. It is exhaustive, so a service without an entry does not compile.
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 use std::fmt;
 
-/// What a caller proved to be before a method looks at its request.
+/// The authenticated class of a caller, determined before the request is read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Caller {
-    /// No client certificate and nothing else. A ticket is part of a request, so its holder starts here too.
+    /// A client without a certificate. A join token is part of the request, so a joining node is anonymous
+    /// too.
     Anonymous,
-    /// A listed worker.
+    /// A registered worker.
     Worker,
-    /// A listed manager.
+    /// A registered manager.
     Manager,
-    /// A listed operator.
+    /// A registered operator.
     Operator,
-    /// A listed standby.
+    /// A registered standby.
     Standby,
-    /// Root or the program's own user, on the local socket.
+    /// Root or the daemon's own user, on the local socket.
     Local,
 }
 
@@ -51,45 +52,46 @@ impl fmt::Display for Caller {
 pub struct Callers(&'static [Caller]);
 
 impl Callers {
-    /// Whether this class may call.
+    /// Returns whether the set contains `caller`.
     pub fn contains(self, caller: Caller) -> bool {
         self.0.contains(&caller)
     }
 }
 
-/// Which key list decides about a caller, besides its role.
+/// The check of the caller's key that a method requires in addition to the role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// The caller's key is that of the member that each message names: the Raft service looks that up for every message,
-    /// also where the replica is stale and the certificate ended, since only then can a leader be elected again.
+pub enum KeyCheck {
+    /// The key must belong to the member that each message names. The Raft service checks this for every
+    /// message, even if the replica is stale or the certificate has expired, because otherwise no leader
+    /// could be elected again.
     Member,
-    /// The caller's key is in the committed list of its (node, role), judged by a fresh replica.
+    /// The key must be in the committed key list of its (node, role), according to a fresh replica.
     Listed,
-    /// As [`Standing::Listed`], but a stale replica answers too and says that it is stale.
+    /// Like [`KeyCheck::Listed`], but a stale replica also responds, and marks the response as stale.
     ListedMaybeStale,
-    /// Nothing to look up.
+    /// No check.
     None,
 }
 
 impl Method {
-    /// The method of an HTTP/2 path; nothing for a path that is not ours.
+    /// Returns the method with this HTTP/2 path, or `None` if the path is unknown.
     pub fn from_path(path: &str) -> Option<Method> {
         Method::ALL.iter().copied().find(|method| method.path() == path)
     }
 
-    /// Who may call it.
+    /// Returns the classes of callers that may call the method.
     pub const fn callers(self) -> Callers {
         Callers(self.row().0)
     }
 
-    /// Which list the caller's key is held against.
-    pub const fn standing(self) -> Standing {
+    /// Returns the check that the caller's key must pass.
+    pub const fn key_check(self) -> KeyCheck {
         self.row().1
     }
 
-    /// Whether its answer shows everything that was committed before the call, whichever manager is asked. Such an answer
-    /// takes a question to a quorum, and is refused without one.
-    pub const fn sees_latest(self) -> bool {
+    /// Returns whether the response reflects everything committed before the call, on any manager. Such a
+    /// read needs a round trip to a quorum and fails without one.
+    pub const fn is_linearizable_read(self) -> bool {
         matches!(
             self,
             Method::ControlGetRotation
@@ -98,7 +100,7 @@ impl Method {
                 | Method::ControlListObjects
                 | Method::ControlGetExposure
                 | Method::ControlExplain
-                | Method::ControlListCalls
+                | Method::ControlGetTrafficStats
                 | Method::ControlLogs
                 | Method::ControlExec
                 | Method::ControlWatch
@@ -106,26 +108,28 @@ impl Method {
         )
     }
 
-    /// The table: a service is for one class of callers, but for the methods that are named.
-    const fn row(self) -> (&'static [Caller], Standing) {
+    /// Returns the method's table entry. Each service has one default entry, with exceptions for individual
+    /// methods.
+    const fn row(self) -> (&'static [Caller], KeyCheck) {
         use Caller::{Anonymous, Local, Manager, Operator, Standby, Worker};
         match (self.service(), self) {
-            (Service::Enrolment, _) => (&[Anonymous, Worker, Manager, Operator, Standby], Standing::None),
+            (Service::Enrollment, _) => (&[Anonymous, Worker, Manager, Operator, Standby], KeyCheck::None),
 
-            (_, Method::DispatcherWithdraw) => (&[Worker, Standby], Standing::Listed),
-            (_, Method::DispatcherAttend) => (&[Standby], Standing::Listed),
-            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], Standing::Listed),
-            (Service::Dispatcher | Service::Look, _) => (&[Worker], Standing::Listed),
+            (_, Method::DispatcherDeregister) => (&[Worker, Standby], KeyCheck::Listed),
+            (_, Method::DispatcherStandbyHeartbeat) => (&[Standby], KeyCheck::Listed),
+            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], KeyCheck::Listed),
+            (Service::Dispatcher | Service::Discovery, _) => (&[Worker], KeyCheck::Listed),
 
-            (Service::Raft, _) => (&[Manager], Standing::Member),
-            (Service::Peer, _) => (&[Manager], Standing::Listed),
+            (Service::Raft, _) => (&[Manager], KeyCheck::Member),
+            (Service::Peer, _) => (&[Manager], KeyCheck::Listed),
 
-            // Who holds the recovery key can read every secret in the next backup, which no operator may.
-            (_, Method::ControlSetRecoveryKey) => (&[Local], Standing::Listed),
-            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], Standing::ListedMaybeStale),
-            (Service::Control, _) => (&[Operator, Local], Standing::Listed),
+            // The holder of the recovery key can read every secret in the next backup, which operators must
+            // not.
+            (_, Method::ControlSetRecoveryKey) => (&[Local], KeyCheck::Listed),
+            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], KeyCheck::ListedMaybeStale),
+            (Service::Control, _) => (&[Operator, Local], KeyCheck::Listed),
 
-            (Service::Local, _) => (&[Local], Standing::None),
+            (Service::Local, _) => (&[Local], KeyCheck::None),
         }
     }
 }
@@ -180,32 +184,37 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_only_renews_returns_leaves_and_hears_that_it_is_promoted() {
+    fn standby_may_only_heartbeat_renew_and_leave() {
         let may: Vec<_> = Method::ALL
             .iter()
             .filter(|m| m.callers().contains(Caller::Standby) && !m.callers().contains(Caller::Anonymous))
             .collect();
         let own = [
-            &Method::DispatcherAttend,
+            &Method::DispatcherStandbyHeartbeat,
             &Method::DispatcherRenew,
-            &Method::DispatcherWithdraw,
+            &Method::DispatcherDeregister,
         ];
         assert_eq!(may, own);
     }
 
     #[test]
-    fn what_an_operator_reads_is_the_latest_but_for_the_status_that_says_how_old_it_is() {
+    fn operator_reads_are_linearizable_except_cluster_status() {
         let reads = ["Get", "List", "Explain", "Logs", "Exec", "Watch", "CreateBackup"];
         for &method in Method::ALL {
             let called = method.path().strip_prefix("/bulkhead.v1.Control/");
-            let reads = called.is_some_and(|it| reads.iter().any(|read| it.starts_with(read)));
+            let reads = called.is_some_and(|name| reads.iter().any(|read| name.starts_with(read)));
             let may_be_old = method == Method::ControlGetClusterStatus;
-            assert_eq!(method.sees_latest(), reads && !may_be_old, "{}", method.path());
+            assert_eq!(
+                method.is_linearizable_read(),
+                reads && !may_be_old,
+                "{}",
+                method.path()
+            );
         }
     }
 
     #[test]
-    fn only_enrolment_is_open_to_anyone() {
+    fn only_enrollment_allows_anonymous_callers() {
         let open: Vec<_> = Method::ALL
             .iter()
             .filter(|m| m.callers().contains(Caller::Anonymous))
@@ -213,10 +222,10 @@ mod tests {
         assert_eq!(
             open,
             [
-                &Method::EnrolmentGetRoot,
-                &Method::EnrolmentEnrol,
-                &Method::EnrolmentReturn,
-                &Method::EnrolmentIntroduce
+                &Method::EnrollmentGetRoot,
+                &Method::EnrollmentEnroll,
+                &Method::EnrollmentReenroll,
+                &Method::EnrollmentGetManagers
             ]
         );
     }

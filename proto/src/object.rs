@@ -3,7 +3,8 @@
 //! from operators. The state, its watchers, the audit log, the managers' lists and the command line all use
 //! that table.
 //!
-//! A new kind is an entry there, its message in `object.proto`, and the rules that `apply` has for it alone.
+//! To add a kind, add an entry to that table, a message to `object.proto`, and any kind-specific rules to
+//! `apply`.
 
 use std::cmp::Ordering;
 
@@ -20,7 +21,8 @@ pub struct Key {
 }
 
 impl Ord for Key {
-    /// The order of the bytes, compared as one number: every lookup in the state comes down to this.
+    /// Compares the ids as integers, which equals byte order but is faster. Every lookup in the state uses
+    /// this.
     fn cmp(&self, other: &Self) -> Ordering {
         let number = |key: &Self| (key.kind, u128::from_be_bytes(key.id));
         number(self).cmp(&number(other))
@@ -34,17 +36,17 @@ impl PartialOrd for Key {
 }
 
 impl Key {
-    /// Before every object.
+    /// A key that sorts before every object.
     pub const MIN: Key = Key::first(Kind::Unspecified);
-    /// After every object.
+    /// A key that sorts after every object.
     pub const MAX: Key = Key::last(LAST);
 
-    /// The key of this kind and id.
+    /// Creates a key.
     pub const fn new(kind: Kind, id: [u8; 16]) -> Self {
         Self { kind, id }
     }
 
-    /// The key of this kind and id, if the id has the length of one.
+    /// Creates a key, or returns `None` if `id` has the wrong length.
     pub fn parse(kind: Kind, id: &[u8]) -> Option<Self> {
         let id = id.try_into().ok()?;
         Some(Self { kind, id })
@@ -60,7 +62,7 @@ impl Key {
         &self.id
     }
 
-    /// The reference as messages carry it.
+    /// Converts the key to its protobuf form.
     pub fn to_wire(self) -> ObjectRef {
         ObjectRef {
             kind: self.kind.into(),
@@ -68,7 +70,7 @@ impl Key {
         }
     }
 
-    /// A reference from outside: a known kind and an id of sixteen bytes, or nothing.
+    /// Parses an untrusted reference. Returns `None` unless the kind is known and the id has 16 bytes.
     pub fn from_wire(reference: &ObjectRef) -> Option<Self> {
         let kind = Kind::try_from(reference.kind).ok()?;
         if kind == Kind::Unspecified {
@@ -88,54 +90,54 @@ impl Key {
     }
 }
 
-/// One object's mention of another.
+/// A reference from one object to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reference<'a> {
-    /// The other one's kind.
+    /// The target's kind.
     pub kind: Kind,
-    /// The other one's id; empty: there is none.
+    /// The target's id; empty if there is no target.
     pub id: &'a [u8],
-    /// Whether the other one has to stay for as long as this one says so.
+    /// Whether the reference prevents the target from being deleted.
     pub needed: bool,
 }
 
-fn needs(kind: Kind, id: &[u8]) -> Reference<'_> {
+fn strong_reference(kind: Kind, id: &[u8]) -> Reference<'_> {
     let needed = true;
     Reference { kind, id, needed }
 }
 
-/// A message that the state holds as an object.
+/// A message type that is stored as an object in the replicated state.
 pub trait Stored: Clone + prost::Message + 'static {
     /// Its kind.
     const KIND: Kind;
-    /// What people say of its kind.
-    const ABOUT: KindOfObject;
-    /// This one, if the object is of this kind.
+    /// The user-facing description of its kind.
+    const ABOUT: KindInfo;
+    /// Downcasts `object` to this type.
     fn of_any(object: &Any) -> Option<&Self>;
-    /// As [`Stored::of`], to be changed.
+    /// The mutable version of [`Stored::of`].
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
-    /// For a command: without metadata, which only `apply` writes.
+    /// Converts the object for use in a command. Clears the metadata, which only `apply` writes.
     fn into_any(self) -> Any;
-    /// Its id, as it was given.
+    /// Returns the id, unvalidated.
     fn id(&self) -> &[u8];
-    /// What `apply` keeps about it.
+    /// Returns the metadata that `apply` maintains.
     fn meta(&self) -> Option<&Meta>;
-    /// The name that is unique in its kind; none where the kind has no names.
+    /// Returns the name, which is unique within the kind, or `None` if the object has none.
     fn name(&self) -> Option<&str>;
-    /// Without what no operator is shown: sealed values and hashes of secrets.
+    /// Returns a copy without the fields hidden from operators: encrypted values and hashes of secrets.
     fn shown(&self) -> Self;
 
-    /// This one, if the object is of this kind.
+    /// Downcasts `object` to this type.
     fn of(object: &Object) -> Option<&Self> {
         Self::of_any(object.object.as_ref()?)
     }
 
-    /// Its key, if its id has the length of one.
+    /// Returns the key, or `None` if the id has the wrong length.
     fn key(&self) -> Option<Key> {
         Key::parse(Self::KIND, self.id())
     }
 
-    /// The reference to it.
+    /// Returns a reference to this object.
     fn reference(&self) -> ObjectRef {
         ObjectRef {
             kind: Self::KIND.into(),
@@ -143,20 +145,21 @@ pub trait Stored: Clone + prost::Message + 'static {
         }
     }
 
-    /// The commit index of its last change.
+    /// Returns the commit index of the last change.
     fn version(&self) -> u64 {
         self.meta().map_or(0, |meta| meta.version)
     }
 
-    /// Whether this request made the object what it is: then it is a retry, and done.
-    fn was_made_by(&self, request: &[u8]) -> bool {
+    /// Returns whether `request` made the last change, in which case it is a retry that has already been
+    /// applied.
+    fn was_last_changed_by(&self, request: &[u8]) -> bool {
         self.meta().is_some_and(|meta| meta.last_request == request)
     }
 }
 
-/// What a command can write.
+/// A value that a command can write as an object.
 pub trait IntoObject {
-    /// As commands carry it.
+    /// Converts the value to the form used in commands.
     fn into_object(self) -> Object;
 }
 
@@ -173,30 +176,30 @@ impl IntoObject for Any {
     }
 }
 
-/// What people say of a kind.
+/// The user-facing description of an object kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KindOfObject {
+pub struct KindInfo {
     /// The kind.
     pub kind: Kind,
-    /// What they call one object of it.
+    /// The singular name of the kind.
     pub noun: &'static str,
-    /// The verbs of the command line that list them.
-    pub listing: &'static str,
+    /// The CLI subcommand that lists objects of this kind.
+    pub list_command: &'static str,
 }
 
 macro_rules! objects {
     ($($kind:ident $noun:literal $listing:literal { name: $name:expr, refers: $refers:expr, hides: $hides:expr })*) => {
         /// Every kind, in the order of [`Kind`].
-        pub const KINDS: &[KindOfObject] = &[$(wire::$kind::ABOUT),*];
+        pub const KINDS: &[KindInfo] = &[$(wire::$kind::ABOUT),*];
 
         $(impl Stored for wire::$kind {
             const KIND: Kind = Kind::$kind;
-            const ABOUT: KindOfObject = KindOfObject { kind: Kind::$kind, noun: $noun, listing: $listing };
+            const ABOUT: KindInfo = KindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing };
             fn of_any(object: &Any) -> Option<&Self> {
-                match object { Any::$kind(it) => Some(&**it), _ => None }
+                match object { Any::$kind(inner) => Some(&**inner), _ => None }
             }
             fn of_mut(object: &mut Object) -> Option<&mut Self> {
-                match &mut object.object { Some(Any::$kind(it)) => Some(&mut **it), _ => None }
+                match &mut object.object { Some(Any::$kind(inner)) => Some(&mut **inner), _ => None }
             }
             fn into_any(mut self) -> Any {
                 self.meta = None;
@@ -222,46 +225,46 @@ macro_rules! objects {
                 match self { $(Any::$kind(_) => Kind::$kind,)* }
             }
 
-            /// Its key, if its id has the length of one.
+            /// Returns the key, or `None` if the id has the wrong length.
             pub fn key(&self) -> Option<Key> {
                 Key::parse(self.kind(), self.id())
             }
 
-            /// The object's id, as it was given.
+            /// Returns the id, unvalidated.
             pub fn id(&self) -> &[u8] {
-                match self { $(Any::$kind(it) => &it.id,)* }
+                match self { $(Any::$kind(inner) => &inner.id,)* }
             }
 
             /// See [`Stored::name`].
             pub fn name(&self) -> Option<&str> {
-                match self { $(Any::$kind(it) => it.name(),)* }
+                match self { $(Any::$kind(inner) => inner.name(),)* }
             }
 
-            /// What `apply` keeps about it.
+            /// Returns the metadata that `apply` maintains.
             pub fn meta(&self) -> Option<&Meta> {
-                match self { $(Any::$kind(it) => it.meta.as_ref(),)* }
+                match self { $(Any::$kind(inner) => inner.meta.as_ref(),)* }
             }
 
-            /// Writes what `apply` keeps about it.
+            /// Sets the metadata that `apply` maintains.
             pub fn set_meta(&mut self, meta: Meta) {
-                match self { $(Any::$kind(it) => it.meta = Some(meta),)* }
+                match self { $(Any::$kind(inner) => inner.meta = Some(meta),)* }
             }
 
             /// See [`Stored::shown`].
             #[must_use]
             pub fn shown(&self) -> Self {
-                match self { $(Any::$kind(it) => Any::$kind(Box::new(it.shown())),)* }
+                match self { $(Any::$kind(inner) => Any::$kind(Box::new(inner.shown())),)* }
             }
 
             /// The objects that this one refers to.
             pub fn references(&self) -> Vec<Reference<'_>> {
                 let mut references = match self {
-                    $(Any::$kind(it) => {
+                    $(Any::$kind(inner) => {
                         let refers: fn(&wire::$kind) -> Vec<Reference<'_>> = $refers;
-                        refers(it)
+                        refers(inner)
                     })*
                 };
-                references.retain(|it| !it.id.is_empty());
+                references.retain(|reference| !reference.id.is_empty());
                 references
             }
         }
@@ -270,94 +273,95 @@ macro_rules! objects {
 
 objects! {
     Cluster "cluster" "cluster status" {
-        name: |_| Some("cluster"), // always the same, so that there is never a second
+        name: |_| Some("cluster"), // a constant name ensures that there is only one
         refers: |_| Vec::new(),
         hides: hide_keys
     }
     Node "node" "node ls" {
-        name: |it| it.holds_name().then_some(&*it.name),
-        refers: |_| Vec::new(), // it outlives the ticket that admitted it: that one's id is history
+        name: |node| node.holds_name().then_some(&*node.name),
+        refers: |_| Vec::new(), // a node outlives its join token, whose id is only historical
         hides: |_| {}
     }
-    Ticket "ticket" "cluster ticket ls" {
+    JoinToken "token" "cluster join-token ls" {
         name: |_| None,
         refers: |_| Vec::new(),
-        hides: |it| it.secret_hash.clear()
+        hides: |token| token.secret_hash.clear()
     }
     Secret "secret" "secret ls" {
-        name: |it| it.successor.is_empty().then_some(&*it.name),
-        refers: |it| vec![Reference { needed: false, ..needs(Kind::Secret, &it.successor) }],
-        hides: |it| it.value = None
+        name: |secret| secret.successor.is_empty().then_some(&*secret.name),
+        refers: |secret| vec![Reference { needed: false, ..strong_reference(Kind::Secret, &secret.successor) }],
+        hides: |secret| secret.value = None
     }
     Image "image" "image ls" {
-        name: |it| Some(&it.name),
+        name: |image| Some(&image.name),
         refers: |_| Vec::new(),
         hides: |_| {}
     }
     Service "service" "service ls" {
-        name: |it| newest(it).map(|spec| &*spec.name),
-        refers: uses,
+        name: |service| current_spec(service).map(|spec| &*spec.name),
+        refers: service_references,
         hides: |_| {}
     }
     Task "task" "task ls" {
         name: |_| None,
-        refers: runs,
+        refers: task_references,
         hides: |_| {}
     }
     Volume "volume" "volume ls" {
-        name: |it| Some(&it.name),
-        // It outlives the record of its node: then it says that its content is lost.
-        refers: |it| vec![
-            Reference { needed: false, ..needs(Kind::Node, &it.node_id) },
-            needs(Kind::Secret, &it.secret_id),
+        name: |volume| Some(&volume.name),
+        // A volume outlives its node's record, and then reports that its data is lost.
+        refers: |volume| vec![
+            Reference { needed: false, ..strong_reference(Kind::Node, &volume.node_id) },
+            strong_reference(Kind::Secret, &volume.secret_id),
         ],
         hides: |_| {}
     }
     Registry "registry" "registry ls" {
-        name: |it| Some(&it.name),
-        refers: |it| vec![needs(Kind::Secret, &it.secret_id)],
+        name: |registry| Some(&registry.name),
+        refers: |registry| vec![strong_reference(Kind::Secret, &registry.secret_id)],
         hides: |_| {}
     }
     Network "network" "network ls" {
-        name: |it| Some(&it.name),
+        name: |network| Some(&network.name),
         refers: |_| Vec::new(),
         hides: |_| {}
     }
     Config "config" "config ls" {
-        name: |it| it.successor.is_empty().then_some(&*it.name),
-        refers: |it| vec![Reference { needed: false, ..needs(Kind::Config, &it.successor) }],
-        hides: |it| it.value.clear() // too long for lists
+        name: |config| config.successor.is_empty().then_some(&*config.name),
+        refers: |config| vec![Reference { needed: false, ..strong_reference(Kind::Config, &config.successor) }],
+        hides: |config| config.value.clear() // too long for lists
     }
     Grant "grant" "grant ls" {
         name: |_| None,
-        refers: |it| vec![Reference { needed: false, ..needs(Kind::Node, &it.node_id) }],
+        refers: |grant| vec![Reference { needed: false, ..strong_reference(Kind::Node, &grant.node_id) }],
         hides: |_| {}
     }
 }
 
 const LAST: Kind = KINDS[KINDS.len() - 1].kind;
 
-/// What people call the nodes that are operators.
-pub const OPERATOR: KindOfObject = KindOfObject {
+/// The description of operators, which are stored as nodes.
+pub const OPERATOR: KindInfo = KindInfo {
     kind: Kind::Node,
     noun: "operator",
-    listing: "operator ls",
+    list_command: "operator ls",
 };
 
-/// What people say of these objects; nothing of a kind that is none. Of nodes it is said whether operators are meant.
-pub fn about(kind: Kind, operators: bool) -> Option<KindOfObject> {
+/// Returns the description of `kind`, or `None` if it is unspecified. For nodes, `operators` selects
+/// operators instead.
+pub fn kind_info(kind: Kind, operators: bool) -> Option<KindInfo> {
     match (kind, operators) {
         (Kind::Node, true) => Some(OPERATOR),
-        _ => KINDS.iter().find(|it| it.kind == kind).copied(),
+        _ => KINDS.iter().find(|info| info.kind == kind).copied(),
     }
 }
 
-/// What people call this kind of object.
+/// Returns the singular name of `kind`.
 pub fn noun(kind: Kind) -> &'static str {
-    about(kind, false).map_or("unknown", |it| it.noun)
+    kind_info(kind, false).map_or("unknown", |info| info.noun)
 }
 
-/// What people call several of them.
+/// Returns the plural of a kind's name.
 pub fn plural(noun: &str) -> String {
     match noun.strip_suffix('y') {
         Some(stem) => format!("{stem}ies"),
@@ -366,7 +370,7 @@ pub fn plural(noun: &str) -> String {
 }
 
 impl wire::ListRequest {
-    /// For all objects of a kind.
+    /// Creates a request for all objects of `kind`.
     pub fn of(kind: Kind) -> Self {
         Self {
             kind: kind.into(),
@@ -375,8 +379,8 @@ impl wire::ListRequest {
     }
 }
 
-impl wire::Listed {
-    /// The object, if it is of this kind.
+impl wire::ListItem {
+    /// Returns the object if it is a `T`.
     pub fn of<T: Stored>(&self) -> Option<&T> {
         T::of(self.object.as_ref()?)
     }
@@ -417,12 +421,13 @@ impl wire::Task {
         }
     }
 
-    /// Whether the task has not ended, as far as the cluster knows.
+    /// Returns whether the task has not terminated, as far as the cluster knows.
     pub fn is_live(&self) -> bool {
         self.state() < TaskState::Complete
     }
 
-    /// Whether the task runs, which it does once its health check has passed, and was not asked to stop.
+    /// Returns whether the task is running, which implies a passed health check, and has not been asked to
+    /// stop.
     pub fn is_serving(&self) -> bool {
         self.state() == TaskState::Running && self.desired() == wire::DesiredState::Running
     }
@@ -431,23 +436,30 @@ impl wire::Task {
 impl wire::Service {
     /// The spec with this version number, if the service still keeps it.
     pub fn spec(&self, number: u64) -> Option<&wire::ServiceSpec> {
-        self.versions.iter().find(|it| it.number == number)?.spec.as_ref()
+        self.versions
+            .iter()
+            .find(|version| version.number == number)?
+            .spec
+            .as_ref()
     }
 
-    /// How far the newest update is; unspecified where there was none.
+    /// Returns the state of the latest update, or `Unspecified` if there was none.
     pub fn update_state(&self) -> wire::UpdateState {
-        self.update.as_ref().map(|it| it.state()).unwrap_or_default()
+        self.update
+            .as_ref()
+            .map(|update| update.state())
+            .unwrap_or_default()
     }
 }
 
-/// The spec that a service should have now.
-pub fn newest(service: &wire::Service) -> Option<&wire::ServiceSpec> {
+/// Returns the service's current spec.
+pub fn current_spec(service: &wire::Service) -> Option<&wire::ServiceSpec> {
     service.versions.last()?.spec.as_ref()
 }
 
-/// The spec that makes the tasks of `older` and is like `newest` in all that changes without new tasks: who may call it, how many replicas it has,
-/// and so on.
-pub fn with_tasks_of(newest: &wire::ServiceSpec, older: &wire::ServiceSpec) -> wire::ServiceSpec {
+/// Returns `older` with the fields that can change without replacing tasks (replicas, allowed clients and so
+/// on) taken from `newest`.
+pub fn with_task_template(newest: &wire::ServiceSpec, older: &wire::ServiceSpec) -> wire::ServiceSpec {
     wire::ServiceSpec {
         labels: newest.labels.clone(),
         replicas: newest.replicas,
@@ -456,90 +468,106 @@ pub fn with_tasks_of(newest: &wire::ServiceSpec, older: &wire::ServiceSpec) -> w
         rollback: newest.rollback,
         schedule: newest.schedule.clone(),
         spread: newest.spread.clone(),
-        callers: newest.callers.clone(),
+        allow_from: newest.allow_from.clone(),
         policy: newest.policy.clone(),
         global: newest.global,
-        most_per_node: newest.most_per_node,
+        max_replicas_per_node: newest.max_replicas_per_node,
         depends_on: newest.depends_on.clone(),
         networks: newest.networks.clone(),
         ..older.clone()
     }
 }
 
-/// What of a spec makes a task.
-pub fn tasks_of(spec: &wire::ServiceSpec) -> wire::ServiceSpec {
-    // A task has a network of its own or none; who is in it changes while the task runs.
+/// Returns the part of `spec` that defines a task.
+pub fn task_template(spec: &wire::ServiceSpec) -> wire::ServiceSpec {
+    // Only whether the task has a network namespace matters; network membership can change while it runs.
     let network = spec.networks.first().map(|_| wire::NetworkMember::default());
     let nothing = wire::ServiceSpec {
         networks: network.into_iter().collect(),
         ..Default::default()
     };
-    with_tasks_of(&nothing, spec)
+    with_task_template(&nothing, spec)
 }
 
-/// The version that a service can go back to: the newest one that makes other tasks.
-pub fn before(service: &wire::Service) -> Option<&wire::ServiceVersion> {
-    let now = newest(service).map(tasks_of);
+/// Returns the rollback target: the newest version with a different task template.
+pub fn rollback_target(service: &wire::Service) -> Option<&wire::ServiceVersion> {
+    let now = current_spec(service).map(task_template);
     let mut older = service.versions.iter().rev().skip(1);
-    older.find(|it| it.spec.as_ref().map(tasks_of) != now)
+    older.find(|version| version.spec.as_ref().map(task_template) != now)
 }
 
 fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
     cluster.key_ring.clear();
-    cluster.autolock.iter_mut().for_each(|it| it.keys.clear());
-    cluster.rotation.iter_mut().for_each(|it| it.root_key = None);
+    cluster
+        .autolock
+        .iter_mut()
+        .for_each(|autolock| autolock.keys.clear());
+    cluster
+        .rotation
+        .iter_mut()
+        .for_each(|rotation| rotation.root_key = None);
 }
 
-/// Images, secrets and configs of every spec that is kept, and the networks of the newest.
-fn uses(service: &wire::Service) -> Vec<Reference<'_>> {
-    let specs = service.versions.iter().filter_map(|it| it.spec.as_ref());
+/// Returns the images, secrets and configs of all retained specs, and the networks of the current spec.
+fn service_references(service: &wire::Service) -> Vec<Reference<'_>> {
+    let specs = service
+        .versions
+        .iter()
+        .filter_map(|version| version.spec.as_ref());
     let held = specs.flat_map(|spec| {
-        let images = [&spec.image_id, &spec.files_id].map(|id| needs(Kind::Image, id));
-        let secrets = spec.secrets.iter().map(|it| needs(Kind::Secret, &it.secret_id));
-        let configs = spec.configs.iter().map(|it| needs(Kind::Config, &it.config_id));
+        let images = [&spec.image_id, &spec.files_id].map(|id| strong_reference(Kind::Image, id));
+        let secrets = spec
+            .secrets
+            .iter()
+            .map(|secret| strong_reference(Kind::Secret, &secret.secret_id));
+        let configs = spec
+            .configs
+            .iter()
+            .map(|config| strong_reference(Kind::Config, &config.config_id));
         images.into_iter().chain(secrets).chain(configs)
     });
-    let networks = newest(service).into_iter().flat_map(|spec| &spec.networks);
-    let networks = networks.map(|it| needs(Kind::Network, &it.network_id));
+    let networks = current_spec(service).into_iter().flat_map(|spec| &spec.networks);
+    let networks = networks.map(|network| strong_reference(Kind::Network, &network.network_id));
     held.chain(networks).collect()
 }
 
-/// Node and volumes of an ended task are history: they may be removed, and the record still says where the task ran.
-fn runs(task: &wire::Task) -> Vec<Reference<'_>> {
+/// Returns a task's references. Once the task has terminated, its node and volumes may be removed; the record
+/// still shows where it ran.
+fn task_references(task: &wire::Task) -> Vec<Reference<'_>> {
     let state = task.status.as_ref().map_or(0, |status| status.state);
-    let while_live = |it| Reference {
+    let while_live = |reference| Reference {
         needed: state < i32::from(TaskState::Complete),
-        ..it
+        ..reference
     };
-    let volumes = task.volumes.iter().map(|id| needs(Kind::Volume, id));
-    let held = std::iter::once(needs(Kind::Node, &task.node_id)).chain(volumes);
-    std::iter::once(needs(Kind::Service, &task.service_id))
+    let volumes = task.volumes.iter().map(|id| strong_reference(Kind::Volume, id));
+    let held = std::iter::once(strong_reference(Kind::Node, &task.node_id)).chain(volumes);
+    std::iter::once(strong_reference(Kind::Service, &task.service_id))
         .chain(held.map(while_live))
         .collect()
 }
 
-/// The object is new.
+/// Returns a change that creates `object`.
 pub fn create(object: impl IntoObject) -> Change {
     Step::Create(object.into_object()).into()
 }
 
-/// The object is this from now on.
+/// Returns a change that replaces the stored object with `object`.
 pub fn replace(object: impl IntoObject) -> Change {
     Step::Replace(object.into_object()).into()
 }
 
-/// The object goes.
+/// Returns a change that deletes `object`.
 pub fn delete(object: &impl Stored) -> Change {
     Step::Delete(object.reference()).into()
 }
 
-/// The object is still as it was read.
+/// Returns a precondition that the object has not changed since it was read.
 pub fn unchanged(read: &impl Stored) -> Precondition {
     unchanged_since(read.reference(), read.version())
 }
 
-/// The object's last change is still that of this commit index.
+/// Returns a precondition that the object's last change has the commit index `version`.
 pub fn unchanged_since(object: ObjectRef, version: u64) -> Precondition {
     let object = Some(object);
     let is = VersionIs { object, version };
@@ -553,16 +581,18 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::wire::{Autolock, Cluster, KeyRingEpoch, Rotation, Sealed, SealedUnlockKey, Secret, Ticket};
+    use crate::wire::{
+        Autolock, Cluster, JoinToken, KeyRingEpoch, Rotation, Sealed, SealedUnlockKey, Secret,
+    };
 
     #[test]
-    fn the_table_has_every_kind_in_its_order() {
+    fn kinds_table_is_complete_and_ordered() {
         let mut known = 0;
         while let Ok(kind) = Kind::try_from(known + 1) {
             assert_eq!(
                 KINDS
                     .get(usize::try_from(known).expect("small"))
-                    .map(|it| it.kind),
+                    .map(|info| info.kind),
                 Some(kind)
             );
             known += 1;
@@ -571,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_or_hashed_is_not_shown() {
+    fn redaction_removes_encrypted_and_hashed_values() {
         let canary = b"canary-51c0".to_vec();
         let sealed = || {
             Some(Sealed {
@@ -599,14 +629,14 @@ mod tests {
             value: sealed(),
             ..Default::default()
         };
-        let ticket = Ticket {
+        let join_token = JoinToken {
             secret_hash: canary.clone(),
             ..Default::default()
         };
-        for any in [cluster.into_any(), secret.into_any(), ticket.into_any()] {
+        for any in [cluster.into_any(), secret.into_any(), join_token.into_any()] {
             let holds = |any: &Any| {
                 let bytes = any.clone().into_object().encode_to_vec();
-                bytes.windows(canary.len()).any(|it| it == canary)
+                bytes.windows(canary.len()).any(|window| window == canary)
             };
             assert!(holds(&any) && !holds(&any.shown()), "{any:?}");
         }

@@ -1,7 +1,8 @@
-//! Decides who may send which requests to a service, from its list of callers and its policy.
+//! Authorization of inbound traffic to a service, based on its allowed clients and its policy.
 //!
-//! A permission has a method, a resource and the services that it is for; a request that no permission allows is refused. Proxies judge by this code, managers
-//! check with it what operators write, and the command line answers questions with it, so that all three say the same.
+//! A permission has a method, a resource and the services that it applies to. A request that no permission
+//! allows is denied. Proxies enforce policies, managers validate them and the CLI explains them with this
+//! code, so that all three agree.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -11,14 +12,15 @@ use regex::bytes::{Regex, RegexBuilder};
 use crate::limits;
 use crate::wire::{AccessPolicy, ServiceSpec};
 
-/// Whoever comes by a published port, in a list of services. No service has such a name.
-pub const OUTSIDE: &str = "@outside";
-/// The method of permissions for everything that is said on a port, in any protocol. Their resource is like `tcp/5432` or `udp/53`.
+/// The pseudo-service for external clients of a published port. No real service can have this name.
+pub const EXTERNAL_CLIENT: &str = "@outside";
+/// The method of permissions that cover all traffic on a port, in any protocol. Their resource has the form
+/// `tcp/5432` or `udp/53`.
 pub const CONNECT: &str = "CONNECT";
-/// Bytes that one compiled expression may take.
-const COMPILED: usize = 64 << 10;
-/// Headers by which some frameworks take a request for one with another method or path, as they name them.
-const DISGUISES: [&str; 5] = [
+/// Maximum size of a compiled regular expression.
+const MAX_COMPILED_REGEX_BYTES: usize = 64 << 10;
+/// Headers with which some frameworks let a client override the method or path of a request.
+const OVERRIDE_HEADERS: [&str; 5] = [
     "x-http-method-override",
     "x-http-method",
     "x-method-override",
@@ -26,22 +28,22 @@ const DISGUISES: [&str; 5] = [
     "x-rewrite-url",
 ];
 
-/// What a caller may say on a port of a service.
+/// The access that a client has to a port of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Nothing.
-    Refused,
-    /// Anything.
+    /// All traffic is denied.
+    Denied,
+    /// All traffic is allowed.
     Any,
-    /// HTTP requests, of which each is judged.
+    /// Only HTTP is allowed, and each request is authorized.
     Requests,
-    /// Anything. It is looked at, and what no permission lets is counted.
-    Watched,
+    /// All traffic is allowed, but requests that no permission allows are counted.
+    Audited,
 }
 
-/// What a service says of its callers.
+/// A service's allowed clients and permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Say {
+pub struct InboundPolicy {
     callers: BTreeSet<String>,
     permissions: Vec<Permission>,
     audit: bool,
@@ -52,7 +54,7 @@ struct Permission {
     method: String,
     resource: String,
     allow: BTreeSet<String>,
-    /// Nothing where the expression is malformed: then it matches nothing.
+    /// `None` if the expression is malformed, in which case it matches nothing.
     compiled: OnceLock<Option<Regex>>,
 }
 
@@ -65,146 +67,154 @@ impl PartialEq for Permission {
 }
 
 impl Permission {
-    fn lets(&self, caller: &str, method: &str, resource: &[u8]) -> bool {
+    fn allows(&self, caller: &str, method: &str, resource: &[u8]) -> bool {
         let any = self.method == "*" && method != CONNECT;
         (any || self.method == method) && self.allow.contains(caller) && {
             let compiled = self.compiled.get_or_init(|| compile(&self.resource).ok());
-            compiled.as_ref().is_some_and(|it| it.is_match(resource))
+            compiled.as_ref().is_some_and(|regex| regex.is_match(resource))
         }
     }
 }
 
-impl Say {
-    /// Of a service with these callers and this policy.
+impl InboundPolicy {
+    /// Creates the inbound policy of a service from its allowed clients and its access policy.
     pub fn new(callers: &[String], policy: Option<&AccessPolicy>) -> Self {
-        let permissions = policy.into_iter().flat_map(|it| &it.permissions);
-        let permissions = permissions.map(|it| Permission {
-            method: it.method.clone(),
-            resource: it.resource.clone(),
-            allow: it.allow.iter().cloned().collect(),
+        let permissions = policy.into_iter().flat_map(|policy| &policy.permissions);
+        let permissions = permissions.map(|permission| Permission {
+            method: permission.method.clone(),
+            resource: permission.resource.clone(),
+            allow: permission.allow.iter().cloned().collect(),
             compiled: OnceLock::new(),
         });
         Self {
             callers: callers.iter().cloned().collect(),
             permissions: permissions.collect(),
-            audit: policy.is_some_and(|it| it.audit),
+            audit: policy.is_some_and(|policy| policy.audit),
         }
     }
 
-    /// Whether anybody may call it.
-    pub fn is_any(&self) -> bool {
+    /// Returns whether any service may connect.
+    pub fn allows_any_service(&self) -> bool {
         !self.callers.is_empty()
             || self
                 .permissions
                 .iter()
-                .any(|it| it.allow.iter().any(|it| it != OUTSIDE))
+                .any(|permission| permission.allow.iter().any(|name| name != EXTERNAL_CLIENT))
     }
 
-    /// What a service may say at a [`place`] of this one.
-    pub fn access(&self, caller: &str, place: &str) -> Access {
-        self.of(caller, place, self.callers.contains(caller))
+    /// Returns the access of the service `caller` to a port, given as a [`port_resource`].
+    pub fn access(&self, caller: &str, port: &str) -> Access {
+        self.evaluate(caller, port, self.callers.contains(caller))
     }
 
-    /// What whoever comes by a published port may say: anything, unless a permission is for them.
-    pub fn outside(&self, place: &str) -> Access {
-        self.of(OUTSIDE, place, true)
+    /// Returns the access of external clients to a published port: unrestricted, unless a permission names
+    /// them.
+    pub fn external_access(&self, port: &str) -> Access {
+        self.evaluate(EXTERNAL_CLIENT, port, true)
     }
 
-    fn of(&self, caller: &str, place: &str, may_call: bool) -> Access {
-        let mut named = self.naming(caller);
-        match (self.names(caller), may_call) {
-            (false, false) => Access::Refused,
-            _ if self.audit => Access::Watched,
+    fn evaluate(&self, caller: &str, port: &str, may_call: bool) -> Access {
+        let mut named = self.permissions_for(caller);
+        match (self.has_permissions_for(caller), may_call) {
+            (false, false) => Access::Denied,
+            _ if self.audit => Access::Audited,
             (false, true) => Access::Any,
-            (true, _) if self.lets(caller, CONNECT, place.as_bytes()).is_some() => Access::Any,
-            (true, _) if named.any(|it| it.method != CONNECT) => Access::Requests,
-            (true, _) => Access::Refused,
+            (true, _) if self.find_permission(caller, CONNECT, port.as_bytes()).is_some() => Access::Any,
+            (true, _) if named.any(|permission| permission.method != CONNECT) => Access::Requests,
+            (true, _) => Access::Denied,
         }
     }
 
-    fn naming<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a Permission> {
-        self.permissions.iter().filter(|it| it.allow.contains(caller))
+    fn permissions_for<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a Permission> {
+        self.permissions
+            .iter()
+            .filter(|permission| permission.allow.contains(caller))
     }
 
-    /// Whether a permission is for this caller: it may do no more than its permissions let, then.
-    pub fn names(&self, caller: &str) -> bool {
-        self.naming(caller).next().is_some()
+    /// Returns whether a permission names `caller`, which restricts it to its permissions.
+    pub fn has_permissions_for(&self, caller: &str) -> bool {
+        self.permissions_for(caller).next().is_some()
     }
 
-    /// Whether a caller that may call could do this at a [`place`] if the policy were not in audit.
-    pub fn would_let(&self, caller: &str, place: &str, method: &str, resource: &[u8]) -> bool {
-        let by = |method, resource| self.lets(caller, method, resource).is_some();
-        !self.names(caller) || by(method, resource) || by(CONNECT, place.as_bytes())
+    /// Returns whether an allowed client could send this request to a [`port_resource`] if the policy were
+    /// not in audit mode.
+    pub fn would_allow(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
+        let by = |method, resource| self.find_permission(caller, method, resource).is_some();
+        !self.has_permissions_for(caller) || by(method, resource) || by(CONNECT, port.as_bytes())
     }
 
-    /// The permission that lets a caller do this, by its place in the policy. Some programs leave out what follows a `;` in a path: what is asked
-    /// for then has to be let as well.
-    pub fn lets(&self, caller: &str, method: &str, resource: &[u8]) -> Option<usize> {
+    /// Returns the index of the permission that allows the request. Some servers ignore path parameters after
+    /// `;`, so the path must also be allowed without them.
+    pub fn find_permission(&self, caller: &str, method: &str, resource: &[u8]) -> Option<usize> {
         let plain = without_parameters(resource);
         let by = self.matching(caller, method, resource)?;
         (plain == resource || self.matching(caller, method, &plain).is_some()).then_some(by)
     }
 
-    /// The ports on which a caller may say anything, as permissions name them.
-    pub fn whole_ports(&self, caller: &str) -> Vec<&str> {
+    /// Returns the resources of the client's `CONNECT` permissions: the ports on which all its traffic is
+    /// allowed.
+    pub fn connect_resources(&self, caller: &str) -> Vec<&str> {
         let all = self.permissions.iter();
-        let all = all.filter(|it| it.method == CONNECT && it.allow.contains(caller));
-        all.map(|it| &*it.resource).collect()
+        let all = all.filter(|permission| permission.method == CONNECT && permission.allow.contains(caller));
+        all.map(|permission| &*permission.resource).collect()
     }
 
     fn matching(&self, caller: &str, method: &str, resource: &[u8]) -> Option<usize> {
         self.permissions
             .iter()
-            .position(|it| it.lets(caller, method, resource))
+            .position(|permission| permission.allows(caller, method, resource))
     }
 }
 
-/// The resource of everything that is said on this port: `tcp/80`, or `udp/53` for datagrams.
-pub fn place(port: u16, udp: bool) -> String {
+/// Returns the resource name for all traffic on a port, such as `tcp/80` or `udp/53`.
+pub fn port_resource(port: u16, udp: bool) -> String {
     format!("{}/{port}", if udp { "udp" } else { "tcp" })
 }
 
-/// The names of all that may call a service, some of them more than once.
+/// Returns the names of all services that may connect to a service, possibly with duplicates.
 pub fn callers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let permissions = spec.policy.iter().flat_map(|it| &it.permissions);
-    let named = permissions.flat_map(|it| &it.allow).filter(|it| *it != OUTSIDE);
-    spec.callers.iter().chain(named).map(String::as_str)
+    let permissions = spec.policy.iter().flat_map(|policy| &policy.permissions);
+    let named = permissions
+        .flat_map(|permission| &permission.allow)
+        .filter(|name| *name != EXTERNAL_CLIENT);
+    spec.allow_from.iter().chain(named).map(String::as_str)
 }
 
-/// A permission that no proxy could go by.
+/// An invalid permission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
-    /// Neither a method of HTTP nor `*`.
+    /// The method is neither an HTTP method nor `*`.
     #[error("'{0}' is not a valid method")]
     Method(String),
     /// Not a regular expression, or one that takes too much memory.
     #[error("'{0}' is not a valid regular expression for a path: {1}")]
     Resource(String, String),
     /// It can match no path.
-    #[error("'{0}' does not begin with '/', as every path does")]
+    #[error("'{0}' is not a valid path: it must begin with '/'")]
     Relative(String),
-    /// `/*`, which a regular expression takes for any number of `/`.
+    /// The pattern contains `/*`, which as a regular expression means any number of `/`.
     #[error("'{0}' has a '*' in place of a path segment, which is not a wildcard here")]
     Star(String),
-    /// It goes on after the path.
-    #[error("'{0}' has a query, which does not belong to the path")]
+    /// The pattern contains a query string.
+    #[error("'{0}' contains a query string; a permission matches only the path")]
     Query(String),
-    /// Not the port of a connection.
+    /// The resource of a `CONNECT` permission is not a port.
     #[error("'{0}' is not a valid port for CONNECT")]
     Port(String),
 }
 
 impl PermissionError {
-    /// What to write instead.
+    /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Method(_) => {
-                "write it in capital letters, like GET; '*' is any method of HTTP, and CONNECT covers all traffic on a port"
+                "write the method in uppercase, like GET; '*' is any HTTP method, and CONNECT covers all \
+                 traffic on a port"
             }
             Self::Resource(..) => "write a path, in which '.*' stands for anything, like /user/.*",
             Self::Relative(_) => "write the whole path, like /user/.*",
             Self::Star(_) => {
-                "it is a regular expression: write /user/[^/]+ for one name, and /user/.* for all that is below"
+                "the path is a regular expression: write /user/[^/]+ for one segment, or /user/.* for all subpaths"
             }
             Self::Query(_) => "leave out '?' and what follows: requests are allowed with any query",
             Self::Port(_) => "with the method CONNECT write tcp/PORT or udp/PORT, like tcp/5432",
@@ -212,23 +222,26 @@ impl PermissionError {
     }
 }
 
-/// Whether a permission can be for this method.
+/// Validates the method of a permission.
 ///
 /// # Errors
 /// [`PermissionError::Method`].
 pub fn check_method(method: &str) -> Result<(), PermissionError> {
-    // RFC 9110, section 9.1: a method is a token, and capital letters count.
-    let is_method = !method.is_empty() && method.bytes().all(|it| it.is_ascii_uppercase() || it == b'-');
+    // RFC 9110, section 9.1: a method is a case-sensitive token.
+    let is_method = !method.is_empty()
+        && method
+            .bytes()
+            .all(|byte| byte.is_ascii_uppercase() || byte == b'-');
     match is_method || method == "*" {
         true => Ok(()),
         false => Err(PermissionError::Method(method.to_owned())),
     }
 }
 
-/// Whether a proxy can go by this method and resource.
+/// Validates the method and resource of a permission.
 ///
 /// # Errors
-/// What is wrong with them.
+/// Returns the first problem found.
 pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
     check_method(method)?;
     if let Err(why) = compile(resource) {
@@ -237,10 +250,15 @@ pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
     if resource.split('/').skip(1).any(|name| name == "*") {
         return Err(PermissionError::Star(resource.to_owned()));
     }
-    // '?' alone is one of the expression's own signs, as in /users?
-    let query = resource.split_once('?').and_then(|(_, it)| it.split_once('='));
+    // A '?' by itself is a regex operator, as in /users?
+    let query = resource
+        .split_once('?')
+        .and_then(|(_, rest)| rest.split_once('='));
     if query.is_some_and(|(name, _)| {
-        !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+        !name.is_empty()
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     }) {
         return Err(PermissionError::Query(resource.to_owned()));
     }
@@ -252,23 +270,24 @@ pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
     match method {
         CONNECT if !begins(&['t', 'u', '.', '[']) => Err(PermissionError::Port(resource.to_owned())),
         CONNECT => Ok(()),
-        // `*` is what OPTIONS asks of a whole server, and a point or a class may stand for the first '/'.
+        // `*` is the target of a server-wide OPTIONS request, and a dot or a character class can match the
+        // leading '/'.
         _ if !begins(&['/', '.', '[', '\\']) => Err(PermissionError::Relative(resource.to_owned())),
         _ => Ok(()),
     }
 }
 
-/// An expression that matches whole resources only.
+/// Compiles an expression that is anchored to match whole resources.
 fn compile(resource: &str) -> Result<Regex, String> {
     let build = |text: &str| {
         RegexBuilder::new(text)
             .unicode(false)
-            .size_limit(COMPILED)
+            .size_limit(MAX_COMPILED_REGEX_BYTES)
             .build()
     };
     let why = |error: regex::Error| match error {
         regex::Error::CompiledTooBig(_) => "it takes too much memory".to_owned(),
-        // The last line says what is wrong, those before it draw where.
+        // The last line has the message; the earlier lines point at the position.
         error => error
             .to_string()
             .lines()
@@ -277,15 +296,19 @@ fn compile(resource: &str) -> Result<Regex, String> {
             .trim_start_matches("error: ")
             .to_owned(),
     };
-    if resource.len() > limits::RESOURCE_BYTES {
-        return Err(format!("it is longer than {} bytes", limits::RESOURCE_BYTES));
+    if resource.len() > limits::MAX_RESOURCE_PATTERN_BYTES {
+        return Err(format!(
+            "it is longer than {} bytes",
+            limits::MAX_RESOURCE_PATTERN_BYTES
+        ));
     }
-    // Alone first: brackets that close each other only with those around them would undo the anchors.
+    // Compile it unwrapped first: unbalanced parentheses could otherwise close the wrapping group and escape
+    // the anchors.
     build(resource).map_err(why)?;
     build(&format!(r"\A(?:{resource})\z")).map_err(why)
 }
 
-/// A path that different programs read in different ways, so that nobody can say what it asks for.
+/// A request path that is rejected because servers may interpret it in different ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     /// Not a path.
@@ -298,33 +321,41 @@ pub enum PathError {
     #[error("it has an encoded '/' or '%', a backslash or a control character")]
     Ambiguous,
     /// `.` or `..`.
-    #[error("it has '.' or '..' in place of a name")]
+    #[error("it has a '.' or '..' segment")]
     Dots,
     /// Two `/` in a row.
     #[error("it has two '/' in a row")]
     Empty,
 }
 
-/// The resource that the path of a request names: decoded once (RFC 3986, section 2.1), without a query.
+/// Returns the resource that a request path (without its query) names, percent-decoded once (RFC 3986,
+/// section 2.1).
 ///
 /// # Errors
-/// Where the called program might take it for another one.
+/// Fails if the upstream might interpret the path differently.
 pub fn resource(path: &str) -> Result<Vec<u8>, PathError> {
     if path == "*" {
-        return Ok(path.into()); // of OPTIONS alone: RFC 9112, section 3.2.4
+        return Ok(path.into()); // only for OPTIONS: RFC 9112, section 3.2.4
     }
     if !path.starts_with('/') {
         return Err(PathError::Relative);
     }
-    let encoded = path.split('%').skip(1).map(|it| it.get(..2).unwrap_or_default());
+    let encoded = path
+        .split('%')
+        .skip(1)
+        .map(|escape| escape.get(..2).unwrap_or_default());
     let hides = |digits: &str| digits == "25" || digits.eq_ignore_ascii_case("2f");
     let decoded = unescape(path).ok_or(PathError::Escape)?;
-    if encoded.into_iter().any(hides) || decoded.iter().any(|it| *it == b'\\' || it.is_ascii_control()) {
+    if encoded.into_iter().any(hides)
+        || decoded
+            .iter()
+            .any(|byte| *byte == b'\\' || byte.is_ascii_control())
+    {
         return Err(PathError::Ambiguous);
     }
     let mut names = decoded[1..].split(|byte| *byte == b'/').peekable();
     while let Some(name) = names.next() {
-        // Some programs leave out what follows a ';'.
+        // Some servers ignore what follows a ';'.
         let alone = name.split(|byte| *byte == b';').next().unwrap_or_default();
         if alone == b"." || alone == b".." {
             return Err(PathError::Dots);
@@ -336,26 +367,26 @@ pub fn resource(path: &str) -> Result<Vec<u8>, PathError> {
     Ok(decoded)
 }
 
-/// A path without the parameters of its names: `/a;x=1/b` is `/a/b` to some programs.
+/// Strips path parameters. Some servers treat `/a;x=1/b` as `/a/b`.
 fn without_parameters(resource: &[u8]) -> Vec<u8> {
     let names = resource.split(|byte| *byte == b'/');
     let names: Vec<_> = names
-        .map(|it| it.split(|byte| *byte == b';').next().unwrap_or_default())
+        .map(|segment| segment.split(|byte| *byte == b';').next().unwrap_or_default())
         .collect();
     names.join(&b'/')
 }
 
-/// Whether a query has `_method`, by which some frameworks take a request for one with another method.
-pub fn names_method(query: &str) -> bool {
+/// Returns whether a query has a `_method` parameter, which some frameworks use to override the method.
+pub fn has_method_override(query: &str) -> bool {
     let names = query
         .split(['&', ';'])
-        .filter_map(|it| it.split(['=', '[']).next());
+        .filter_map(|pair| pair.split(['=', '[']).next());
     names
         .into_iter()
-        .any(|name| unescape(name).is_none_or(|it| it.eq_ignore_ascii_case(b"_method")))
+        .any(|name| unescape(name).is_none_or(|decoded| decoded.eq_ignore_ascii_case(b"_method")))
 }
 
-/// Text with its `%` decoded once; nothing where one has no two hexadecimal digits.
+/// Percent-decodes `text` once. Returns `None` if a `%` is not followed by two hexadecimal digits.
 pub fn unescape(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
     let mut decoded = Vec::with_capacity(text.len());
@@ -369,23 +400,25 @@ pub fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(decoded)
 }
 
-/// Whether a header of this name can make another request of the one that was judged. Some programs take `_` for `-`.
-pub fn is_disguise(header: &str) -> bool {
-    DISGUISES.iter().any(|known| {
+/// Returns whether a header can override the method or path that was authorized. Some servers treat `_` as
+/// `-`.
+pub fn is_override_header(header: &str) -> bool {
+    OVERRIDE_HEADERS.iter().any(|known| {
         let same = |(a, b): (u8, u8)| a == b || (a == b'-' && b == b'_');
         known.len() == header.len()
             && known
                 .bytes()
-                .zip(header.bytes().map(|it| it.to_ascii_lowercase()))
+                .zip(header.bytes().map(|byte| byte.to_ascii_lowercase()))
                 .all(same)
     })
 }
 
-/// What requests for a resource have in common with others: `*` stands in place of each name that looks like a number or an id.
-pub fn shape(resource: &[u8]) -> String {
+/// Returns the route template of a resource: each segment that looks like a number or an id is replaced by
+/// `*`.
+pub fn route_template(resource: &[u8]) -> String {
     let is_id = |name: &str| {
         let digits = name.bytes().filter(u8::is_ascii_digit).count();
-        let hexadecimal = name.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-');
+        let hexadecimal = name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
         digits > 0 && (digits == name.len() || (hexadecimal && name.len() >= 8))
     };
     let text = String::from_utf8_lossy(resource);
@@ -393,7 +426,7 @@ pub fn shape(resource: &[u8]) -> String {
     names.collect::<Vec<_>>().join("/")
 }
 
-/// The expression for all resources of such a shape.
+/// Returns the regular expression that matches all resources of a route template.
 pub fn pattern(shape: &str) -> String {
     let names = shape.split('/').map(|name| match name {
         "*" => "[^/]+".to_owned(),
@@ -407,12 +440,13 @@ mod tests {
     use super::*;
     use crate::wire;
 
-    /// The policy of the talk that this project comes from, a port, and what everybody outside may see.
-    fn say(callers: &[&str], audit: bool) -> Say {
+    /// Returns the policy from the talk that inspired this project, plus a port permission and one for
+    /// external clients.
+    fn example_policy(callers: &[&str], audit: bool) -> InboundPolicy {
         let permission = |method: &str, resource: &str, allow: &[&str]| wire::Permission {
             method: method.into(),
             resource: resource.into(),
-            allow: allow.iter().map(|it| (*it).into()).collect(),
+            allow: allow.iter().map(|name| (*name).into()).collect(),
         };
         let policy = AccessPolicy {
             permissions: vec![
@@ -420,17 +454,17 @@ mod tests {
                 permission("POST", "/user", &["signup", "web"]),
                 permission("DELETE", "/user/.*", &["web"]),
                 permission(CONNECT, "tcp/5432", &["backup"]),
-                permission("*", "/public/.*", &[OUTSIDE]),
+                permission("*", "/public/.*", &[EXTERNAL_CLIENT]),
             ],
             audit,
         };
-        let callers: Vec<String> = callers.iter().map(|it| (*it).into()).collect();
-        Say::new(&callers, Some(&policy))
+        let callers: Vec<String> = callers.iter().map(|name| (*name).into()).collect();
+        InboundPolicy::new(&callers, Some(&policy))
     }
 
     #[test]
-    fn what_no_permission_lets_is_refused() {
-        let say = say(&[], false);
+    fn request_without_permission_is_denied() {
+        let say = example_policy(&[], false);
         for (caller, method, path, by) in [
             ("web", "GET", "/user", Some(0)),
             ("web", "GET", "/user/7", None),
@@ -439,14 +473,14 @@ mod tests {
             ("web", "DELETE", "/user/7", Some(2)),
             ("payments", "DELETE", "/user/7", None),
             ("web", "DELETE", "/x/user/7", None),
-            (OUTSIDE, "PUT", "/public/a", Some(4)),
-            (OUTSIDE, CONNECT, "/public/a", None),
+            (EXTERNAL_CLIENT, "PUT", "/public/a", Some(4)),
+            (EXTERNAL_CLIENT, CONNECT, "/public/a", None),
             ("web", "DELETE", "/user/7;x=1", Some(2)),
             ("web", "DELETE", "/user;/7", None),
             ("web", "GET", "/user;x", None),
         ] {
             assert_eq!(
-                say.lets(caller, method, path.as_bytes()),
+                say.find_permission(caller, method, path.as_bytes()),
                 by,
                 "{caller} {method} {path}"
             );
@@ -454,43 +488,48 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_a_permission_names_may_do_no_more_than_that() {
-        let decided = say(&["web", "old"], false);
+    fn named_client_is_limited_to_its_permissions() {
+        let decided = example_policy(&["web", "old"], false);
         for (caller, place, access) in [
             ("web", "tcp/80", Access::Requests),
             ("old", "tcp/80", Access::Any),
             ("backup", "tcp/5432", Access::Any),
-            ("backup", "udp/5432", Access::Refused),
-            ("stranger", "tcp/80", Access::Refused),
-            (OUTSIDE, "tcp/80", Access::Requests),
+            ("backup", "udp/5432", Access::Denied),
+            ("stranger", "tcp/80", Access::Denied),
+            (EXTERNAL_CLIENT, "tcp/80", Access::Requests),
         ] {
             assert_eq!(
-                decided.of(caller, place, decided.callers.contains(caller)),
+                decided.evaluate(caller, place, decided.callers.contains(caller)),
                 access,
                 "{caller} {place}"
             );
         }
-        let watched = say(&["old"], true);
-        assert_eq!(watched.access("old", "tcp/80"), Access::Watched);
-        assert_eq!(watched.access("stranger", "tcp/80"), Access::Refused);
+        let watched = example_policy(&["old"], true);
+        assert_eq!(watched.access("old", "tcp/80"), Access::Audited);
+        assert_eq!(watched.access("stranger", "tcp/80"), Access::Denied);
         assert_eq!(
-            Say::default().outside("tcp/80"),
+            InboundPolicy::default().external_access("tcp/80"),
             Access::Any,
-            "publishing a port lets everybody"
+            "a published port is open to all clients"
         );
-        assert_eq!(watched.outside("tcp/80"), Access::Watched);
-        for (caller, would) in [("old", true), ("web", false), ("backup", false), (OUTSIDE, false)] {
+        assert_eq!(watched.external_access("tcp/80"), Access::Audited);
+        for (caller, would) in [
+            ("old", true),
+            ("web", false),
+            ("backup", false),
+            (EXTERNAL_CLIENT, false),
+        ] {
             assert_eq!(
-                watched.would_let(caller, "tcp/80", "PUT", b"/x"),
+                watched.would_allow(caller, "tcp/80", "PUT", b"/x"),
                 would,
                 "{caller}"
             );
         }
-        assert!(watched.would_let("backup", "tcp/5432", "PUT", b"/x"));
+        assert!(watched.would_allow("backup", "tcp/5432", "PUT", b"/x"));
     }
 
     #[test]
-    fn expressions_match_whole_resources_and_cannot_leave_their_brackets() {
+    fn patterns_are_anchored_and_cannot_escape_their_group() {
         assert!(check("GET", "/user|/group").is_ok());
         let either = compile("/user|/group").expect("an expression");
         assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
@@ -515,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_more_than_one_meaning_is_none() {
+    fn ambiguous_path_is_rejected() {
         for (path, means) in [
             ("/user", Ok("/user")),
             ("/user/", Ok("/user/")),
@@ -535,14 +574,14 @@ mod tests {
         ] {
             assert_eq!(
                 resource(path),
-                means.map(|it: &str| it.as_bytes().to_vec()),
+                means.map(|expected: &str| expected.as_bytes().to_vec()),
                 "{path}"
             );
         }
     }
 
     #[test]
-    fn requests_for_many_things_of_a_kind_have_one_shape() {
+    fn route_template_replaces_ids() {
         for (resource, like) in [
             ("/user/7", "/user/*"),
             (
@@ -552,7 +591,7 @@ mod tests {
             ("/v1/face", "/v1/face"),
             ("/", "/"),
         ] {
-            let like_this = shape(resource.as_bytes());
+            let like_this = route_template(resource.as_bytes());
             assert_eq!(like_this, like);
             let pattern = compile(&pattern(&like_this)).expect("an expression");
             assert!(pattern.is_match(resource.as_bytes()), "{resource}");
@@ -565,10 +604,14 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_a_request_is_known_in_each_spelling() {
-        assert!(names_method("a=1&_method=DELETE") && names_method("%5fMethod=PUT") && names_method("%zz"));
-        assert!(!names_method("method=a&b=_method") && !names_method(""));
-        assert!(is_disguise("X-HTTP-Method-Override") && is_disguise("x_original_url"));
-        assert!(!is_disguise("x-request-id"));
+    fn overrides_are_detected_in_any_spelling() {
+        assert!(
+            has_method_override("a=1&_method=DELETE")
+                && has_method_override("%5fMethod=PUT")
+                && has_method_override("%zz")
+        );
+        assert!(!has_method_override("method=a&b=_method") && !has_method_override(""));
+        assert!(is_override_header("X-HTTP-Method-Override") && is_override_header("x_original_url"));
+        assert!(!is_override_header("x-request-id"));
     }
 }

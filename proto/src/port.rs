@@ -10,28 +10,28 @@ use crate::wire::{PublishMode, PublishedPort};
 pub struct HostPort(u32);
 
 impl HostPort {
-    /// One of TCP, or of UDP.
+    /// Creates a TCP or UDP port.
     pub const fn new(port: u16, udp: bool) -> Self {
         Self((udp as u32) << 16 | port as u32)
     }
 
-    /// Its number in its protocol.
+    /// Returns the port number.
     pub const fn port(self) -> u16 {
         let [_, _, high, low] = self.0.to_be_bytes();
         u16::from_be_bytes([high, low])
     }
 
-    /// Whether it is one of UDP.
+    /// Returns whether this is a UDP port.
     pub const fn is_udp(self) -> bool {
         self.0 >> 16 != 0
     }
 
-    /// As one number.
+    /// Encodes the port and protocol as one integer.
     pub const fn number(self) -> u32 {
         self.0
     }
 
-    /// What [`HostPort::number`] gave.
+    /// Decodes the result of [`HostPort::number`].
     pub const fn from_number(number: u32) -> Self {
         Self(number)
     }
@@ -45,17 +45,17 @@ impl fmt::Display for HostPort {
 }
 
 impl PublishedPort {
-    /// Its port on the worker, which only one service can have.
+    /// Returns the port on the worker, which only one service can use.
     pub fn on_host(&self) -> HostPort {
         HostPort(u32::from(self.udp) << 16 | self.host)
     }
 
-    /// Its protocol as people write it.
+    /// Returns `tcp` or `udp`.
     pub fn protocol(&self) -> &'static str {
         if self.udp { "udp" } else { "tcp" }
     }
 
-    /// Its mode as Docker and stack files write it.
+    /// Returns the mode's name in Docker and stack files.
     pub fn docker_mode(&self) -> &'static str {
         match self.mode() {
             PublishMode::Unspecified => "ingress",
@@ -63,23 +63,23 @@ impl PublishedPort {
         }
     }
 
-    /// The address of the worker on which it answers, where one was chosen.
-    pub fn at(&self) -> Option<IpAddr> {
+    /// Returns the worker address to listen on, if one is set.
+    pub fn listen_address(&self) -> Option<IpAddr> {
         match <[u8; 16]>::try_from(&self.address_v6[..]) {
             Ok(address) => Some(address.into()),
             Err(_) => (self.address != 0).then(|| Ipv4Addr::from_bits(self.address).into()),
         }
     }
 
-    /// Whether both cannot be open at once on one worker.
+    /// Returns whether the two ports conflict on the same worker.
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (here, there) = (self.at(), other.at());
+        let (here, there) = (self.listen_address(), other.listen_address());
         self.on_host() == other.on_host() && (here.is_none() || there.is_none() || here == there)
     }
 
-    /// The same port on this address.
+    /// Returns this port with its listen address set to `address`.
     #[must_use]
-    pub fn on(self, address: IpAddr) -> Self {
+    pub fn with_listen_address(self, address: IpAddr) -> Self {
         let (address, address_v6) = match address.to_canonical() {
             IpAddr::V4(address) => (address.to_bits(), Vec::new()),
             IpAddr::V6(address) => (0, address.octets().into()),
@@ -92,8 +92,8 @@ impl PublishedPort {
     }
 }
 
-/// A host as it stands before a port (RFC 3986, section 3.2.2).
-pub fn before_port(host: IpAddr) -> String {
+/// Formats an IP address as a URL host, with brackets for IPv6 (RFC 3986, section 3.2.2).
+pub fn format_url_host(host: IpAddr) -> String {
     match host {
         IpAddr::V4(host) => host.to_string(),
         IpAddr::V6(host) => format!("[{host}]"),
@@ -105,14 +105,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_number_is_two_ports() {
+    fn tcp_and_udp_ports_are_distinct() {
         let port = |udp| PublishedPort {
             host: 53,
             target: 53,
             udp,
             ..Default::default()
         };
-        let [tcp, udp] = [false, true].map(|it| port(it).on_host());
+        let [tcp, udp] = [false, true].map(|is_udp| port(is_udp).on_host());
         assert_eq!((tcp.to_string(), udp.to_string()), ("53".into(), "53/udp".into()));
         assert_eq!(
             (HostPort::new(53, true), HostPort::from_number(tcp.number())),

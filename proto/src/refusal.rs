@@ -1,28 +1,35 @@
-//! How a server says no: a gRPC status whose metadata names the refusal and the next step.
+//! Error responses: a gRPC status with an error code and a hint in its metadata.
 
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
 
 use crate::code::{CODE_KEY, Code, HINT_KEY};
 
-/// Characters of a message or hint. Both travel as HTTP/2 headers, whose list is bounded by the receiver.
-const TEXT_CHARS: usize = 1_024;
+/// Maximum length of a message or hint. Both are sent as HTTP/2 headers, whose total size the receiver
+/// limits.
+const MAX_TEXT_CHARS: usize = 1_024;
 
-/// A refusal for the wire: `message` says what, where and why, `hint` what to do next.
-pub fn refuse(code: Code, grpc: tonic::Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
-    let mut status = Status::new(grpc, bounded(message.as_ref()));
+/// Builds an error status. `message` describes what failed and why, and `hint` what to do next.
+pub fn error_status(
+    code: Code,
+    grpc: tonic::Code,
+    message: impl AsRef<str>,
+    hint: impl AsRef<str>,
+) -> Status {
+    let mut status = Status::new(grpc, truncate(message.as_ref()));
     let metadata = status.metadata_mut();
     metadata.insert(CODE_KEY, AsciiMetadataValue::from_static(code.as_str()));
     metadata.insert_bin(
         HINT_KEY,
-        BinaryMetadataValue::from_bytes(bounded(hint.as_ref()).as_bytes()),
+        BinaryMetadataValue::from_bytes(truncate(hint.as_ref()).as_bytes()),
     );
     status
 }
 
 impl Code {
-    /// A refusal with the gRPC code that usually goes with this one. [`refuse`] takes any other.
-    pub fn refuse(self, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    /// Builds an error status with the usual gRPC code for this error. Use [`error_status`] for another gRPC
+    /// code.
+    pub fn to_status(self, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
         let grpc = match self {
             Code::BadField | Code::OverLimit | Code::Invalid => tonic::Code::InvalidArgument,
             Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
@@ -36,19 +43,20 @@ impl Code {
             Code::Internal => tonic::Code::Internal,
             _ => tonic::Code::FailedPrecondition,
         };
-        refuse(self, grpc, message, hint)
+        error_status(self, grpc, message, hint)
     }
 }
 
-/// Which refusal an answer is; none where it is no refusal of ours.
+/// Returns the error code of a status, or `None` if it has no known code.
 pub fn code(status: &Status) -> Option<Code> {
     let named = status.metadata().get(CODE_KEY)?.to_str().ok()?;
     Code::parse(named)
 }
 
-/// Names from requests end up in messages, so a long one must not push out the reason's own headers.
-fn bounded(text: &str) -> String {
-    match text.char_indices().nth(TEXT_CHARS) {
+/// Truncates `text`. Messages can contain names from requests, and a long one must not crowd out the other
+/// headers.
+fn truncate(text: &str) -> String {
+    match text.char_indices().nth(MAX_TEXT_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
@@ -59,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_carries_its_code_and_next_step() {
-        let status = refuse(
+    fn status_carries_code_and_hint() {
+        let status = error_status(
             Code::NotFound,
             tonic::Code::NotFound,
             "no node 'ä'",
@@ -78,13 +86,13 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_name_cannot_make_it_long() {
-        let status = refuse(
+    fn long_message_is_truncated() {
+        let status = error_status(
             Code::NotFound,
             tonic::Code::NotFound,
             "x".repeat(1 << 20),
             "é".repeat(1 << 20),
         );
-        assert_eq!(status.message().chars().count(), TEXT_CHARS + 1);
+        assert_eq!(status.message().chars().count(), MAX_TEXT_CHARS + 1);
     }
 }

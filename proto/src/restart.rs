@@ -1,17 +1,18 @@
-//! Decides whether a task that ended by itself is started again. Managers act on it, and the command line needs it when it waits for a service.
+//! Decides whether a task that exited on its own is restarted. Managers act on this, and the CLI needs it to
+//! wait for a service.
 
 use crate::wire::{RestartCondition, RestartPolicy, TaskState};
 
-/// The condition, the default filled in.
+/// Returns the restart condition, with the default applied.
 pub fn condition(policy: &RestartPolicy) -> RestartCondition {
     match policy.condition() {
         RestartCondition::Unspecified => RestartCondition::Any,
-        said => said,
+        condition => condition,
     }
 }
 
-/// Whether a task that ended so, after so many restarts, gets a successor by this policy.
-pub fn follows(ended: TaskState, restarts: u32, policy: &RestartPolicy) -> bool {
+/// Returns whether `policy` restarts a task that terminated in the state `ended` after `restarts` restarts.
+pub fn should_restart(ended: TaskState, restarts: u32, policy: &RestartPolicy) -> bool {
     let wanted = match condition(policy) {
         RestartCondition::None => false,
         RestartCondition::OnFailure => ended != TaskState::Complete,

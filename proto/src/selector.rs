@@ -1,56 +1,56 @@
 //! Rules for selecting an object by name or id, and for valid names, so that a name is never mistaken for an
 //! id or the reverse.
 //!
-//! - A text of the shape of a whole id is an id, whatever anything is called, and no new object gets such a name.
-//! - Any other text is a name. From [`SHORT_ID_CHARS`] characters on, which is what tables show of an id, it may be the start of
-//!   an id as well. Where it is one object's name and the start of another one's id it means both: whoever typed it has to say
-//!   more, and nothing is chosen for him.
-//! - Tasks and tickets have no names, so any start of their ids will do.
+//! - A string with the format of a full id is always an id, and no new object can have such a name.
+//! - Any other string is a name. With at least [`SHORT_ID_CHARS`] characters, the length that tables show, it
+//!   may also be an id prefix. If it is one object's name and another's id prefix, it is ambiguous and the
+//!   user must be more specific.
+//! - Tasks and join tokens have no names, so any id prefix selects them.
 //!
-//! Nobody can make an id that begins like a name of twelve characters: that takes 2^60 tries. And a node that names itself never
-//! gets a name that begins an id which the cluster knows, or knew.
+//! Finding an id that starts with a given 12-character name takes 2^60 attempts. A node that chooses its own
+//! name never gets one that is a prefix of a current or past id.
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::ids::{ID_BYTES, ID_CHARS, base32_lower};
-use crate::limits::NAME_CHARS;
+use crate::limits::MAX_NAME_CHARS;
 use crate::text::quoted;
 
-/// Characters that tables show of an id, and the fewest that stand for it where names could be meant.
+/// The length of the short ids in tables, and the minimum length of an id prefix for kinds that have names.
 pub const SHORT_ID_CHARS: usize = 12;
 
-/// What somebody typed to name an object.
+/// A user's reference to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selector<'a> {
-    /// The one id; none where the text has the shape of an id, and is none.
+    /// A full id, or `None` if the text has the format of an id but does not decode.
     Id(Option<[u8; ID_BYTES]>),
-    /// A name, or the start of an id.
-    NameOrStart(&'a str),
+    /// A name or an id prefix.
+    NameOrPrefix(&'a str),
 }
 
 impl<'a> Selector<'a> {
-    /// Reads what was typed.
+    /// Parses a selector.
     pub fn parse(text: &'a str) -> Self {
         let decoded = match is_id(text) {
-            false => return Self::NameOrStart(text),
+            false => return Self::NameOrPrefix(text),
             true if text.len() == ID_CHARS => base32_lower().decode(text.as_bytes()),
             true => HEXLOWER_PERMISSIVE.decode(text.as_bytes()),
         };
         Self::Id(decoded.ok().and_then(|id| id.try_into().ok()))
     }
 
-    /// Whether the object of this id, and of this name if its kind has names, is meant.
-    pub fn means(&self, id: &[u8], name: Option<&str>) -> bool {
+    /// Returns whether the selector matches an object. `name` is `None` for kinds without names.
+    pub fn matches(&self, id: &[u8], name: Option<&str>) -> bool {
         let written = || base32_lower().encode(id);
         match (*self, name) {
             (Self::Id(meant), _) => meant.is_some_and(|meant| meant == id),
-            (Self::NameOrStart(text), None) => !text.is_empty() && written().starts_with(text),
-            (Self::NameOrStart(text), Some(name)) => text == name || starts_id(text, &written()),
+            (Self::NameOrPrefix(text), None) => !text.is_empty() && written().starts_with(text),
+            (Self::NameOrPrefix(text), Some(name)) => text == name || is_id_prefix(text, &written()),
         }
     }
 }
 
-/// Whether the text has the shape of a whole id: 26 characters of base32, or 32 of hex.
+/// Returns whether `text` has the format of a full id: 26 base32 or 32 hex characters.
 pub fn is_id(text: &str) -> bool {
     match text.len() {
         ID_CHARS => text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'2'..=b'7')),
@@ -58,27 +58,27 @@ pub fn is_id(text: &str) -> bool {
     }
 }
 
-/// Whether the text is long enough to stand for an id, or for a key's fingerprint, and begins like this one.
-pub fn starts_id(text: &str, id: &str) -> bool {
+/// Returns whether `text` is a long enough prefix of `id`, which may also be a key fingerprint.
+pub fn is_id_prefix(text: &str, id: &str) -> bool {
     text.len() >= SHORT_ID_CHARS && id.starts_with(text)
 }
 
-/// A text that no object is called.
+/// An invalid object name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Other characters, too many of them, or none.
-    #[error("'{0}' is not a name")]
+    /// The name is empty, too long or has invalid characters.
+    #[error("'{0}' is not a valid name")]
     Characters(String),
-    /// Other characters than what becomes a file's name may have, too many of them, or none.
-    #[error("'{0}' is not a name")]
+    /// The name, which is used as a file name, is empty, too long or has invalid characters.
+    #[error("'{0}' is not a valid name")]
     File(String),
-    /// It would be taken for an id.
-    #[error("'{0}' has the shape of an id, so it cannot be a name")]
+    /// The name would be mistaken for an id.
+    #[error("'{0}' is not a valid name: it has the format of an id")]
     Id(String),
 }
 
 impl NameError {
-    /// What to do instead.
+    /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Characters(_) => {
@@ -87,19 +87,19 @@ impl NameError {
             Self::File(_) => {
                 "use letters, digits, '_', '.' and '-', start with a letter or digit, at most 63 characters"
             }
-            Self::Id(_) => "make it shorter, or put a '-' into it",
+            Self::Id(_) => "shorten the name, or add a '-'",
         }
     }
 }
 
-/// Checks what an object is called: a DNS label (RFC 1035 §2.3.1), since it becomes part of host names. An object may have had
-/// its name for longer than there is [`new_name`].
+/// Validates an object name: a DNS label (RFC 1035 §2.3.1), since it becomes part of host names. Existing
+/// names may predate the stricter [`validate_new_name`].
 ///
 /// # Errors
 /// [`NameError::Characters`].
-pub fn name(text: &str) -> Result<(), NameError> {
+pub fn validate_name(text: &str) -> Result<(), NameError> {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let good = text.len() <= NAME_CHARS
+    let good = text.len() <= MAX_NAME_CHARS
         && text.starts_with(|c: char| c.is_ascii_lowercase())
         && !text.ends_with('-')
         && text.chars().all(inner);
@@ -109,17 +109,18 @@ pub fn name(text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Checks what a service or network is called: [`name`], or that of an application, `_`, and what its file calls it.
+/// Validates a service or network name: either a plain name ([`validate_name`]) or `STACK_NAME`, with the
+/// name from the stack file.
 ///
 /// # Errors
 /// [`NameError::Characters`].
-pub fn member_name(text: &str) -> Result<(), NameError> {
+pub fn validate_member_name(text: &str) -> Result<(), NameError> {
     let Some((stack, own)) = text.split_once('_') else {
-        return name(text);
+        return validate_name(text);
     };
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
-    let good = text.len() <= NAME_CHARS
-        && name(stack).is_ok()
+    let good = text.len() <= MAX_NAME_CHARS
+        && validate_name(stack).is_ok()
         && own.starts_with(|c: char| c.is_ascii_alphanumeric())
         && own.chars().all(inner);
     match good {
@@ -128,26 +129,27 @@ pub fn member_name(text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Checks the name of a new object that becomes no host's name, but a file's or folder's: container engines allow the same.
+/// Validates the name of a new object that is used as a file or directory name, not a host name. Container
+/// engines allow the same names.
 ///
 /// # Errors
 /// [`NameError`].
-pub fn new_file_name(text: &str) -> Result<(), NameError> {
+pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
     let inner = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match starts && text.len() <= NAME_CHARS && text.chars().all(inner) {
+    match starts && text.len() <= MAX_NAME_CHARS && text.chars().all(inner) {
         false => Err(NameError::File(quoted(text))),
         true if is_id(text) => Err(NameError::Id(quoted(text))),
         true => Ok(()),
     }
 }
 
-/// Checks the name that an object is to get.
+/// Validates the name of a new object.
 ///
 /// # Errors
 /// [`NameError`].
-pub fn new_name(text: &str) -> Result<(), NameError> {
-    name(text)?;
+pub fn validate_new_name(text: &str) -> Result<(), NameError> {
+    validate_name(text)?;
     match is_id(text) {
         true => Err(NameError::Id(quoted(text))),
         false => Ok(()),
@@ -161,65 +163,68 @@ mod tests {
 
     const VICTIM: [u8; ID_BYTES] = [0xA5; ID_BYTES];
 
-    fn means(text: &str, id: u8, name: &str) -> bool {
-        Selector::parse(text).means(&[id; ID_BYTES], Some(name))
+    fn selects(text: &str, id: u8, name: &str) -> bool {
+        Selector::parse(text).matches(&[id; ID_BYTES], Some(name))
     }
 
     #[test]
-    fn no_name_takes_an_id_that_is_typed_or_copied() {
+    fn name_cannot_shadow_an_id() {
         let (whole, other) = (NodeId::from_bytes(VICTIM).to_string(), 7);
         let hex = "a5".repeat(ID_BYTES);
         for text in [&whole, &hex, &hex.to_uppercase()] {
-            assert!(means(text, 0xA5, "web"), "{text}");
+            assert!(selects(text, 0xA5, "web"), "{text}");
             assert!(
-                !means(text, other, text),
-                "{text} is the id, whatever another one is called"
+                !selects(text, other, text),
+                "{text} is an id, even if another object has that name"
             );
         }
         for length in SHORT_ID_CHARS..ID_CHARS {
             let start = &whole[..length];
             assert!(
-                means(start, 0xA5, "web"),
-                "so a name like it makes two that are meant: {start}"
+                selects(start, 0xA5, "web"),
+                "an id prefix matches, so an equal name is ambiguous: {start}"
             );
         }
     }
 
     #[test]
-    fn a_short_text_is_a_name_where_there_are_names() {
+    fn short_prefix_matches_only_kinds_without_names() {
         let whole = NodeId::from_bytes(VICTIM).to_string();
         let short = &whole[..SHORT_ID_CHARS - 1];
-        assert!(!means(short, 0xA5, "web") && means(short, 7, short));
-        let task = |text: &str| Selector::parse(text).means(&VICTIM, None);
+        assert!(!selects(short, 0xA5, "web") && selects(short, 7, short));
+        let task = |text: &str| Selector::parse(text).matches(&VICTIM, None);
         assert!(task(short) && task(&whole[..1]) && !task("") && !task("web"));
     }
 
     #[test]
-    fn what_looks_like_an_id_and_is_none_means_nothing() {
+    fn non_canonical_id_matches_nothing() {
         let mut twin = NodeId::from_bytes([0; ID_BYTES]).to_string();
         twin.pop();
-        twin.push('b'); // differs only in bits that decode to nothing
-        assert!(!means(&twin, 0, &twin));
+        twin.push('b'); // differs only in the trailing bits
+        assert!(!selects(&twin, 0, &twin));
     }
 
     #[test]
-    fn names_of_files_are_those_that_container_engines_allow() {
+    fn file_names_follow_container_engine_rules() {
         for good in ["db_password", "TLS.key", "1a", "a-", &"a".repeat(63)] {
-            assert_eq!(new_file_name(good), Ok(()), "{good}");
+            assert_eq!(validate_new_file_name(good), Ok(()), "{good}");
         }
         for bad in ["", ".", "..", "_a", "-a", "a/b", "a b", "é", &"a".repeat(64)] {
-            assert!(matches!(new_file_name(bad), Err(NameError::File(_))), "{bad}");
+            assert!(
+                matches!(validate_new_file_name(bad), Err(NameError::File(_))),
+                "{bad}"
+            );
         }
         assert!(matches!(
-            new_file_name(&"a5".repeat(ID_BYTES)),
+            validate_new_file_name(&"a5".repeat(ID_BYTES)),
             Err(NameError::Id(_))
         ));
     }
 
     #[test]
-    fn a_service_of_an_application_begins_with_its_name() {
+    fn member_name_may_have_stack_prefix() {
         for good in ["web", "shop_web", "shop_db_2", "shop_1a", "my-shop_nightly-copy"] {
-            assert_eq!(member_name(good), Ok(()), "{good}");
+            assert_eq!(validate_member_name(good), Ok(()), "{good}");
         }
         for bad in [
             "",
@@ -231,12 +236,12 @@ mod tests {
             "shop_a.b",
             "shop.web",
         ] {
-            assert!(member_name(bad).is_err(), "{bad}");
+            assert!(validate_member_name(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn names_are_dns_labels_and_no_ids() {
+    fn names_are_dns_labels_and_not_ids() {
         for good in [
             "web",
             "db1",
@@ -246,7 +251,7 @@ mod tests {
             "elasticsearch",
             &"a".repeat(63),
         ] {
-            assert_eq!(new_name(good), Ok(()), "{good}");
+            assert_eq!(validate_new_name(good), Ok(()), "{good}");
         }
         for bad in [
             "",
@@ -260,11 +265,14 @@ mod tests {
             "w\u{202e}eb",
             &"a".repeat(64),
         ] {
-            assert!(matches!(new_name(bad), Err(NameError::Characters(_))), "{bad}");
+            assert!(
+                matches!(validate_new_name(bad), Err(NameError::Characters(_))),
+                "{bad}"
+            );
         }
         for id in [&"a".repeat(ID_CHARS), &"a5".repeat(ID_BYTES)] {
-            assert!(matches!(new_name(id), Err(NameError::Id(_))), "{id}");
-            assert_eq!(name(id), Ok(()), "one that has it keeps it");
+            assert!(matches!(validate_new_name(id), Err(NameError::Id(_))), "{id}");
+            assert_eq!(validate_name(id), Ok(()), "an existing name stays valid");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Signals by the names that images and people use.
+//! Parses signal names, as used in images and on the command line.
 
 use nix::sys::signal::Signal;
 
-/// The number of `SIGINT`, `INT`, `2` or `SIGRTMIN+3`; none where there is no such signal.
+/// Returns the number of a signal such as `SIGINT`, `INT`, `2` or `SIGRTMIN+3`, or `None` if it is unknown.
 pub fn number(text: &str) -> Option<u32> {
-    /// As container engines count: the C library keeps the two before for itself.
+    /// `SIGRTMIN` as container engines define it; the C library reserves 32 and 33.
     const FIRST_REAL_TIME: u32 = 34;
     let known = |number: &u32| matches!(number, 1..=31 | 34..=64);
     let name = text.strip_prefix("SIG").unwrap_or(text);
@@ -28,7 +28,7 @@ mod tests {
     use super::number;
 
     #[test]
-    fn a_signal_as_people_write_it() {
+    fn parses_signal_names_and_numbers() {
         for (text, expected) in [
             ("SIGINT", Some(2)),
             ("QUIT", Some(3)),

@@ -1,5 +1,5 @@
-//! The generated code of the SPIFFE Workload API. It has no protobuf package. Its methods are not in the
-//! table of callers, because only a task's own program can reach them.
+//! Generated code for the SPIFFE Workload API, which has no protobuf package. Its methods are not in the
+//! authorization table, because only a task's own application can reach them.
 #![allow(
     missing_debug_implementations,
     unreachable_pub,

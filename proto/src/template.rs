@@ -1,9 +1,9 @@
-//! Fills in the placeholders in a text that differ from task to task. They are written as for Docker: `{{.Task.Slot}}`, also with blanks inside, and
-//! `{{env "NAME"}}`.
+//! Expands per-task placeholders in a text. The syntax is Docker's: `{{.Task.Slot}}`, optionally with spaces
+//! inside, and `{{env "NAME"}}`.
 
 use crate::limits;
 
-/// What can stand there, besides variables.
+/// The supported placeholders, other than environment variables.
 pub const NAMES: [&str; 6] = [
     "{{.Service.ID}}",
     "{{.Service.Name}}",
@@ -13,41 +13,43 @@ pub const NAMES: [&str; 6] = [
     "{{.Task.Slot}}",
 ];
 
-/// One of them.
+/// A parsed placeholder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place<'a> {
-    /// A word of [`NAMES`], without dot and braces.
+pub enum Placeholder<'a> {
+    /// An entry of [`NAMES`], without the leading dot and the braces.
     Name(&'a str),
-    /// A variable of the task.
+    /// An environment variable of the task.
     Variable(&'a str),
 }
 
-/// Bytes after which no more is filled in: nothing that is filled may be as long, and whoever takes it refuses it.
-const MOST: usize = 2 * limits::CONFIG_BYTES;
+/// The output size at which expansion stops. It exceeds every limit on expanded values, so the caller rejects
+/// such a result.
+const MAX_EXPANDED_BYTES: usize = 2 * limits::MAX_CONFIG_BYTES;
 
-/// The text with what `value` says in each place. What is no place, or has no value, stays as it is.
-pub fn fill(text: &str, value: impl Fn(Place<'_>) -> Option<String>) -> String {
+/// Replaces each placeholder with the result of `value`. Unknown placeholders and those without a value are
+/// left unchanged.
+pub fn expand(text: &str, value: impl Fn(Placeholder<'_>) -> Option<String>) -> String {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((before, written, after)) = next(rest) {
+    while let Some((before, written, after)) = split_at_placeholder(rest) {
         filled += before;
-        match place(written).and_then(&value) {
+        match parse_placeholder(written).and_then(&value) {
             Some(value) => filled += &value,
             None => filled += written,
         }
         rest = after;
-        if filled.len() > MOST {
+        if filled.len() > MAX_EXPANDED_BYTES {
             return filled;
         }
     }
     filled + rest
 }
 
-/// The first place that stands for nothing.
-pub fn unknown(text: &str) -> Option<&str> {
+/// Returns the first unknown placeholder.
+pub fn find_unknown(text: &str) -> Option<&str> {
     let mut rest = text;
-    while let Some((_, written, after)) = next(rest) {
-        if place(written).is_none() {
+    while let Some((_, written, after)) = split_at_placeholder(rest) {
+        if parse_placeholder(written).is_none() {
             return Some(written);
         }
         rest = after;
@@ -55,22 +57,22 @@ pub fn unknown(text: &str) -> Option<&str> {
     None
 }
 
-/// What is before the next place, the place, and what is after it.
-fn next(text: &str) -> Option<(&str, &str, &str)> {
+/// Splits `text` into the part before the next placeholder, the placeholder, and the rest.
+fn split_at_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     let start = text.find("{{")?;
     let end = start + text[start..].find("}}")? + 2;
     Some((&text[..start], &text[start..end], &text[end..]))
 }
 
-fn place(written: &str) -> Option<Place<'_>> {
+fn parse_placeholder(written: &str) -> Option<Placeholder<'_>> {
     let inner = written.strip_prefix("{{")?.strip_suffix("}}")?.trim();
     if let Some(name) = inner.strip_prefix('.') {
-        let known = NAMES.iter().any(|it| it[3..it.len() - 2] == *name);
-        return known.then_some(Place::Name(name));
+        let known = NAMES.iter().any(|known| known[3..known.len() - 2] == *name);
+        return known.then_some(Placeholder::Name(name));
     }
     let quoted = inner.strip_prefix("env")?.trim();
     let name = quoted.strip_prefix('"')?.strip_suffix('"')?;
-    (!name.contains('"')).then_some(Place::Variable(name))
+    (!name.contains('"')).then_some(Placeholder::Variable(name))
 }
 
 #[cfg(test)]
@@ -78,10 +80,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_filled_and_everything_else_stays() {
-        let value = |place: Place<'_>| match place {
-            Place::Name("Task.Slot") => Some("3".to_owned()),
-            Place::Variable("A") => Some("{{.Task.Slot}}".to_owned()),
+    fn only_known_placeholders_are_expanded() {
+        let value = |place: Placeholder<'_>| match place {
+            Placeholder::Name("Task.Slot") => Some("3".to_owned()),
+            Placeholder::Variable("A") => Some("{{.Task.Slot}}".to_owned()),
             _ => None,
         };
         for (text, filled) in [
@@ -91,11 +93,14 @@ mod tests {
             ("{{.Task.ID}} {{x}} {{ {", "{{.Task.ID}} {{x}} {{ {"),
             ("ä{{.Task.Slot}}ö", "ä3ö"),
         ] {
-            assert_eq!(fill(text, value), filled, "{text}");
+            assert_eq!(expand(text, value), filled, "{text}");
         }
-        let long = fill(&"{{.Task.ID}}".repeat(90_000), |_| Some("x".repeat(32_000)));
-        assert!((MOST..MOST + 32_001).contains(&long.len()));
-        assert_eq!(unknown("{{.Task.Slot}} {{.Node.Role}}"), Some("{{.Node.Role}}"));
-        assert_eq!(unknown("{{.Task.Slot}} { {{"), None);
+        let long = expand(&"{{.Task.ID}}".repeat(90_000), |_| Some("x".repeat(32_000)));
+        assert!((MAX_EXPANDED_BYTES..MAX_EXPANDED_BYTES + 32_001).contains(&long.len()));
+        assert_eq!(
+            find_unknown("{{.Task.Slot}} {{.Node.Role}}"),
+            Some("{{.Node.Role}}")
+        );
+        assert_eq!(find_unknown("{{.Task.Slot}} { {{"), None);
     }
 }

@@ -1,26 +1,27 @@
-//! Escapes untrusted text for display: names, labels, log lines and the errors of servers. The result cannot
-//! move a terminal's cursor, change colours, clear the screen, reverse a line or hide characters.
+//! Escapes untrusted text for display: names, labels, log lines and server errors. The result cannot move a
+//! terminal's cursor, change colors, clear the screen, reverse a line or hide characters.
 //!
-//! What would do so is written as `\u{202e}`. Letters of every language, their marks and emoji stay as they are. What has been
-//! shown once may be shown again: nothing in it changes.
+//! Such characters are written as `\u{202e}`. Letters of every language, combining marks and emoji are
+//! preserved. Escaping is idempotent.
 
-/// The text as a part of one line: a line break is written out, too. Tabs stay.
+/// Escapes `text` for use within one line. Line breaks are escaped; tabs are kept.
 pub fn printable(text: &str) -> String {
-    shown(text, |shown, c| shown.extend(c.escape_default()))
+    escape_with(text, |shown, c| shown.extend(c.escape_default()))
 }
 
-/// What of it a refusal repeats.
+/// Truncates and escapes `text` for use in an error message.
 pub(crate) fn quoted(text: &str) -> String {
     printable(&text.chars().take(80).collect::<String>())
 }
 
-/// The text as lines of its own: line breaks stay.
+/// Escapes `text` but keeps its line breaks.
 pub fn printable_lines(text: &str) -> String {
     let lines: Vec<String> = text.split('\n').map(printable).collect();
     lines.join("\n")
 }
 
-/// A JSON document, which means the same to whoever parses it: what is hidden stands only in its strings, and is escaped there.
+/// Escapes a JSON document without changing its meaning. Hidden characters occur only in strings, where JSON
+/// escapes are used.
 pub fn printable_json(document: &str) -> String {
     let escape = |shown: &mut String, c: char| {
         let mut units = [0; 2];
@@ -28,16 +29,19 @@ pub fn printable_json(document: &str) -> String {
             shown.push_str(&format!("\\u{unit:04x}"));
         }
     };
-    let lines: Vec<String> = document.split('\n').map(|line| shown(line, escape)).collect();
+    let lines: Vec<String> = document
+        .split('\n')
+        .map(|line| escape_with(line, escape))
+        .collect();
     lines.join("\n")
 }
 
-fn shown(text: &str, write_out: impl Fn(&mut String, char)) -> String {
+fn escape_with(text: &str, write_out: impl Fn(&mut String, char)) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut before = None;
     let mut rest = text.chars().peekable();
     while let Some(c) = rest.next() {
-        match c == '\t' || !is_hidden(c) || joins(before, c, rest.peek().copied()) {
+        match c == '\t' || !is_hidden(c) || is_meaningful_in_context(before, c, rest.peek().copied()) {
             true => shown.push(c),
             false => write_out(&mut shown, c),
         }
@@ -46,26 +50,27 @@ fn shown(text: &str, write_out: impl Fn(&mut String, char)) -> String {
     shown
 }
 
-/// Whether the text can be shown on one line as it is, and has no tab either: what may be kept as a name or a label.
+/// Returns whether `text` needs no escaping and has no tabs, as required for names and labels.
 pub fn is_printable(text: &str) -> bool {
     !text.contains('\t') && printable(text) == text
 }
 
-/// Whether the text consists of ASCII letters, digits and these signs only. An empty text does.
-pub fn is_made_of(text: &str, signs: &str) -> bool {
+/// Returns whether `text` contains only ASCII letters, digits and characters from `signs`. An empty text
+/// does.
+pub fn is_alphanumeric_or(text: &str, signs: &str) -> bool {
     text.chars()
         .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
 }
 
-/// The name in `NAME=value`, if an environment variable can have that name.
+/// Returns the name in `NAME=value`, if it is a valid environment variable name.
 pub fn variable_name(entry: &str) -> Option<&str> {
     let (name, _) = entry.split_once('=')?;
     let starts_well = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    (starts_well && is_made_of(name, "_.-")).then_some(name)
+    (starts_well && is_alphanumeric_or(name, "_.-")).then_some(name)
 }
 
-/// Control characters, line and paragraph separators, and what Unicode gives no shape of its own: the property
-/// `Default_Ignorable_Code_Point` of its version 16, and the format characters that stand for markup.
+/// Returns whether `c` is a control character, a line or paragraph separator, a
+/// `Default_Ignorable_Code_Point` of Unicode 16, or a format character used as markup.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c,
@@ -75,19 +80,21 @@ fn is_hidden(c: char) -> bool {
             | '\u{13430}'..='\u{1345f}' | '\u{1bca0}'..='\u{1bca3}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// Whether a hidden character does its work between its neighbours. Words of Persian and of the languages of India are written
-/// with joiners, families of emoji too; and a selector says that a sign is an emoji. Beside other letters they only hide.
-fn joins(before: Option<char>, c: char, after: Option<char>) -> bool {
+/// Returns whether a hidden character is meaningful in its context. Persian, Indic scripts and emoji
+/// sequences use joiners, and variation selectors choose emoji presentation. Next to other letters, these
+/// characters only hide text.
+fn is_meaningful_in_context(before: Option<char>, c: char, after: Option<char>) -> bool {
     let takes_joiners = |c: char| c >= '\u{590}' && !matches!(c, '\u{1e00}'..='\u{1fff}');
     let shown = |c: char| !is_hidden(c) && takes_joiners(c);
     match c {
         '\u{200c}' | '\u{200d}' => {
-            before.is_some_and(|it| shown(it) || it == '\u{fe0f}') && after.is_some_and(shown)
+            before.is_some_and(|previous| shown(previous) || previous == '\u{fe0f}')
+                && after.is_some_and(shown)
         }
-        // The signs © and ® are emoji, too; of digits it makes keys.
+        // © and ® are emoji too, and digits form keycap sequences.
         '\u{fe0e}' | '\u{fe0f}' => {
-            before.is_some_and(|it| shown(it) || matches!(it, '©' | '®'))
-                || (before.is_some_and(|it| it.is_ascii_digit() || matches!(it, '#' | '*'))
+            before.is_some_and(|previous| shown(previous) || matches!(previous, '©' | '®'))
+                || (before.is_some_and(|previous| previous.is_ascii_digit() || matches!(previous, '#' | '*'))
                     && after == Some('\u{20e3}'))
         }
         _ => false,
@@ -99,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_moves_colours_turns_or_hides_is_written_out() {
+    fn control_bidi_and_invisible_characters_are_escaped() {
         for (text, shown) in [
             ("a\u{1b}[2J\u{7}b", "a\\u{1b}[2J\\u{7}b"),
             ("\u{9b}31m\u{7f}\0", "\\u{9b}31m\\u{7f}\\u{0}"),
@@ -124,7 +131,7 @@ mod tests {
             ),
         ] {
             assert_eq!(printable(text), shown);
-            assert_eq!(printable(shown), shown, "shown again, it stays");
+            assert_eq!(printable(shown), shown, "escaping is idempotent");
             assert!(!is_printable(text) && is_printable(shown));
         }
     }
@@ -147,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn json_means_the_same() {
+    fn json_escaping_preserves_meaning() {
         let document = "{\n  \"a\": \"x\u{202e}\u{7f}\u{e0041}ä\"\n}";
         assert_eq!(
             printable_json(document),
@@ -156,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_stay_lines() {
+    fn printable_lines_keeps_line_breaks() {
         assert_eq!(printable_lines("a\n\tb\u{1b}c\r\n"), "a\n\tb\\u{1b}c\\r\n");
     }
 }

@@ -1,14 +1,16 @@
-//! The log store against a plain preallocated file with one write and one flush per batch, on the same folder.
+//! Benchmarks the log store against a plain preallocated file with one write and one flush per batch, in the
+//! same directory.
 //!
-//! `cargo run --release -p bulkhead-raft --example log_bench -- [--json] [FOLDER]`. Both take turns, so that what else the machine
-//! does hits both. What is measured of the store is what consensus waits for: from `append` to its callback.
+//! Run `cargo run --release -p bulkhead-raft --example log_bench -- [--json] [DIR]`. The two alternate, so
+//! that background load affects both. For the store, it measures what consensus waits for: from `append` to
+//! its callback.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bulkhead_raft::encryption::{DataKeys, Sealing};
+use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::{File, FileSystem as _, OpenMode, RealFileSystem};
 use bulkhead_raft::log_store::{LogStore, Options};
 use bulkhead_raft::seam::SystemEntropy;
@@ -33,26 +35,27 @@ fn now() -> Instant {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> io::Result<()> {
-    let (options, folders): (Vec<String>, Vec<String>) =
-        std::env::args().skip(1).partition(|it| it.starts_with("--"));
-    let base = folders.first().map_or_else(std::env::temp_dir, PathBuf::from);
-    let folder = base.join(format!("bulkhead-log-bench-{}", std::process::id()));
-    RealFileSystem.create_directory(&folder)?;
-    let result = run(&folder).await;
-    std::fs::remove_dir_all(&folder)?;
+    let (options, directories): (Vec<String>, Vec<String>) = std::env::args()
+        .skip(1)
+        .partition(|argument| argument.starts_with("--"));
+    let base = directories.first().map_or_else(std::env::temp_dir, PathBuf::from);
+    let directory = base.join(format!("bulkhead-log-bench-{}", std::process::id()));
+    RealFileSystem.create_directory(&directory)?;
+    let result = run(&directory).await;
+    std::fs::remove_dir_all(&directory)?;
     let (log, file) = result?;
-    match options.iter().any(|it| it == "--json") {
+    match options.iter().any(|option| option == "--json") {
         true => print_json(log, file),
         false => print(log, file),
     }
     Ok(())
 }
 
-async fn run(folder: &Path) -> io::Result<(Figures, Figures)> {
+async fn run(directory: &Path) -> io::Result<(Percentiles, Percentiles)> {
     let store = Store {
         fs: Arc::new(RealFileSystem),
-        folder: folder.join("log"),
-        sealing: Sealing {
+        directory: directory.join("log"),
+        sealing: FrameCipher {
             keys: Arc::new(DataKeys::new(&[7; 32], None)),
             store: [1; 16],
             cluster_epoch: 1,
@@ -62,7 +65,7 @@ async fn run(folder: &Path) -> io::Result<(Figures, Figures)> {
         log: Options::default(),
     };
     let mut store = LogStore::open(&store).map_err(io::Error::other)?;
-    let plain = Plain::new(&folder.join("plain"))?;
+    let plain = PlainLog::new(&directory.join("plain"))?;
 
     let payload = Bytes::from(vec![0xA5; ENTRY_BYTES]);
     let (mut log, mut file) = (Vec::new(), Vec::new());
@@ -86,10 +89,13 @@ async fn run(folder: &Path) -> io::Result<(Figures, Figures)> {
         plain.append(round)?;
         file.push(start.elapsed());
     }
-    Ok((figures(log.split_off(WARM_UP)), figures(file.split_off(WARM_UP))))
+    Ok((
+        percentiles(log.split_off(WARM_UP)),
+        percentiles(file.split_off(WARM_UP)),
+    ))
 }
 
-fn print(log: Figures, file: Figures) {
+fn print(log: Percentiles, file: Percentiles) {
     println!("{ENTRIES} x {ENTRY_BYTES} B per batch, n={ROUNDS}      p50        p99");
     println!(
         "log store                     {:>9.1?}  {:>9.1?}",
@@ -106,13 +112,13 @@ fn print(log: Figures, file: Figures) {
     );
 }
 
-/// One line, for `make bench`.
-fn print_json(log: Figures, file: Figures) {
-    let times = |it: Figures| {
+/// Prints the results as one line of JSON, for `make bench`.
+fn print_json(log: Percentiles, file: Percentiles) {
+    let times = |latency: Percentiles| {
         format!(
             r#"{{"p50_ms":{:.4},"p99_ms":{:.4}}}"#,
-            it.p50.as_secs_f64() * 1e3,
-            it.p99.as_secs_f64() * 1e3
+            latency.p50.as_secs_f64() * 1e3,
+            latency.p99.as_secs_f64() * 1e3
         )
     };
     println!(
@@ -122,13 +128,13 @@ fn print_json(log: Figures, file: Figures) {
     );
 }
 
-/// What a log would cost that only writes: no encryption, no checksum, no other thread.
-struct Plain {
+/// The baseline: a log that only writes, without encryption, checksums or a writer thread.
+struct PlainLog {
     file: Box<dyn File>,
     batch: Vec<u8>,
 }
 
-impl Plain {
+impl PlainLog {
     fn new(path: &Path) -> io::Result<Self> {
         let file = RealFileSystem.open(path, OpenMode::CreateNew)?;
         file.write_all_at(&vec![0; FILE_BYTES], 0)?;
@@ -145,14 +151,14 @@ impl Plain {
 }
 
 #[derive(Clone, Copy)]
-struct Figures {
+struct Percentiles {
     p50: Duration,
     p99: Duration,
 }
 
-fn figures(mut times: Vec<Duration>) -> Figures {
+fn percentiles(mut times: Vec<Duration>) -> Percentiles {
     times.sort_unstable();
-    Figures {
+    Percentiles {
         p50: times[times.len() / 2],
         p99: times[times.len() * 99 / 100],
     }

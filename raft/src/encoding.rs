@@ -1,6 +1,7 @@
 //! Converts openraft's types to and from the protobuf messages that members exchange and the log stores.
 //!
-//! Decoding never panics: any input gives a value or [`Malformed`]. Commands stay the bytes that their proposer encoded.
+//! Decoding never panics: any input yields a value or [`MalformedError`]. Commands remain the bytes that
+//! their proposer encoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +12,14 @@ use openraft::EntryPayload;
 use crate::state_machine::SnapshotMeta;
 use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMembership, Vote, log_id};
 
-/// Bytes that hold something else than they should. What exactly is wrong with a peer's helps only an attacker.
+/// A malformed message. It has no details, because they would only help an attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message is malformed, or of an unknown format")]
-pub(crate) struct Malformed;
+pub(crate) struct MalformedError;
 
-impl From<prost::DecodeError> for Malformed {
+impl From<prost::DecodeError> for MalformedError {
     fn from(_: prost::DecodeError) -> Self {
-        Malformed
+        MalformedError
     }
 }
 
@@ -41,7 +42,7 @@ pub(crate) fn from_vote(vote: &Vote) -> Option<LeaderVote> {
     })
 }
 
-/// A vote that is not there reads as that of nobody, in a term before the first.
+/// Decodes a vote. A missing vote decodes as term 0 with no candidate.
 pub(crate) fn to_vote(vote: Option<LeaderVote>) -> Vote {
     let vote = vote.unwrap_or_default();
     match vote.committed {
@@ -65,18 +66,21 @@ pub(crate) fn from_members(membership: &Membership) -> RaftMembers {
     }
 }
 
-pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, Malformed> {
+pub(crate) fn to_members(wire: RaftMembers) -> Result<Membership, MalformedError> {
     if wire == RaftMembers::default() {
         return Ok(Membership::default());
     }
-    let voters = wire.voters.into_iter().map(|it| it.members.into_iter().collect());
+    let voters = wire
+        .voters
+        .into_iter()
+        .map(|set| set.members.into_iter().collect());
     let voters: Vec<BTreeSet<u64>> = voters.collect();
     let mut members = BTreeMap::new();
     for RaftMember { id, node_id, address } in wire.members {
-        let node = NodeId::try_from(node_id.as_slice()).map_err(|_| Malformed)?;
+        let node = NodeId::try_from(node_id.as_slice()).map_err(|_| MalformedError)?;
         members.insert(id, Member { node, address });
     }
-    Membership::new(voters, members).map_err(|_| Malformed)
+    Membership::new(voters, members).map_err(|_| MalformedError)
 }
 
 pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
@@ -92,18 +96,18 @@ pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
     }
 }
 
-pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, Malformed> {
+pub(crate) fn to_entry(wire: LogEntry) -> Result<Entry, MalformedError> {
     let payload = match (wire.command, wire.members) {
         (None, None) => EntryPayload::Blank,
         (Some(bytes), None) => EntryPayload::Normal(Command(bytes)),
         (None, Some(members)) => EntryPayload::Membership(to_members(members)?),
-        (Some(_), Some(_)) => return Err(Malformed),
+        (Some(_), Some(_)) => return Err(MalformedError),
     };
     let log_id = to_id(wire.id.unwrap_or_default());
     Ok(Entry { log_id, payload })
 }
 
-/// What a snapshot covers; `vote` is that of the leader that sends it.
+/// Encodes snapshot metadata. `vote` is that of the sending leader.
 pub(crate) fn from_head(vote: Option<&Vote>, meta: &SnapshotMeta) -> SnapshotHead {
     SnapshotHead {
         vote: vote.and_then(from_vote),
@@ -113,7 +117,7 @@ pub(crate) fn from_head(vote: Option<&Vote>, meta: &SnapshotMeta) -> SnapshotHea
     }
 }
 
-pub(crate) fn to_head(head: SnapshotHead) -> Result<(Vote, SnapshotMeta), Malformed> {
+pub(crate) fn to_head(head: SnapshotHead) -> Result<(Vote, SnapshotMeta), MalformedError> {
     let members = to_members(head.members.unwrap_or_default())?;
     let meta = SnapshotMeta {
         last_log_id: head.last.map(to_id),
@@ -138,7 +142,7 @@ pub(crate) mod tests {
         Membership::new(configs, members.collect::<BTreeMap<_, _>>()).expect("every voter has a node")
     }
 
-    /// One of each kind.
+    /// Returns one entry of each kind.
     pub(crate) fn entries() -> Vec<Entry> {
         let payloads = [
             EntryPayload::Blank,
@@ -153,12 +157,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_membership_whose_voter_has_no_address_is_refused() {
+    fn membership_with_invalid_voter_is_rejected() {
         let mut wire = from_members(&membership());
         wire.members.remove(0);
-        assert_eq!(to_members(wire), Err(Malformed));
+        assert_eq!(to_members(wire), Err(MalformedError));
         let mut wire = from_members(&membership());
         wire.members[0].node_id.pop();
-        assert_eq!(to_members(wire), Err(Malformed));
+        assert_eq!(to_members(wire), Err(MalformedError));
     }
 }

@@ -1,8 +1,9 @@
 //! The replicated store.
 //!
-//! From above: [`Replica`], the one handle by which a manager reads the state and proposes changes; [`transport`], which
-//! carries consensus between managers; [`state`], the pure state machine. From below: the log and the snapshot file,
-//! sealed records, and the file-system seam under everything durable, with a simulated disk that loses power.
+//! The upper layers are [`Replica`], the handle through which a manager reads the state and proposes changes;
+//! [`transport`], which carries Raft messages between managers; and [`state`], the pure state machine. Below
+//! them are the log, the snapshot file, frame encryption, and the file system interface, which has a
+//! simulated disk that can lose power.
 
 mod encoding;
 pub mod encryption;
@@ -22,15 +23,15 @@ mod type_config;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use replica::{
-    Fatal, Leadership, Members, MembershipError, Parts, ProposeError, Raft, ReadError, Reconciled, Replica,
-    StartError, Timing,
+    FatalError, Leadership, Members, MembershipError, ProposeError, Raft, ReadError, ReconcileProgress,
+    Replica, ReplicaConfig, StartError, Timing,
 };
-pub use state_machine::{Builder, Snapshot, SnapshotMeta, StateMachine};
+pub use state_machine::{Snapshot, SnapshotMeta, StateMachine, StateSnapshotBuilder};
 pub use type_config::{
-    Answer, Command, Entry, LogId, Member, Membership, StoredMembership, TypeConfig, Vote, log_id,
+    ApplyResponse, Command, Entry, LogId, Member, Membership, StoredMembership, TypeConfig, Vote, log_id,
 };
 
-/// Takes a lock, also one whose holder panicked: one panic must not cause others in those who read or clean up.
+/// Locks a mutex and ignores poisoning, so that one panic does not cause more in readers or cleanup code.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,30 +1,32 @@
 //! Computes the next step from the current voters towards the desired voters. It is a pure function, which
 //! the replica calls again after each step.
 //!
-//! One voter at a time, additions before removals, a learner first and only once it has caught up; a joint
-//! configuration that a crash left behind is flattened before anything else. Standing still is always an answer: a desired
-//! voter that is no learner yet, or lags, is waited for by asking again later, never by blocking.
+//! Voters change one at a time, and additions come before removals. A new voter first joins as a learner and
+//! is promoted only after it has caught up. A joint configuration left by a crash is resolved before anything
+//! else. The function never blocks: if a desired voter is not a learner yet or is lagging, it returns no step
+//! and the caller retries later.
 
 use std::collections::BTreeSet;
 
 use crate::Members;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// Entries that a learner may lack when it becomes a voter. Replication closes that many within one round trip.
-const CAUGHT_UP: u64 = 64;
+/// Maximum number of entries that a learner may lag when it is promoted. Replication closes this gap in one
+/// round trip.
+const MAX_PROMOTION_LAG: u64 = 64;
 
-/// One step of membership.
+/// A single membership change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Leave a joint configuration for its newer half.
+    /// Leave a joint configuration for the new configuration.
     Flatten,
-    /// Make a learner that caught up a voter.
+    /// Promote a learner that has caught up to a voter.
     Promote(u64),
     /// Remove a voter.
     Remove(u64),
 }
 
-/// The next step, or none: all is as desired, or must be waited for.
+/// Returns the next step, or `None` if the voters are as desired or no step is safe yet.
 pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<Step> {
     if members.joint {
         return Some(Step::Flatten);
@@ -34,28 +36,28 @@ pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<St
     let promote = desired.difference(voters).find(is_ready);
     let surplus = voters.difference(desired).next().is_some();
     if let Some(id) = promote
-        && !(surplus && planted(Bug::RemovesBeforeAdding))
+        && !(surplus && is_injected(Bug::RemovesBeforeAdding))
     {
         return Some(Step::Promote(*id));
     }
-    // While one that should vote does not yet, removing another could leave fewer than both old and new want; and the
-    // last voter never goes.
+    // While a desired voter is not promoted yet, a removal could leave fewer voters than both the old and the
+    // new configuration have. The last voter is never removed.
     let staying = voters.intersection(desired).count();
     let waiting = desired.difference(voters).next().is_some();
     let too_few = waiting && staying < voters.len() && voters.len() <= desired.len();
-    if staying == 0 || (too_few && !planted(Bug::RemovesBeforeAdding)) {
+    if staying == 0 || (too_few && !is_injected(Bug::RemovesBeforeAdding)) {
         return None;
     }
-    // The leader goes last: it is the one that takes the steps.
-    let gone = voters.difference(desired).copied();
-    let next = gone.min_by_key(|id| Some(*id) == members.leader);
+    // Remove the leader last, because it drives the changes.
+    let to_remove = voters.difference(desired).copied();
+    let next = to_remove.min_by_key(|id| Some(*id) == members.leader);
     next.map(Step::Remove)
 }
 
-/// Whether a member has nearly all of the leader's log.
+/// Returns whether a member has replicated nearly all of the leader's log.
 pub(crate) fn has_caught_up(members: &Members, id: u64) -> bool {
     let matched = members.matched.get(&id).copied().flatten();
-    matched.is_some_and(|matched| matched + CAUGHT_UP >= members.last_log.unwrap_or(0))
+    matched.is_some_and(|matched| matched + MAX_PROMOTION_LAG >= members.last_log.unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
     use crate::Member;
 
-    /// As leader 1 sees them, whose log ends at entry 1,000.
+    /// Returns the membership as seen by leader 1, whose last log index is 1,000.
     fn members(configs: &[&[u64]], learners: &[(u64, Option<u64>)]) -> Members {
         let voters: BTreeSet<u64> = configs.concat().into_iter().collect();
         let ids = voters.iter().chain(learners.iter().map(|(id, _)| id));
@@ -93,23 +95,23 @@ mod tests {
     }
 
     #[test]
-    fn one_step_at_a_time_and_never_an_unsafe_one() {
-        let level = Some(990);
+    fn next_step_makes_one_safe_change_at_a_time() {
+        let caught_up = Some(990);
         check(&[&[1, 2, 3]], &[], &[1, 2, 3], None);
         check(&[&[1], &[1, 2]], &[], &[1], Some(Step::Flatten));
         check(
             &[&[1]],
-            &[(2, level), (3, level)],
+            &[(2, caught_up), (3, caught_up)],
             &[1, 2, 3],
             Some(Step::Promote(2)),
         );
         check(
             &[&[1]],
-            &[(2, Some(5)), (3, level)],
+            &[(2, Some(5)), (3, caught_up)],
             &[1, 2, 3],
             Some(Step::Promote(3)),
         );
-        // A learner that lags, was never heard of, or is not even a member, is waited for.
+        // Wait for a learner that is lagging, has never responded, or is not a member yet.
         check(&[&[1]], &[(2, Some(5))], &[1, 2], None);
         check(&[&[1]], &[(2, None)], &[1, 2], None);
         check(&[&[1]], &[], &[1, 2], None);
@@ -117,16 +119,21 @@ mod tests {
         check(&[&[1, 2, 3]], &[], &[2, 3], Some(Step::Remove(1)));
         check(&[&[1, 2, 3]], &[], &[2], Some(Step::Remove(3)));
         // Replacing 3 by 4: 4 first.
-        check(&[&[1, 2, 3]], &[(4, level)], &[1, 2, 4], Some(Step::Promote(4)));
+        check(
+            &[&[1, 2, 3]],
+            &[(4, caught_up)],
+            &[1, 2, 4],
+            Some(Step::Promote(4)),
+        );
         check(&[&[1, 2, 3]], &[(4, Some(1))], &[1, 2, 4], None);
         check(&[&[1, 2, 3, 4]], &[], &[1, 2, 4], Some(Step::Remove(3)));
-        // Nobody desired is there: not a step towards nothing.
+        // No desired voter is a member, so no voter is removed.
         check(&[&[1, 2, 3]], &[], &[], None);
         check(&[&[1]], &[], &[7], None);
     }
 
     #[test]
-    fn every_path_of_steps_ends_at_what_is_desired() {
+    fn steps_converge_on_desired_voters() {
         for desired in [vec![1], vec![2, 3], vec![1, 2, 3, 4, 5], vec![4], vec![3, 4, 5]] {
             let wanted: BTreeSet<u64> = desired.iter().copied().collect();
             let mut voters = BTreeSet::from([1, 2, 3]);
@@ -137,7 +144,7 @@ mod tests {
                 match next_step(&members(&[&ids], &learners), &wanted) {
                     Some(Step::Promote(id)) => assert!(voters.insert(id)),
                     Some(Step::Remove(id)) => assert!(voters.remove(&id)),
-                    Some(Step::Flatten) => unreachable!("it is flat"),
+                    Some(Step::Flatten) => unreachable!("the configuration is not joint"),
                     None => break,
                 }
             }

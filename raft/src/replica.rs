@@ -1,4 +1,5 @@
-//! This manager's replica: the one handle by which everything else reads the state and proposes changes to it.
+//! This manager's Raft replica: the handle through which all other components read the state and propose
+//! changes.
 
 mod leadership;
 mod parts;
@@ -30,137 +31,139 @@ use crate::membership::{Step, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
 use crate::seam::random;
-use crate::state::{Compacted, Event, State};
-use crate::state_machine::{Keeper, StateMachine, View};
-use crate::transport::Witness;
+use crate::state::{CompactedError, Event, State};
+use crate::state_machine::{SnapshotStore, StateMachine, View};
+use crate::transport::RollbackDetector;
 use crate::{Command, LogId, Member, TypeConfig, lock};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub use leadership::Leadership;
-pub use parts::{Parts, StartError, Timing};
+pub use parts::{ReplicaConfig, StartError, Timing};
 
-/// Consensus itself, for the transport.
+/// The openraft instance, exposed for the transport.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Proposals under way at once. Each may hold a transaction of 1 MiB until it is committed; twice as many would let
-/// clients pin 2 GiB on a leader that lost its quorum.
-const PROPOSALS: usize = 1_024;
-/// Between looks whether all were answered.
-const SETTLE_POLL: Duration = Duration::from_millis(2);
-/// A proposal that was not answered by then is unknown to its caller.
-const PROPOSAL_WAIT: Duration = Duration::from_secs(10);
-/// A change of members that was not committed by then is left to the next call.
-const MEMBERSHIP_WAIT: Duration = Duration::from_secs(10);
+/// Maximum number of in-flight proposals. Each can hold a 1 MiB transaction until it is committed, so twice
+/// this limit would let clients pin 2 GiB on a leader that has lost quorum.
+const MAX_PENDING_PROPOSALS: usize = 1_024;
+/// Interval between checks for whether all proposals have completed.
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time after which a pending proposal is reported as having an unknown outcome.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which an uncommitted membership change is left to the next call.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a proposal has no outcome.
+/// An error from [`Replica::propose`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another manager leads; nothing was proposed.
-    #[error("this manager does not lead")]
+    /// This manager is not the leader; nothing was proposed.
+    #[error("this manager is not the leader")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader's member id, if known.
         leader: Option<u64>,
     },
-    /// Too many proposals are under way; nothing was proposed.
-    #[error("too many proposals are under way; try again")]
+    /// Too many proposals are in flight; nothing was proposed.
+    #[error("too many proposals are in flight; try again")]
     Busy,
-    /// The disk's reserve is reached; nothing was proposed.
+    /// Free disk space is down to the reserve; nothing was proposed.
     #[error("the leader's disk is full; free some space")]
     Full,
-    /// Larger than any transaction; nothing was proposed.
-    #[error("a transaction has at most {limit} bytes, this one has {bytes}", limit = limits::TRANSACTION_BYTES)]
+    /// The transaction exceeds the size limit; nothing was proposed.
+    #[error("the transaction is too large: {bytes} bytes (the limit is {limit})", limit = limits::MAX_TRANSACTION_BYTES)]
     TooLarge {
-        /// Its size.
+        /// The size of the transaction.
         bytes: usize,
     },
-    /// It may or may not be committed: ask again with the same request id.
-    #[error("the outcome is unknown; ask again with the same request id")]
+    /// The proposal may or may not have been committed. Retry with the same request id.
+    #[error("the outcome is unknown; retry with the same request id")]
     Unknown,
     /// The replica stopped; the outcome is unknown.
     #[error("the replica stopped")]
     Stopped,
 }
 
-/// Why a read index was not given.
+/// An error from [`Replica::read_index`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Another manager leads.
-    #[error("this manager does not lead")]
+    /// This manager is not the leader.
+    #[error("this manager is not the leader")]
     NotLeader,
-    /// No quorum answered in time.
-    #[error("no quorum of managers answered")]
+    /// No quorum responded in time.
+    #[error("no quorum of managers responded")]
     NoQuorum,
     /// The replica stopped.
     #[error("the replica stopped")]
     Stopped,
 }
 
-/// Why a change of members did not happen.
+/// An error from a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Another manager leads.
-    #[error("this manager does not lead")]
+    /// This manager is not the leader.
+    #[error("this manager is not the leader")]
     NotLeader,
-    /// Another change is under way, or the members changed meanwhile: ask again.
-    #[error("the members are changing; ask again")]
+    /// Another change is in progress, or the membership changed concurrently. Retry.
+    #[error("another membership change is in progress; try again")]
     Changing,
-    /// Not done in time; the next call goes on from where this one came.
-    #[error("the change of members took too long; ask again")]
+    /// The change did not finish in time. The next call resumes it.
+    #[error("the membership change timed out; try again")]
     TimedOut,
     /// The replica stopped.
     #[error("the replica stopped")]
     Stopped,
 }
 
-/// How far [`Replica::reconcile_voters`] came.
+/// The progress made by [`Replica::reconcile_voters`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reconciled {
-    /// The voters are as desired, or what is missing must be waited for.
+pub enum ReconcileProgress {
+    /// The voters are as desired, or no further step is possible yet.
     Settled,
-    /// One step was made; ask again.
+    /// One step was made; call again.
     Moved,
 }
 
-/// Why the replica is no more.
+/// The reason why the replica stopped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fatal {
-    /// The log or the state failed: the disk is full or broken, or an entry is of a newer program.
+pub enum FatalError {
+    /// The log or the state machine failed: the disk is full or faulty, or an entry was written by a newer
+    /// version.
     #[error("the store failed: {0}")]
     Store(String),
-    /// A broken invariant in consensus.
-    #[error("consensus panicked")]
+    /// The Raft core panicked on a broken invariant.
+    #[error("the Raft core panicked")]
     Panicked,
-    /// It was shut down.
+    /// The replica was shut down.
     #[error("the replica was shut down")]
     Stopped,
 }
 
-/// The members as this manager knows them.
+/// This manager's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     /// Voters of all configurations (a joint one has two).
     pub voters: BTreeSet<u64>,
     /// Members that do not vote.
     pub learners: BTreeSet<u64>,
-    /// Node and address of each.
+    /// The node id and address of each member.
     pub nodes: BTreeMap<u64, Member>,
-    /// The last entry up to which each is known to have the leader's log; empty but on the leader.
+    /// The match index of each member. Empty except on the leader.
     pub matched: BTreeMap<u64, Option<u64>>,
-    /// The last entry of each one's store, as far as this manager heard of it, directly or from others.
-    pub held: BTreeMap<u64, u64>,
-    /// The term.
+    /// The last log index of each member's store, as last reported to this manager directly or through other
+    /// members.
+    pub last_indexes: BTreeMap<u64, u64>,
+    /// The current term.
     pub term: u64,
-    /// The last entry of this manager's log.
+    /// The last index of this manager's log.
     pub last_log: Option<u64>,
     /// The leader, if known.
     pub leader: Option<u64>,
-    /// Whether two configurations hold at once: a change is under way, or a crash left one.
+    /// Whether the configuration is joint, because a change is in progress or was interrupted by a crash.
     pub joint: bool,
-    /// Members that answered within two election timeouts, this one included; empty but on the leader.
+    /// Members that responded within two election timeouts, including this one. Empty except on the leader.
     pub alive: BTreeSet<u64>,
 }
 
-/// A manager's replica. Clones are handles to the same one.
+/// A manager's Raft replica. Clones are handles to the same replica.
 #[derive(Clone)]
 pub struct Replica(Arc<Inner>);
 
@@ -169,14 +172,14 @@ struct Inner {
     raft: Raft,
     view: Arc<View>,
     leadership: Receiver<Leadership>,
-    /// Whether the disk's reserve is untouched.
-    has_room: AtomicBool,
+    /// Whether free disk space is above the reserve.
+    has_disk_space: AtomicBool,
     lease: Duration,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
-    keeper: Arc<Keeper>,
-    witness: Witness,
-    /// The log, until the replica stops.
+    snapshots: Arc<SnapshotStore>,
+    rollback_detector: RollbackDetector,
+    /// The log store; `None` after shutdown.
     log: Mutex<Option<LogStore>>,
 }
 
@@ -187,12 +190,12 @@ impl fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// Opens a store and starts.
+    /// Opens the store and starts the replica.
     ///
     /// # Errors
-    /// [`StartError`].
-    pub fn start(parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed, so that consensus is compiled here, and not again in each crate that starts a replica.
+    /// See [`StartError`].
+    pub fn start(parts: ReplicaConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Boxed, so that openraft is compiled once here and not in each crate that starts a replica.
         Box::pin(async move {
             let seed = u64::from_le_bytes(random(&*parts.store.entropy)?);
             let store = parts.store.clone();
@@ -202,19 +205,23 @@ impl Replica {
         })
     }
 
-    async fn assemble(parts: Parts, log: LogStore) -> Result<Self, StartError> {
-        let Parts { store, timing, .. } = parts;
+    async fn assemble(parts: ReplicaConfig, log: LogStore) -> Result<Self, StartError> {
+        let ReplicaConfig { store, timing, .. } = parts;
         let member = store.sealing.member;
-        parts.witness.opened(member, log.durable());
+        parts.rollback_detector.register_store(member, log.durable());
         let config = Arc::new(timing.config()?);
         let machine = StateMachine::load(store.clone(), parts.blocking, &timing);
         let machine = machine.map_err(StartError::Snapshot)?;
-        // What was purged only the snapshot can hold.
-        if let Some(purged) = log.now().purged.filter(|purged| machine.last < Some(*purged)) {
+        // The snapshot must cover all purged entries.
+        if let Some(purged) = log
+            .checkpoint()
+            .purged
+            .filter(|purged| machine.last < Some(*purged))
+        {
             return Err(StartError::NoSnapshot { purged: purged.index });
         }
         let view = machine.view.clone();
-        let keeper = machine.keeper.clone();
+        let keeper = machine.snapshots.clone();
         let raft = Raft::new(member, config, parts.network, log.clone(), machine).await;
         let leadership = Sender::new(Leadership::default());
         let replica = Self(Arc::new(Inner {
@@ -222,12 +229,12 @@ impl Replica {
             raft: raft.map_err(StartError::Raft)?,
             view,
             leadership: leadership.subscribe(),
-            has_room: AtomicBool::new(store.has_room()),
+            has_disk_space: AtomicBool::new(store.has_disk_space()),
             lease: timing.election_timeout(),
-            proposals: Semaphore::new(PROPOSALS),
+            proposals: Semaphore::new(MAX_PENDING_PROPOSALS),
             watcher: Mutex::default(),
-            keeper,
-            witness: parts.witness,
+            snapshots: keeper,
+            rollback_detector: parts.rollback_detector,
             log: Mutex::new(Some(log)),
         }));
         let watcher = replica.clone().watch(leadership, timing.heartbeat);
@@ -235,19 +242,20 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Makes this replica the first voter of a new cluster. On one that was ever initialised it changes nothing.
+    /// Makes this replica the first voter of a new cluster. Does nothing if the replica is already
+    /// initialized.
     ///
     /// # Errors
-    /// [`Fatal`] where the replica stopped.
-    pub async fn initialise(&self, me: Member) -> Result<(), Fatal> {
+    /// Returns [`FatalError`] if the replica has stopped.
+    pub async fn initialize(&self, me: Member) -> Result<(), FatalError> {
         let members = BTreeMap::from([(self.0.member, me)]);
         match self.0.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(_)) => Ok(()), // the only refusal: there is a cluster already
-            Err(RaftError::Fatal(error)) => Err(fatal(&error)),
+            Ok(()) | Err(RaftError::APIError(_)) => Ok(()), // the only API error is "already initialized"
+            Err(RaftError::Fatal(error)) => Err(to_fatal_error(&error)),
         }
     }
 
-    /// This replica's member id.
+    /// Returns this replica's member id.
     pub fn member(&self) -> u64 {
         self.0.member
     }
@@ -262,71 +270,72 @@ impl Replica {
         Timeouts::freshness(self.election_timeout())
     }
 
-    /// The newest applied state: a pointer copy that never changes.
+    /// Returns an immutable snapshot of the latest applied state. This only copies pointers.
     pub fn state(&self) -> State {
         self.0.view.now().state.clone()
     }
 
-    /// The commit index of the newest applied state.
+    /// Returns the commit index of the latest applied state.
     pub fn index(&self) -> u64 {
         self.0.view.now().state.index()
     }
 
-    /// Wakes when more was applied; the number is the index. What changed is in [`Replica::events_since`].
+    /// Subscribes to the applied index. Use [`Replica::events_since`] to find out what changed.
     pub fn applied(&self) -> Receiver<u64> {
         self.0.view.applied.subscribe()
     }
 
-    /// Waits until the state is at this index or later. Bound it in time: a replica that is cut off waits on.
+    /// Waits until `index` has been applied. Use a timeout, because a partitioned replica waits indefinitely.
     pub async fn wait_applied(&self, index: u64) {
-        // It fails only when the view is gone, which this handle keeps.
+        // This fails only if the view is dropped, and this handle keeps it alive.
         let _gone = self.applied().wait_for(|_| self.has_applied(index)).await;
     }
 
-    /// Whether the state is at this index or later.
+    /// Returns whether `index` has been applied.
     pub fn has_applied(&self, index: u64) -> bool {
-        self.index() >= index || planted(Bug::ReadsBeforeApplied)
+        self.index() >= index || is_injected(Bug::ReadsBeforeApplied)
     }
 
-    /// The index after which all changes are kept.
+    /// Returns the index after which all events are still retained.
     pub fn events_from(&self) -> u64 {
         self.0.view.now().events.floor()
     }
 
-    /// The changes after an index.
+    /// Returns the events after `index`.
     ///
     /// # Errors
-    /// [`Compacted`] where they are no longer all known.
-    pub fn events_since(&self, index: u64) -> Result<Vec<Arc<Event>>, Compacted> {
+    /// Returns [`CompactedError`] if some of these events are no longer retained.
+    pub fn events_since(&self, index: u64) -> Result<Vec<Arc<Event>>, CompactedError> {
         self.0.view.now().events.since(index)
     }
 
-    /// Who leads, and whether this replica may act as the leader.
+    /// Subscribes to the current leader and to whether this replica may act as the leader.
     pub fn leadership(&self) -> Receiver<Leadership> {
         self.0.leadership.clone()
     }
 
-    /// Proposes a transaction as the leader and waits until it is applied here.
+    /// Proposes a transaction as the leader and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`ProposeError`]; only [`ProposeError::Unknown`] and [`ProposeError::Stopped`] may have been committed.
+    /// See [`ProposeError`]. Only after [`ProposeError::Unknown`] or [`ProposeError::Stopped`] may the
+    /// transaction have been committed.
     pub async fn propose(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
         let bytes = transaction.len();
-        if bytes > limits::TRANSACTION_BYTES {
+        if bytes > limits::MAX_TRANSACTION_BYTES {
             return Err(ProposeError::TooLarge { bytes });
         }
-        if !self.0.has_room.load(Ordering::Relaxed) {
+        if !self.0.has_disk_space.load(Ordering::Relaxed) {
             return Err(ProposeError::Full);
         }
         let _slot = self.0.proposals.try_acquire().map_err(|_| ProposeError::Busy)?;
         let write = self.0.raft.client_write(Command(transaction));
-        let error = match timeout(PROPOSAL_WAIT, write).await {
+        let error = match timeout(PROPOSAL_TIMEOUT, write).await {
             Ok(Ok(written)) => {
                 let mut outcome = written.data.0;
-                if planted(Bug::CallsMadeRefused) && outcome.index.is_multiple_of(61) {
+                if is_injected(Bug::CallsMadeRefused) && outcome.index.is_multiple_of(61) {
                     return Err(ProposeError::Busy);
                 }
-                if planted(Bug::AnswersEarlierIndex) {
+                if is_injected(Bug::AnswersEarlierIndex) {
                     outcome.index = outcome.index.saturating_sub(1);
                 }
                 return Ok(outcome);
@@ -338,63 +347,65 @@ impl Replica {
             Ok(Err(RaftError::Fatal(_))) => ProposeError::Stopped,
         };
         match error {
-            ProposeError::Unknown if planted(Bug::CallsUnknownMade) => Ok(Outcome {
+            ProposeError::Unknown if is_injected(Bug::CallsUnknownMade) => Ok(Outcome {
                 index: self.index(),
                 rejection: None,
             }),
-            _ if planted(Bug::CallsUnknownRefused) => Err(ProposeError::Busy),
+            _ if is_injected(Bug::CallsUnknownRefused) => Err(ProposeError::Busy),
             error => Err(error),
         }
     }
 
-    /// Waits until every proposal here has its answer, at most this long; whether it has. For a replica that is about to stop,
-    /// once it handed over: until it stops hearing the others, it learns what became of each.
-    pub async fn settled(&self, limit: Duration) -> bool {
+    /// Waits up to `limit` for all in-flight proposals to complete, and returns whether they did. Call it
+    /// after transferring leadership and before stopping: while the replica still receives from its peers, it
+    /// learns the outcome of each proposal.
+    pub async fn drain_proposals(&self, limit: Duration) -> bool {
         let all = async {
-            while self.0.proposals.available_permits() < PROPOSALS {
-                sleep(SETTLE_POLL).await;
+            while self.0.proposals.available_permits() < MAX_PENDING_PROPOSALS {
+                sleep(SETTLE_POLL_INTERVAL).await;
             }
         };
         timeout(limit, all).await.is_ok()
     }
 
-    /// The index that a read must have applied to see everything committed before the call. A quorum was asked.
+    /// Confirms leadership with a quorum, and returns the index that a linearizable read must wait for
+    /// (ReadIndex).
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// See [`ReadError`].
     pub async fn read_index(&self) -> Result<u64, ReadError> {
-        if planted(Bug::ReadsWithoutQuorum) && self.members().leader == Some(self.0.member) {
+        if is_injected(Bug::ReadsWithoutQuorum) && self.members().leader == Some(self.0.member) {
             return Ok(self.index());
         }
-        let asked = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
-        let answer = timeout(self.freshness(), asked).await;
-        match answer.map_err(|_| ReadError::NoQuorum)? {
-            Ok((read, _)) if planted(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
+        let request = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
+        let response = timeout(self.freshness(), request).await;
+        match response.map_err(|_| ReadError::NoQuorum)? {
+            Ok((read, _)) if is_injected(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
             Ok((read, _)) => Ok(read.index()),
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
-            Err(RaftError::APIError(_)) if planted(Bug::ReadsAtFollower) => Ok(self.index()),
+            Err(RaftError::APIError(_)) if is_injected(Bug::ReadsAtFollower) => Ok(self.index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NotLeader),
             Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
         }
     }
 
-    /// The members as of now.
+    /// Returns the current membership.
     pub fn members(&self) -> Members {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let nodes = membership.nodes().map(|(id, member)| (*id, member.clone()));
         let matched = metrics.replication.iter().flatten();
         let index = |id: &Option<LogId>| id.map(|id| id.index);
-        let answers = metrics.heartbeat.iter().flatten();
-        let recent = answers.filter(|(_, at)| at.is_some_and(|at| self.is_recent(&*at)));
-        // A leader always hears itself.
+        let acks = metrics.heartbeat.iter().flatten();
+        let recent = acks.filter(|(_, at)| at.is_some_and(|at| self.is_recent(&*at)));
+        // A leader always counts itself as alive.
         let own = metrics.heartbeat.is_some().then_some(self.0.member);
         Members {
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             nodes: nodes.collect(),
             matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
-            held: self.0.witness.last_entries(metrics.current_leader),
+            last_indexes: self.0.rollback_detector.last_entries(metrics.current_leader),
             term: metrics.current_term,
             last_log: metrics.last_log_index,
             leader: metrics.current_leader,
@@ -403,24 +414,23 @@ impl Replica {
         }
     }
 
-    /// Whether an answer that came at this time still counts.
+    /// Returns whether a response received at `at` is still within the lease.
     fn is_recent(&self, at: &impl openraft::Instant) -> bool {
         at.elapsed() <= self.0.lease
     }
 
-    /// The members, if this replica leads.
-    fn led_members(&self) -> Result<Members, MembershipError> {
-        let members = Some(self.members()).filter(|it| it.leader == Some(self.0.member));
+    /// Returns the membership, or an error if this replica is not the leader.
+    fn members_if_leader(&self) -> Result<Members, MembershipError> {
+        let members = Some(self.members()).filter(|members| members.leader == Some(self.0.member));
         members.ok_or(MembershipError::NotLeader)
     }
 
-    /// Adds a member that receives the log but does not vote, or gives one its new address; waits, at most 10 s, until
-    /// it has caught up. As the leader only.
+    /// Adds a learner or updates a member's address, and waits up to 10 s for it to catch up. Leader only.
     ///
     /// # Errors
-    /// [`MembershipError`]; the learner may have been added where it says `TimedOut`.
+    /// See [`MembershipError`]. After `TimedOut`, the learner may have been added.
     pub async fn add_learner(&self, id: u64, member: Member) -> Result<(), MembershipError> {
-        let waited = timeout(MEMBERSHIP_WAIT, async {
+        let waited = timeout(MEMBERSHIP_TIMEOUT, async {
             let known = self.members().nodes.get(&id).cloned();
             if known.as_ref() != Some(&member) {
                 let nodes = BTreeMap::from([(id, member)]);
@@ -431,7 +441,7 @@ impl Replica {
                 self.change_members(change, true).await?;
             }
             let mut metrics = self.0.raft.metrics();
-            while !has_caught_up(&self.led_members()?, id) {
+            while !has_caught_up(&self.members_if_leader()?, id) {
                 metrics.changed().await.map_err(|_| MembershipError::Stopped)?;
             }
             Ok(())
@@ -439,10 +449,10 @@ impl Replica {
         waited.await.unwrap_or(Err(MembershipError::TimedOut))
     }
 
-    /// Removes a member that does not vote. As the leader only.
+    /// Removes a learner. Leader only.
     ///
     /// # Errors
-    /// [`MembershipError`].
+    /// See [`MembershipError`].
     pub async fn remove_learner(&self, id: u64) -> Result<(), MembershipError> {
         if !self.members().learners.contains(&id) {
             return Ok(());
@@ -451,23 +461,27 @@ impl Replica {
         self.change_members(change, true).await
     }
 
-    /// Makes at most one step from the present voters towards the desired ones. As the leader only; call it again
-    /// until it answers [`Reconciled::Settled`].
+    /// Makes at most one step from the current voters towards the desired voters. Leader only. Call it
+    /// repeatedly until it returns [`ReconcileProgress::Settled`].
     ///
     /// # Errors
-    /// [`MembershipError`]; whatever was half done, the next call goes on from there.
-    pub async fn reconcile_voters(&self, desired: &BTreeSet<u64>) -> Result<Reconciled, MembershipError> {
-        let (change, keep_as_learner) = match next_step(&self.led_members()?, desired) {
-            None => return Ok(Reconciled::Settled),
+    /// See [`MembershipError`]. The next call resumes a partially applied change.
+    pub async fn reconcile_voters(
+        &self,
+        desired: &BTreeSet<u64>,
+    ) -> Result<ReconcileProgress, MembershipError> {
+        let (change, keep_as_learner) = match next_step(&self.members_if_leader()?, desired) {
+            None => return Ok(ReconcileProgress::Settled),
             Some(Step::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
             Some(Step::Promote(id)) => (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true),
             Some(Step::Remove(id)) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false),
         };
         self.change_members(change, keep_as_learner).await?;
-        Ok(Reconciled::Moved)
+        Ok(ReconcileProgress::Moved)
     }
 
-    /// Proposes a change, on the condition that the membership is still the one that it was planned for.
+    /// Proposes a membership change, on the condition that the membership has not changed since it was
+    /// planned.
     async fn change_members(
         &self,
         change: ChangeMembers<u64, Member>,
@@ -479,7 +493,7 @@ impl Replica {
         };
         let raft = &self.0.raft;
         let changing = raft.change_membership_if(change, keep_as_learner, [unchanged]);
-        let changed = timeout(MEMBERSHIP_WAIT, changing).await;
+        let changed = timeout(MEMBERSHIP_TIMEOUT, changing).await;
         match changed.map_err(|_| MembershipError::TimedOut)? {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(MembershipError::NotLeader),
@@ -488,29 +502,30 @@ impl Replica {
         }
     }
 
-    /// Asks that another voter lead: this one, or the one that has most of the log. Not waited for.
-    pub async fn hand_over(&self, to: Option<u64>) {
+    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`. Does not wait for the
+    /// transfer.
+    pub async fn transfer_leadership(&self, to: Option<u64>) {
         let Members { voters, matched, .. } = self.members();
         let others = matched
             .into_iter()
             .filter(|(id, _)| *id != self.0.member && voters.contains(id));
         let best = others.max_by_key(|(_, matched)| *matched).map(|(id, _)| id);
-        // One that is alone has nobody to hand over to.
+        // A sole voter has no transfer target.
         if let Some(to) = to.or(best)
             && let Err(error) = self.0.raft.trigger().transfer_leader(to).await
         {
-            tracing::debug!(%error, "no hand-over: consensus stopped");
+            tracing::debug!(%error, "cannot transfer leadership: Raft has stopped");
         }
     }
 
-    /// Resolves when the replica is no more. Whatever it says but `Stopped` must end the process.
-    pub async fn stopped(&self) -> Fatal {
+    /// Resolves when the replica stops. The process must exit on any result other than `Stopped`.
+    pub async fn stopped(&self) -> FatalError {
         let mut metrics = self.0.raft.metrics();
         let mut is_gone = false;
         loop {
             match &metrics.borrow_watched().running_state {
-                Err(error) => return fatal(error),
-                Ok(()) if is_gone => return Fatal::Panicked, // the core ended without a last word
+                Err(error) => return to_fatal_error(error),
+                Ok(()) if is_gone => return FatalError::Panicked, // the core exited without reporting an error
                 Ok(()) => {}
             }
             is_gone = metrics.changed().await.is_err();
@@ -520,27 +535,27 @@ impl Replica {
     /// Stops the replica and waits until it stopped.
     pub async fn shutdown(&self) {
         if let Err(error) = self.0.raft.shutdown().await {
-            tracing::warn!(%error, "consensus did not stop cleanly");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
-        // The folder's lock goes with the last handle.
+        // The directory lock is released when the last handle is dropped.
         *lock(&self.0.log) = None;
         let watcher = lock(&self.0.watcher).take();
         if let Some(watcher) = watcher {
             watcher.abort();
-            let _cancelled = watcher.await; // that it was cancelled is what was asked
+            let _cancelled = watcher.await; // cancellation is the expected result
         }
     }
 
-    /// Consensus itself: for transports, which hand it what other members say.
+    /// Returns the openraft instance, to which transports deliver messages from other members.
     pub fn raft(&self) -> &Raft {
         &self.0.raft
     }
 }
 
-fn fatal(error: &RaftFatal<TypeConfig>) -> Fatal {
+fn to_fatal_error(error: &RaftFatal<TypeConfig>) -> FatalError {
     match error {
-        RaftFatal::StorageError(error) => Fatal::Store(error.to_string()),
-        RaftFatal::Panicked => Fatal::Panicked,
-        RaftFatal::Stopped => Fatal::Stopped,
+        RaftFatal::StorageError(error) => FatalError::Store(error.to_string()),
+        RaftFatal::Panicked => FatalError::Panicked,
+        RaftFatal::Stopped => FatalError::Stopped,
     }
 }

@@ -1,8 +1,9 @@
-//! The newest snapshot on disk: one file of sealed frames, replaced atomically.
+//! Stores the latest snapshot on disk as one file of encrypted frames, which is replaced atomically.
 //!
-//! The first frame says what the snapshot covers, each further one holds a chunk of the state, the last one its own number.
-//! The frames are chained and numbered as the log's are, so none can be lost, moved or taken from another
-//! snapshot. Neither saving nor loading holds the encoded state as a whole.
+//! The first frame holds the snapshot's metadata, the following frames hold chunks of the state, and the last
+//! frame holds its own frame number. Frames are chained and numbered like those of the log, so none can be
+//! dropped, reordered or spliced in from another snapshot. Neither saving nor loading holds the whole encoded
+//! state in memory.
 
 use std::io;
 use std::path::Path;
@@ -11,68 +12,68 @@ use bulkhead_proto::wire::SnapshotHead;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
-use crate::encoding::{Malformed, from_head, to_head};
-use crate::encryption::{Frame, FrameError, HEADER_BYTES, Part, Place};
+use crate::encoding::{MalformedError, from_head, to_head};
+use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, OpenMode};
 use crate::state::{Decoder, State, chunks};
 use crate::state_machine::SnapshotMeta;
 use crate::store::Store;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-const NAME: &str = "snapshot";
-const NEW: &str = "snapshot.new";
+const SNAPSHOT_FILE: &str = "snapshot";
+const TEMP_SNAPSHOT_FILE: &str = "snapshot.new";
 
 impl Store {
-    /// Replaces the snapshot; gives its size in bytes. When this returns, the new one is durable; where it fails, the old one
-    /// is as it was. Blocks.
+    /// Replaces the snapshot and returns its size in bytes. On success the new snapshot is durable; on
+    /// failure the old one is intact. Blocks.
     ///
     /// # Errors
-    /// The disk's own.
+    /// Returns any I/O error.
     pub(crate) fn save_snapshot(&self, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
-        let new = self.folder.join(NEW);
-        self.unlink(NEW)?;
+        let new = self.directory.join(TEMP_SNAPSHOT_FILE);
+        self.unlink(TEMP_SNAPSHOT_FILE)?;
         let written = self.write_snapshot(&new, meta, state);
         if written.is_err() {
-            let _ = self.unlink(NEW); // gives the space back; otherwise the next one does
+            let _ = self.unlink(TEMP_SNAPSHOT_FILE); // frees the space; if this fails, the next save does it
         }
         let bytes = written?;
-        self.fs.rename(&new, &self.folder.join(NAME))?;
-        if !planted(Bug::SkipsFolderFlush) {
-            self.fs.sync_directory(&self.folder)?;
+        self.fs.rename(&new, &self.directory.join(SNAPSHOT_FILE))?;
+        if !is_injected(Bug::SkipsDirectoryFlush) {
+            self.fs.sync_directory(&self.directory)?;
         }
         Ok(bytes)
     }
 
     fn write_snapshot(&self, path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
         let file = self.fs.open(path, OpenMode::CreateNew)?;
-        let (mut offset, mut place) = (0, Place::first(Part::Snapshot));
+        let (mut offset, mut position) = (0, FramePosition::first(StorePart::Snapshot));
         let mut write = |content: &[u8]| -> io::Result<u64> {
             let mut buffer = vec![0; HEADER_BYTES];
             buffer.extend_from_slice(content);
-            let next = self.sealing.seal(&*self.entropy, place, &mut buffer)?;
+            let next = self.sealing.seal(&*self.entropy, position, &mut buffer)?;
             file.write_all_at(&buffer, offset)?;
             offset += buffer.len() as u64;
-            place = next;
-            Ok(place.number)
+            position = next;
+            Ok(position.number)
         };
         let mut next = write(&from_head(None, meta).encode_to_vec())?;
         for chunk in chunks(state) {
             next = write(&chunk)?;
         }
         write(&next.to_le_bytes())?;
-        if !planted(Bug::SnapshotBeforeFlush) {
+        if !is_injected(Bug::SnapshotBeforeFlush) {
             file.sync_data()?;
         }
         Ok(offset)
     }
 
-    /// The newest snapshot, if there is one, and its size in bytes. Blocks.
+    /// Loads the latest snapshot, if there is one, with its size in bytes. Blocks.
     ///
     /// # Errors
-    /// The disk's own, or [`io::ErrorKind::InvalidData`] where the snapshot is damaged.
+    /// Returns any I/O error, or [`io::ErrorKind::InvalidData`] if the snapshot is corrupt.
     pub(crate) fn load_snapshot(&self) -> io::Result<Option<(SnapshotMeta, State, u64)>> {
-        let path = self.folder.join(NAME);
-        if planted(Bug::SkipsLoadingSnapshot) {
+        let path = self.directory.join(SNAPSHOT_FILE);
+        if is_injected(Bug::SkipsLoadingSnapshot) {
             return Ok(None);
         }
         let file = match self.fs.open(&path, OpenMode::Read) {
@@ -84,7 +85,7 @@ impl Store {
             end: file.len()?,
             file: &*file,
             offset: 0,
-            next: Place::first(Part::Snapshot),
+            next: FramePosition::first(StorePart::Snapshot),
         };
         match reader.read() {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
@@ -92,8 +93,8 @@ impl Store {
             Err(what) => {
                 let file = path.display();
                 let offset = reader.offset;
-                let why = format!("the snapshot is damaged: {file} at byte {offset}: {what}");
-                Err(io::Error::new(io::ErrorKind::InvalidData, why))
+                let message = format!("the snapshot is corrupt: {file} at byte {offset}: {what}");
+                Err(io::Error::new(io::ErrorKind::InvalidData, message))
             }
         }
     }
@@ -106,13 +107,13 @@ enum LoadError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
-    Head(#[from] Malformed),
+    Head(#[from] MalformedError),
     #[error(transparent)]
     State(#[from] crate::state::SnapshotError),
-    #[error("the frame does not follow the one before")]
+    #[error("the frame does not follow the previous frame")]
     Chain,
-    #[error("bytes follow its end")]
-    Surplus,
+    #[error("unexpected data after the last frame")]
+    TrailingData,
 }
 
 struct Reader<'a> {
@@ -120,33 +121,33 @@ struct Reader<'a> {
     file: &'a dyn File,
     end: u64,
     offset: u64,
-    next: Place,
+    next: FramePosition,
 }
 
 impl Reader<'_> {
     fn read(&mut self) -> Result<(SnapshotMeta, State), LoadError> {
-        let head = SnapshotHead::decode(&**self.frame()?).map_err(Malformed::from)?;
+        let head = SnapshotHead::decode(&**self.read_frame()?).map_err(MalformedError::from)?;
         let (_, meta) = to_head(head)?;
-        let mut decoder = Decoder::new(&self.frame()?)?;
+        let mut decoder = Decoder::new(&self.read_frame()?)?;
         loop {
             let number = self.next.number;
-            let chunk = self.frame()?;
+            let chunk = self.read_frame()?;
             if self.offset == self.end {
                 // The last frame holds its own number.
                 return match chunk[..] == number.to_le_bytes() {
                     true => Ok((meta, decoder.finish()?)),
-                    false => Err(LoadError::Surplus),
+                    false => Err(LoadError::TrailingData),
                 };
             }
             decoder.push(&chunk)?;
         }
     }
 
-    fn frame(&mut self) -> Result<Zeroizing<Vec<u8>>, LoadError> {
-        let mut bytes = self.bytes(HEADER_BYTES)?;
-        bytes = self.bytes(Frame::whole_bytes(&bytes)?)?;
-        let frame = Frame::read(Part::Snapshot, &bytes)?;
-        if frame.place != self.next {
+    fn read_frame(&mut self) -> Result<Zeroizing<Vec<u8>>, LoadError> {
+        let mut bytes = self.read_bytes(HEADER_BYTES)?;
+        bytes = self.read_bytes(Frame::total_len(&bytes)?)?;
+        let frame = Frame::read(StorePart::Snapshot, &bytes)?;
+        if frame.position != self.next {
             return Err(LoadError::Chain);
         }
         let content = self.store.sealing.open(&frame)?;
@@ -155,9 +156,9 @@ impl Reader<'_> {
         Ok(content)
     }
 
-    fn bytes(&self, bytes: usize) -> Result<Vec<u8>, LoadError> {
+    fn read_bytes(&self, bytes: usize) -> Result<Vec<u8>, LoadError> {
         if self.end - self.offset < bytes as u64 {
-            return Err(FrameError::CutOff.into());
+            return Err(FrameError::Truncated.into());
         }
         let mut read = vec![0; bytes];
         self.file.read_exact_at(&mut read, self.offset)?;

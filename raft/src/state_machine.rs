@@ -1,7 +1,8 @@
-//! The state machine as consensus drives it: applies entries, publishes each state, keeps the newest snapshot.
+//! The Raft state machine: applies entries, publishes each new state, and stores the latest snapshot.
 //!
-//! All judgement is in [`crate::state`]; here is only the order: apply, publish, answer. So whoever hears of a success
-//! finds it in the published state. A snapshot is a clone of the persistent maps; only a disk or a wire encodes it.
+//! All rules are in [`crate::state`]; this module only fixes the order: apply, publish, respond. A client
+//! that receives a success response therefore finds its change in the published state. A snapshot is a clone
+//! of the persistent maps, and is only encoded for the disk or the network.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,96 +13,103 @@ use futures::{Stream, StreamExt as _};
 use openraft::storage::{ApplyResponder, EntryResponder};
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 
-use crate::runtime::Blocking;
+use crate::runtime::BlockingExecutor;
 use crate::runtime::watch::Sender;
-use crate::state::{Applied, Event, EventRing, State};
+use crate::state::{ApplyResult, Event, EventRing, State};
 use crate::store::Store;
-use crate::{Answer, Command, LogId, StoredMembership, Timing, TypeConfig, lock};
-use bulkhead_proto::planted::{Bug, planted};
+use crate::{ApplyResponse, Command, LogId, StoredMembership, Timing, TypeConfig, lock};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// What a snapshot covers.
+/// A snapshot's last log id and membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot: what it covers and the state itself.
+/// A snapshot: its metadata and the state.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, State>;
 
-/// What an entry costs the log beside its command.
-const ENTRY_BYTES: u64 = 64;
-/// A restart applies at most about as many entries again, however small they are.
-const ENTRIES: u64 = 200_000;
+/// Log overhead of an entry in addition to its command, in bytes.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
+/// Number of entries after which a snapshot is due regardless of their size. This bounds the replay after a
+/// restart.
+const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 200_000;
 
-/// The published state: what readers on this manager see.
+/// The published state, which readers on this manager see.
 #[derive(Debug)]
 pub(crate) struct View {
     published: Mutex<Published>,
-    /// Wakes who waits for the state's index to rise.
+    /// Notifies waiters when the applied index advances.
     pub(crate) applied: Sender<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Published {
     pub(crate) state: State,
-    /// Of the last entry applied; how a leader knows that it applied one of its own.
+    /// The id of the last applied entry, from which a leader learns that it has applied an entry of its own
+    /// term.
     pub(crate) last: Option<LogId>,
     pub(crate) events: EventRing,
 }
 
 impl View {
-    /// What is published now. Applying waits while this is held.
+    /// Locks the published state. Publishing blocks while the guard is held.
     pub(crate) fn now(&self) -> MutexGuard<'_, Published> {
         lock(&self.published)
     }
 }
 
-/// Keeps the newest snapshot, in memory and on disk. A build that ends after a newer one was installed is dropped.
+/// Holder of the latest snapshot, in memory and on disk. A build that finishes after a newer snapshot was
+/// installed is discarded.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct SnapshotStore {
     pub(crate) store: Store,
-    /// Where it writes.
-    pub(crate) blocking: Blocking,
+    /// The executor for snapshot writes.
+    pub(crate) blocking: BlockingExecutor,
     newest: Mutex<Option<(SnapshotMeta, State, u64)>>,
     writing: Mutex<()>,
-    /// The next one that is asked for is made, however little there is to it.
-    pub(crate) wanted: AtomicBool,
-    /// So many bytes were applied since the last snapshot that consensus, which counts entries alone, has to be asked for one.
+    /// Whether to take the next requested snapshot even if it is not due.
+    pub(crate) force_next: AtomicBool,
+    /// Whether a snapshot has to be triggered because of the bytes applied since the last one. openraft only
+    /// counts entries.
     pub(crate) overdue: AtomicBool,
-    /// The last entry that the log need not keep, however few came after it; 0 where there is none.
-    pub(crate) spare: AtomicU64,
+    /// The index up to which the log can be purged, however few entries follow it; 0 if there is none.
+    pub(crate) purge_up_to: AtomicU64,
 }
 
-impl Keeper {
+impl SnapshotStore {
     fn newest(&self) -> Option<Snapshot> {
         let (meta, snapshot, _) = lock(&self.newest).clone()?;
         Some(Snapshot { meta, snapshot })
     }
 
-    /// The size of the newest; 0 while there is none.
+    /// Returns the size of the latest snapshot, or 0 if there is none.
     fn bytes(&self) -> u64 {
         lock(&self.newest).as_ref().map_or(0, |(_, _, bytes)| *bytes)
     }
 
-    /// Runs what writes a snapshot, one at a time.
+    /// Runs a snapshot write. Only one runs at a time.
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let keeper = self.clone();
-        let alone = move || {
+        let exclusive_work = move || {
             let _one_writer = lock(&keeper.writing);
             work(&keeper)
         };
-        self.blocking.run(alone).await
+        self.blocking.run(exclusive_work).await
     }
 
-    /// Saves the newest snapshot once more, under the present data key.
+    /// Rewrites the latest snapshot with the current data key.
     pub(crate) async fn reseal(self: &Arc<Self>) -> io::Result<()> {
-        let again = |keeper: &Self| match keeper.newest() {
-            Some(it) => keeper.store.save_snapshot(&it.meta, &it.snapshot).map(drop),
+        let rewrite = |keeper: &Self| match keeper.newest() {
+            Some(newest) => keeper
+                .store
+                .save_snapshot(&newest.meta, &newest.snapshot)
+                .map(drop),
             None => Ok(()),
         };
-        self.write(again).await
+        self.write(rewrite).await
     }
 
-    /// Saves a snapshot unless a newer one is there, and gives the newest.
+    /// Saves a snapshot unless a newer one exists, and returns the latest.
     async fn save(self: &Arc<Self>, meta: SnapshotMeta, snapshot: State) -> io::Result<Snapshot> {
         let save = move |keeper: &Self| match keeper.newest() {
             Some(newest) if newest.meta.last_log_id >= meta.last_log_id => Ok(newest),
@@ -115,49 +123,50 @@ impl Keeper {
     }
 }
 
-/// Entries published together at most. Each publishing makes the next change of the state copy what it touches, and
-/// wakes whoever watches.
-const TOGETHER: usize = 64;
+/// Maximum number of entries published at once. Each publication wakes all watchers and makes the next change
+/// copy the tree nodes that it touches.
+const MAX_PUBLISH_BATCH: usize = 64;
 
-/// What was applied but not yet published, entry by entry.
+/// The events and responses of entries that were applied but not published yet.
 #[derive(Default)]
-struct Unseen {
+struct UnpublishedBatch {
     events: Vec<Vec<Event>>,
-    answers: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
+    responses: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
 }
 
-/// What was applied since the newest snapshot.
+/// The growth of the log since the latest snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-struct Since {
+struct LogGrowth {
     entries: u64,
     bytes: u64,
 }
 
-impl Since {
-    /// Whether a snapshot is due: once the log has grown by the size of the last one. So both together write at most
-    /// about twice what the log alone does, however large the state is, and the log stays as small as the state.
-    fn due(self, last_snapshot: u64) -> bool {
-        self.bytes >= last_snapshot || self.entries >= ENTRIES
+impl LogGrowth {
+    /// Returns whether a snapshot is due, which is when the log has grown by the size of the last one. This
+    /// limits write amplification to about two for any state size, and keeps the log no larger than the
+    /// state.
+    fn is_snapshot_due(self, last_snapshot: u64) -> bool {
+        self.bytes >= last_snapshot || self.entries >= MAX_ENTRIES_BETWEEN_SNAPSHOTS
     }
 }
 
-/// Applies committed entries. Owned by consensus; others read the [`View`].
+/// The state machine that applies committed entries. openraft owns it; other components read the [`View`].
 #[derive(Debug)]
 pub struct StateMachine {
     state: State,
     /// The last entry that was applied.
     pub(crate) last: Option<LogId>,
     membership: StoredMembership,
-    since: Since,
-    /// After so many bytes a snapshot does not wait until the log is long.
-    heavy: u64,
+    log_growth: LogGrowth,
+    /// Log growth in bytes after which a snapshot no longer waits for the entry count.
+    snapshot_threshold_bytes: u64,
     pub(crate) view: Arc<View>,
-    pub(crate) keeper: Arc<Keeper>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
 }
 
 impl StateMachine {
-    /// Starts from the snapshot on disk, or from nothing.
-    pub(crate) fn load(store: Store, blocking: Blocking, timing: &Timing) -> io::Result<Self> {
+    /// Loads the snapshot from disk, or starts with an empty state.
+    pub(crate) fn load(store: Store, blocking: BlockingExecutor, timing: &Timing) -> io::Result<Self> {
         let found = store.load_snapshot()?;
         let (meta, state, _) = found.clone().unwrap_or_default();
         Ok(Self {
@@ -172,36 +181,37 @@ impl StateMachine {
             state,
             last: meta.last_log_id,
             membership: meta.last_membership,
-            since: Since::default(),
-            heavy: timing.snapshot_bytes,
-            keeper: Arc::new(Keeper {
+            log_growth: LogGrowth::default(),
+            snapshot_threshold_bytes: timing.snapshot_bytes,
+            snapshots: Arc::new(SnapshotStore {
                 store,
                 blocking,
                 newest: Mutex::new(found),
                 writing: Mutex::default(),
-                wanted: AtomicBool::default(),
+                force_next: AtomicBool::default(),
                 overdue: AtomicBool::default(),
-                spare: AtomicU64::default(),
+                purge_up_to: AtomicU64::default(),
             }),
         })
     }
 
-    /// Applies one entry; nobody sees it before [`StateMachine::publish`].
-    fn apply_one(&mut self, entry: crate::Entry) -> io::Result<Applied> {
+    /// Applies one entry. Readers do not see it until [`StateMachine::publish`].
+    fn apply_one(&mut self, entry: crate::Entry) -> io::Result<ApplyResult> {
         let log_id = entry.log_id;
         let (index, term) = (log_id.index, log_id.committed_leader_id().term);
-        self.since.entries += 1;
-        self.since.bytes += ENTRY_BYTES;
+        self.log_growth.entries += 1;
+        self.log_growth.bytes += ENTRY_OVERHEAD_BYTES;
         let applied = match entry.payload {
             EntryPayload::Normal(Command(bytes)) => {
-                self.since.bytes += bytes.len() as u64;
-                let is_skipped = (planted(Bug::AppliesDifferently) && self.since.entries % 50 == 7)
-                    || (planted(Bug::SkipsEntry) && index.is_multiple_of(97))
-                    || (planted(Bug::SkipsFirstAfterStart)
+                self.log_growth.bytes += bytes.len() as u64;
+                let is_skipped = (is_injected(Bug::AppliesDifferently) && self.log_growth.entries % 50 == 7)
+                    || (is_injected(Bug::SkipsEntry) && index.is_multiple_of(97))
+                    || (is_injected(Bug::SkipsFirstAfterStart)
                         && self.view.now().events.floor() == self.state.index());
                 match is_skipped {
                     true => self.state.skip(index),
-                    // An entry that this program does not understand stops the replica: what it would do next could differ.
+                    // An entry that this binary does not understand stops the replica, because its state
+                    // could diverge.
                     false => self.state.apply(index, term, &bytes).map_err(io::Error::other)?,
                 }
             }
@@ -215,32 +225,32 @@ impl StateMachine {
         Ok(applied)
     }
 
-    /// Shows readers the state as it is now, together with what `tell` does to the events.
-    fn show(&self, tell: impl FnOnce(&mut EventRing)) {
+    /// Publishes the current state together with the changes that `update_events` makes to the event ring.
+    fn update_view(&self, update_events: impl FnOnce(&mut EventRing)) {
         let mut published = self.view.now();
         published.state = self.state.clone();
         published.last = self.last;
-        tell(&mut published.events);
+        update_events(&mut published.events);
         drop(published);
         self.view.applied.send_replace(self.state.index());
     }
 
-    /// Publishes what was applied, then answers who waits for it.
-    fn publish(&self, unseen: &mut Unseen) {
-        self.show(|ring| unseen.events.drain(..).for_each(|events| ring.push(events)));
-        for (responder, outcome) in unseen.answers.drain(..) {
-            responder.send(Answer(outcome));
+    /// Publishes the applied entries, then responds to their proposers.
+    fn publish(&self, batch: &mut UnpublishedBatch) {
+        self.update_view(|ring| batch.events.drain(..).for_each(|events| ring.push(events)));
+        for (responder, outcome) in batch.responses.drain(..) {
+            responder.send(ApplyResponse(outcome));
         }
     }
 
-    fn is_heavy(&self) -> bool {
-        self.since.bytes >= self.heavy
+    fn exceeds_size_threshold(&self) -> bool {
+        self.log_growth.bytes >= self.snapshot_threshold_bytes
     }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = State;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = StateSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.last, self.membership.clone()))
@@ -250,96 +260,105 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        let mut unseen = Unseen::default();
+        let mut batch = UnpublishedBatch::default();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let applied = self.apply_one(entry)?;
-            unseen.events.push(applied.events);
+            batch.events.push(applied.events);
             if let Some(responder) = responder {
-                unseen.answers.push((responder, applied.outcome));
+                batch.responses.push((responder, applied.outcome));
             }
-            if unseen.events.len() == TOGETHER {
-                self.publish(&mut unseen);
+            if batch.events.len() == MAX_PUBLISH_BATCH {
+                self.publish(&mut batch);
             }
         }
-        if !unseen.events.is_empty() {
-            self.publish(&mut unseen);
+        if !batch.events.is_empty() {
+            self.publish(&mut batch);
         }
-        let overdue = self.is_heavy() && self.since.due(self.keeper.bytes());
-        self.keeper.overdue.store(overdue, Ordering::Relaxed);
+        let overdue =
+            self.exceeds_size_threshold() && self.log_growth.is_snapshot_due(self.snapshots.bytes());
+        self.snapshots.overdue.store(overdue, Ordering::Relaxed);
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        let wanted = self.keeper.wanted.swap(false, Ordering::Relaxed);
-        match force || wanted || self.since.due(self.keeper.bytes()) {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<StateSnapshotBuilder> {
+        let wanted = self.snapshots.force_next.swap(false, Ordering::Relaxed);
+        match force || wanted || self.log_growth.is_snapshot_due(self.snapshots.bytes()) {
             true => Some(self.get_snapshot_builder().await),
             false => None,
         }
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        let heavy = self.is_heavy();
-        self.since = Since::default();
-        self.keeper.overdue.store(false, Ordering::Relaxed);
-        let before = || self.keeper.newest().map(|it| it.meta).unwrap_or_default();
-        Builder {
-            heavy,
+    async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
+        let heavy = self.exceeds_size_threshold();
+        self.log_growth = LogGrowth::default();
+        self.snapshots.overdue.store(false, Ordering::Relaxed);
+        let before = || {
+            self.snapshots
+                .newest()
+                .map(|newest| newest.meta)
+                .unwrap_or_default()
+        };
+        StateSnapshotBuilder {
+            purge_earlier_entries: heavy,
             meta: SnapshotMeta {
                 last_log_id: self.last,
-                last_membership: match planted(Bug::SavesOldMembers) {
+                last_membership: match is_injected(Bug::SavesOldMembers) {
                     true => before().last_membership,
                     false => self.membership.clone(),
                 },
             },
-            state: match planted(Bug::SavesOldState) {
-                true => self.keeper.newest().map_or_else(State::default, |it| it.snapshot),
+            state: match is_injected(Bug::SavesOldState) {
+                true => self
+                    .snapshots
+                    .newest()
+                    .map_or_else(State::default, |newest| newest.snapshot),
                 false => self.state.clone(),
             },
-            keeper: self.keeper.clone(),
+            snapshots: self.snapshots.clone(),
         }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: State) -> Result<(), io::Error> {
         if meta.last_log_id.map(|id| id.index) != Some(state.index()) {
-            let why = "the snapshot's state is not at the index that it claims";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let message = "the index of the snapshot's state does not match its metadata";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        if !planted(Bug::SkipsSavingSnapshot) {
-            self.keeper.save(meta.clone(), state.clone()).await?;
+        if !is_injected(Bug::SkipsSavingSnapshot) {
+            self.snapshots.save(meta.clone(), state.clone()).await?;
         }
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.since = Since::default();
+        self.log_growth = LogGrowth::default();
         self.state = state;
-        // What happened in between is not known, so every watch lists again.
-        self.show(|events| events.restart(self.state.index()));
+        // The intermediate events are unknown, so every watcher has to list again.
+        self.update_view(|events| events.restart(self.state.index()));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.keeper.newest())
+        Ok(self.snapshots.newest())
     }
 }
 
-/// Saves the state as it was when the snapshot was asked for, beside further applying.
+/// A snapshot builder, which saves the state as of the request while further entries are applied.
 #[derive(Debug)]
-pub struct Builder {
-    /// Whether the entries since the last one are so heavy that those before need not be kept.
-    heavy: bool,
+pub struct StateSnapshotBuilder {
+    /// Whether the entries since the previous snapshot are so large that the earlier ones should be purged.
+    purge_earlier_entries: bool,
     meta: SnapshotMeta,
     state: State,
-    keeper: Arc<Keeper>,
+    snapshots: Arc<SnapshotStore>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
     type SnapshotData = State;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let before = self.keeper.newest().and_then(|it| it.meta.last_log_id);
-        let saved = self.keeper.save(self.meta.clone(), self.state.clone()).await?;
-        if let Some(before) = before.filter(|_| self.heavy) {
-            self.keeper.spare.store(before.index, Ordering::Relaxed);
+        let before = self.snapshots.newest().and_then(|newest| newest.meta.last_log_id);
+        let saved = self.snapshots.save(self.meta.clone(), self.state.clone()).await?;
+        if let Some(before) = before.filter(|_| self.purge_earlier_entries) {
+            self.snapshots.purge_up_to.store(before.index, Ordering::Relaxed);
         }
         Ok(saved)
     }
@@ -353,7 +372,7 @@ mod tests {
     use crate::type_config::log_id;
 
     fn machine(store: &Store) -> StateMachine {
-        StateMachine::load(store.clone(), Blocking::Inline, &Timing::default()).expect("a machine")
+        StateMachine::load(store.clone(), BlockingExecutor::Inline, &Timing::default()).expect("a machine")
     }
 
     /// Applies blank entries until a snapshot is due, and counts them.
@@ -373,23 +392,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_is_due_when_the_log_grew_by_the_size_of_the_last() {
+    async fn snapshot_is_due_when_log_grows_by_last_snapshot_size() {
         let store = store(&SimFileSystem::new(), "/raft", 1, 1);
-        store.fs.create_directory(&store.folder).expect("a folder");
+        store
+            .fs
+            .create_directory(&store.directory)
+            .expect("the directory is created");
         let mut first = machine(&store);
-        assert_eq!(until_due(&mut first, 1).await, 0, "there is none");
-        let grown = first.keeper.bytes().div_ceil(ENTRY_BYTES);
+        assert_eq!(until_due(&mut first, 1).await, 0, "there is no snapshot yet");
+        let grown = first.snapshots.bytes().div_ceil(ENTRY_OVERHEAD_BYTES);
         assert!(grown > 1, "{grown}");
         assert_eq!(until_due(&mut first, 1).await, grown);
         assert!(first.try_create_snapshot_builder(false).await.is_none());
         assert!(first.try_create_snapshot_builder(true).await.is_some());
         let mut again = machine(&store);
-        let grown = again.keeper.bytes().div_ceil(ENTRY_BYTES);
+        let grown = again.snapshots.bytes().div_ceil(ENTRY_OVERHEAD_BYTES);
         assert_eq!(until_due(&mut again, 101).await, grown, "after a restart");
-        let many = Since {
-            entries: ENTRIES,
+        let many = LogGrowth {
+            entries: MAX_ENTRIES_BETWEEN_SNAPSHOTS,
             bytes: 0,
         };
-        assert!(many.due(u64::MAX), "however large the last one is");
+        assert!(many.is_snapshot_due(u64::MAX), "however large the last one is");
     }
 }

@@ -1,9 +1,9 @@
-//! A manager's store, which is the log and the newest snapshot in one folder: its location and its encryption
-//! keys.
+//! A manager's store: the directory that holds the log and the latest snapshot, and its encryption keys.
 //!
-//! A replica runs over it ([`crate::Replica::start`]). When a quorum is lost for good, or all managers are, nobody can
-//! commit anything any more. What comes after is a store of a higher cluster epoch that begins with a state as if it had
-//! always been its snapshot: one voter, nothing before it. Nothing here decides what that state is. Calls block.
+//! A replica runs on top of a store ([`crate::Replica::start`]). If the quorum or all managers are
+//! permanently lost, nothing can be committed. Recovery then creates a store with a higher cluster epoch,
+//! which has a given state as its initial snapshot, one voter, and no earlier entries. The caller chooses
+//! that state. All functions block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,43 +13,43 @@ use std::sync::Arc;
 use bulkhead_proto::limits;
 use openraft::EntryPayload;
 
-use crate::encryption::Sealing;
+use crate::encryption::FrameCipher;
 use crate::file_system::FileSystem;
-use crate::log_store::{LogStore, OpenError, Options, READ_BYTES};
+use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError, Options};
 use crate::seam::Entropy;
-use crate::state::{FatalApply, State};
+use crate::state::{FatalApplyError, State};
 use crate::state_machine::SnapshotMeta;
 use crate::{Member, Membership, StoredMembership, log_id};
 
-/// Where a store is, and under what it is sealed.
+/// The location and encryption keys of a store.
 #[derive(Debug, Clone)]
 pub struct Store {
     /// The file system.
     pub fs: Arc<dyn FileSystem>,
-    /// The folder of log and snapshot.
-    pub folder: PathBuf,
-    /// Under which both are sealed.
-    pub sealing: Sealing,
-    /// For nonces, and the seed of election timeouts.
+    /// The directory of the log and the snapshot.
+    pub directory: PathBuf,
+    /// The encryption context of the log and the snapshot.
+    pub sealing: FrameCipher,
+    /// Entropy source for nonces and for the seed of election timeouts.
     pub entropy: Arc<dyn Entropy>,
-    /// How the log uses its disk.
+    /// Disk options of the log.
     pub log: Options,
 }
 
-/// What a store holds.
+/// The contents of a store, read offline.
 #[derive(Debug, Clone)]
-pub struct Held {
+pub struct StoreContents {
     /// The state after the last entry of the log.
     pub state: State,
-    /// The last entry that this member knew to be committed. Those after it may have been, and acknowledged: only a
-    /// leader that is gone knew.
+    /// The last index that this member knew to be committed. Later entries may also have been committed and
+    /// acknowledged; only the lost leader knew.
     pub committed: Option<u64>,
 }
 
-/// Why a store is not read or made.
+/// An error from reading or creating a store without a running replica.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// The log does not open.
+    /// The log cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The snapshot cannot be read or written.
@@ -61,28 +61,28 @@ pub enum OfflineError {
     /// An entry is missing between snapshot and log.
     #[error("entry {0} is neither in the snapshot nor in the log")]
     Gap(u64),
-    /// An entry of a newer program.
+    /// An entry was written by a newer version.
     #[error("an entry of the log cannot be applied")]
-    Apply(#[from] FatalApply),
-    /// The folder holds a log already.
-    #[error("there is a log in {} already", .0.display())]
+    Apply(#[from] FatalApplyError),
+    /// The directory already contains a log.
+    #[error("{} already contains a log", .0.display())]
     Occupied(PathBuf),
 }
 
 impl Store {
-    /// Makes an empty store, unless there is one.
+    /// Creates an empty store, unless one exists.
     ///
     /// # Errors
-    /// [`OpenError`].
-    pub fn make(&self) -> Result<(), OpenError> {
+    /// See [`OpenError`].
+    pub fn create(&self) -> Result<(), OpenError> {
         LogStore::open(self).map(drop)
     }
 
-    /// Reads all that the store holds: the snapshot, and every entry of the log, known to be committed or not.
+    /// Loads the snapshot and applies every entry of the log, whether or not it is known to be committed.
     ///
     /// # Errors
-    /// [`OfflineError`]; the store is as it was.
-    pub fn read(&self) -> Result<Held, OfflineError> {
+    /// See [`OfflineError`]. The store is left unchanged.
+    pub fn read(&self) -> Result<StoreContents, OfflineError> {
         let log = LogStore::open(self)?;
         let snapshot = self.load_snapshot().map_err(OfflineError::Snapshot)?;
         let (mut next, mut state) = match snapshot {
@@ -90,7 +90,9 @@ impl Store {
             None => (0, State::default()),
         };
         loop {
-            let entries = log.read(next, u64::MAX, READ_BYTES).map_err(OfflineError::Log)?;
+            let entries = log
+                .read(next, u64::MAX, MAX_READ_BYTES)
+                .map_err(OfflineError::Log)?;
             if entries.is_empty() {
                 break;
             }
@@ -106,26 +108,27 @@ impl Store {
                 next = index + 1;
             }
         }
-        Ok(Held {
+        Ok(StoreContents {
             state,
-            committed: log.now().committed.map(|id| id.index),
+            committed: log.checkpoint().committed.map(|id| id.index),
         })
     }
 
-    /// Makes a store in an empty folder that begins with a state, and whose only voter is its own member.
+    /// Creates a store in an empty directory, with `state` as its initial snapshot and its own member as the
+    /// only voter.
     ///
     /// # Errors
-    /// [`OfflineError`]; what was begun stays, and nobody knows of it.
-    pub fn plant(&self, state: &State, me: Member) -> Result<(), OfflineError> {
+    /// See [`OfflineError`]. A partially created store may remain, but nothing refers to it.
+    pub fn create_from_state(&self, state: &State, me: Member) -> Result<(), OfflineError> {
         let log = LogStore::open(self)?;
-        if log.now().last.is_some() {
-            return Err(OfflineError::Occupied(self.folder.clone()));
+        if log.checkpoint().last.is_some() {
+            return Err(OfflineError::Occupied(self.directory.clone()));
         }
         let member = self.sealing.member;
         let membership = Membership::new(vec![BTreeSet::from([member])], BTreeMap::from([(member, me)]))
             .expect("its only voter has a node");
-        // No term has passed in this epoch. That entries of the old one had higher terms is of no matter: none of them
-        // is ever held against one of these.
+        // Terms restart at 0 in the new epoch. The old epoch's higher terms do not matter, because entries of
+        // different epochs are never compared.
         let last = log_id(0, state.index());
         let meta = SnapshotMeta {
             last_log_id: Some(last),
@@ -135,18 +138,19 @@ impl Store {
         Ok(())
     }
 
-    /// Removes a file of the folder, if it is there.
+    /// Removes a file from the store's directory, if it exists.
     pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
-        match self.fs.unlink(&self.folder.join(name)) {
+        match self.fs.unlink(&self.directory.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Whether the disk's reserve is untouched. One that cannot be asked is treated as one with room: the log itself will say.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Returns whether free disk space is at least the reserve. If the query fails, returns `true`: a log
+    /// write will report any real problem.
+    pub(crate) fn has_disk_space(&self) -> bool {
         self.fs
-            .free_bytes(&self.folder)
+            .free_bytes(&self.directory)
             .map_or(true, |free| free >= limits::DISK_RESERVE_BYTES)
     }
 }

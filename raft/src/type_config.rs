@@ -1,5 +1,5 @@
-//! The types that consensus is instantiated with. A log entry is opaque bytes here: relays and the log store never
-//! look inside, so an entry's encoding is the proposer's, on every replica.
+//! The type parameters for openraft. A log entry is opaque bytes here: relays and the log store never decode
+//! it, so every replica stores the proposer's encoding.
 
 use std::fmt;
 
@@ -10,10 +10,11 @@ use openraft::impls::leader_id_std;
 use crate::runtime::Runtime;
 
 openraft::declare_raft_types!(
-    /// Consensus as this cluster runs it: one leader in a term, entries as bytes, our own runtime.
+    /// openraft's configuration for this cluster: one leader per term, entries as bytes, and a custom
+    /// runtime.
     pub TypeConfig:
         D = Command,
-        R = Answer,
+        R = ApplyResponse,
         NodeId = u64,
         Node = Member,
         Term = u64,
@@ -32,12 +33,12 @@ pub type Membership = openraft::Membership<u64, Member>;
 /// A membership and the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 
-/// The id of an entry.
+/// Returns the log id with this term and index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)
 }
 
-/// The encoded bytes of one `wire::Transaction`. They may hold sealed secrets, so they do not print.
+/// An encoded `wire::Transaction`. It may contain encrypted secrets, so only its length is printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(pub Bytes);
 
@@ -53,11 +54,11 @@ impl fmt::Display for Command {
     }
 }
 
-/// What applying an entry answered. An entry without a transaction answers its index and no rejection.
+/// The outcome of applying an entry. For an entry without a transaction, this is its index and no rejection.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer(pub Outcome);
+pub struct ApplyResponse(pub Outcome);
 
-/// How a Raft member is reached: its node (whose certificate it must show) and its address.
+/// A Raft member's node, whose certificate it must present, and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The manager node, as 16 id bytes.

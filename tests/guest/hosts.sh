@@ -284,8 +284,8 @@ phase_bad_input() {
     wait_for "the node is ready" nodes_are_ready 1
     pass "init starts a stopped manager"
 
-    token=$(on server1 bulkhead cluster ticket create --role manager --uses 2 --quiet)
-    expired_token=$(on server1 bulkhead cluster ticket create --role manager --ttl 1s --quiet)
+    token=$(on server1 bulkhead cluster join-token create --role manager --uses 2 --quiet)
+    expired_token=$(on server1 bulkhead cluster join-token create --role manager --ttl 1s --quiet)
     expect_error server2 BH-E0080 "bulkhead join ${token:0:60}"
     sleep 2
     expect_error server2 BH-E0082 "bulkhead join $expired_token"

@@ -13,11 +13,11 @@ cd "$repository"
 # The CPU is emulated, so --quick selects the tests that depend most on the kernel version and on cgroup v2.
 QUICK_TESTS=(
     "kernel"
-    "sandbox the_first_instruction every_dangerous_system_call secrets_are_files a_memory_hog a_task_calls"
-    "exec it_ends_with_its_listener"
-    "volumes a_new_volume_begins"
+    "sandbox task_starts_with_exactly dangerous_system_calls secrets_are_read_only memory_hog_and task_connects_only"
+    "exec exec_stops_on_disconnect"
+    "volumes new_volume_is_initialized"
     "start three_capabilities"
-    "restart a_task_survives"
+    "restart task_survives_launcher_crash"
 )
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.
 GUEST_TIMEOUT_SECONDS=3600
@@ -54,7 +54,7 @@ cargo build --locked --workspace "${targets[@]}" --message-format json-render-di
 # The tests contain absolute paths, so each file has the same path in the guest as on the host.
 create_initramfs_tree "$root"
 mkdir -p "$root/suites" "$root$repository/worker/launcher"
-install -D tests/as-plain-user.sh "$root$repository/tests/as-plain-user.sh"
+install -D tests/as-non-root.sh "$root$repository/tests/as-non-root.sh"
 while read -r binary; do
     install -D -s "$binary" "$root$binary"
     name=$(basename "$binary")

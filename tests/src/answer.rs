@@ -1,4 +1,4 @@
-//! What a program printed and how it ended.
+//! The captured output and exit code of a command.
 
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -6,29 +6,30 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// What a program printed and how it ended.
+/// The captured output and exit code of a command.
 #[derive(Debug)]
-pub struct Answer {
-    /// What was run, for messages.
+pub struct CommandOutput {
+    /// The command line, for failure messages.
     pub line: String,
-    /// The exit code; 128 and the signal where one ended it.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
-    /// What it printed.
+    /// Standard output.
     pub out: String,
-    /// What it printed beside that.
+    /// Standard error.
     pub err: String,
 }
 
-impl Answer {
-    /// Runs a program to its end, with this as its input.
-    pub fn of(command: &mut Command, input: &[u8]) -> Self {
-        Self::started(command, input, |_| {})
+impl CommandOutput {
+    /// Runs a command to completion with `input` on its standard input.
+    pub fn run(command: &mut Command, input: &[u8]) -> Self {
+        Self::run_with_cleanup(command, input, |_| {})
     }
 
-    /// As [`Answer::of`]; once it ended, but before its output did, `after` is told its process id.
+    /// Like [`CommandOutput::run`], but calls `after` with the process ID once the process has exited and
+    /// before its output is collected.
     ///
-    /// What it left running may hold its output open for ever.
-    pub fn started(command: &mut Command, input: &[u8], after: impl FnOnce(u32)) -> Self {
+    /// Children that it left running could otherwise hold the output pipes open forever.
+    pub fn run_with_cleanup(command: &mut Command, input: &[u8], after: impl FnOnce(u32)) -> Self {
         let line = format!("{command:?}");
         let mut child = command
             .stdin(Stdio::piped())
@@ -40,7 +41,7 @@ impl Answer {
         let (out, err) = (child.stdout.take(), child.stderr.take());
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                // One that ends without reading it all says why by its exit code.
+                // If the process exits without reading all input, its exit code explains why.
                 let _ = stdin.write_all(input);
             });
             let out = scope.spawn(|| text_of(out));
@@ -58,37 +59,38 @@ impl Answer {
         })
     }
 
-    /// Everything, for messages.
-    pub fn whole(&self) -> String {
+    /// Formats the command line, exit code and output for failure messages.
+    pub fn describe(&self) -> String {
         format!("{}\nexit code {}\n{}{}", self.line, self.code, self.out, self.err)
     }
 
-    /// What it printed, without the last line's end; it must have succeeded.
+    /// Asserts success, and returns standard output without trailing whitespace.
     pub fn success(self) -> String {
-        assert_eq!(self.code, 0, "{}", self.whole());
+        assert_eq!(self.code, 0, "{}", self.describe());
         self.out.trim_end().to_owned()
     }
 
-    /// The JSON that it printed; it must have succeeded.
+    /// Asserts success, and parses standard output as JSON.
     pub fn json(self) -> Value {
         let line = self.line.clone();
         let text = self.success();
         serde_json::from_str(&text).unwrap_or_else(|e| panic!("{line}: {e}\n{text}"))
     }
 
-    /// It must have been refused so; the refusal says where, why and what next.
-    pub fn refused(self, exit: i32, code: &str) -> Self {
-        assert_eq!(self.code, exit, "{}", self.whole());
+    /// Asserts that the command failed with this exit code and error code, and that the error has `where:`,
+    /// `why:` and `help:` lines.
+    pub fn assert_error(self, exit: i32, code: &str) -> Self {
+        assert_eq!(self.code, exit, "{}", self.describe());
         for part in [&format!("error[{code}]"), "where:", "why:", "help:"] {
-            assert!(self.err.contains(part), "no '{part}' in {}", self.whole());
+            assert!(self.err.contains(part), "no '{part}' in {}", self.describe());
         }
         self
     }
 
-    /// It must say this somewhere.
-    pub fn says(self, text: &str) -> Self {
+    /// Asserts that standard output or standard error contains `text`.
+    pub fn assert_contains(self, text: &str) -> Self {
         let everything = format!("{}{}", self.out, self.err);
-        assert!(everything.contains(text), "no '{text}' in {}", self.whole());
+        assert!(everything.contains(text), "no '{text}' in {}", self.describe());
         self
     }
 }

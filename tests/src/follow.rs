@@ -1,28 +1,28 @@
-//! A command that goes on printing, until it was seen to print what is waited for.
+//! Follows the output of a long-running command.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::wait::PATIENCE;
+use crate::wait::DEFAULT_TIMEOUT;
 
-/// A command whose lines are read as they come; it is killed with the value.
+/// A running command whose output is read line by line. Dropping it kills the command.
 #[derive(Debug)]
-pub struct Follow {
+pub struct OutputFollower {
     child: Child,
     lines: Receiver<String>,
     seen: Vec<String>,
 }
 
-impl Follow {
-    /// Starts it.
+impl OutputFollower {
+    /// Starts the command.
     pub fn start(command: &mut Command) -> Self {
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("it starts");
+            .expect("start the command");
         let out = BufReader::new(child.stdout.take().expect("piped"));
         let (sender, lines) = channel();
         std::thread::spawn(move || {
@@ -39,34 +39,34 @@ impl Follow {
         }
     }
 
-    /// Whether a line that was not seen yet says this.
+    /// Returns whether an unread line contains `words`.
     pub fn saw(&mut self, words: &str) -> bool {
         self.lines.try_iter().any(|line| line.contains(words))
     }
 
-    /// Waits for a line that says this.
-    pub fn until(&mut self, words: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits for a line that contains `words`.
+    pub fn wait_for_line(&mut self, words: &str) -> String {
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left.max(Duration::from_millis(1))) {
                 Ok(line) if line.contains(words) => return line,
                 Ok(line) => self.seen.push(line),
-                Err(_) => panic!("no line says '{words}': {:#?}", self.seen),
+                Err(_) => panic!("no line contains '{words}': {:#?}", self.seen),
             }
         }
     }
 
-    /// Ends it, and gives the lines that it had printed by then and that were not looked at.
-    pub fn end(&mut self) -> Vec<String> {
-        let _ = self.child.kill(); // it may have ended by itself
+    /// Kills the command and returns its unread lines.
+    pub fn finish(&mut self) -> Vec<String> {
+        let _ = self.child.kill(); // it may have exited already
         self.lines.iter().collect()
     }
 }
 
-impl Drop for Follow {
+impl Drop for OutputFollower {
     fn drop(&mut self) {
-        // It may have ended by itself; it is waited for in any case.
+        // The process may have exited already. Reap it in any case.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

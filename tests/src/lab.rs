@@ -1,4 +1,4 @@
-//! A cluster of real programs, made and removed by `bulkhead dev`.
+//! A real test cluster, created and removed with `bulkhead dev`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -9,26 +9,29 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::answer::Answer;
-use crate::left::{self, Leftovers};
-use crate::place::Place;
+use crate::answer::CommandOutput;
+use crate::left::{self, LeakCheck};
+use crate::place::TestSlot;
 use crate::wait::eventually;
 
-/// One answer of a task's web server.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Whom `as-plain-user.sh` makes.
-const PLAIN_USER: u32 = 77_300;
-/// Lines of each log that a failed test shows.
+/// The read timeout for a task's web server.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The user ID that `as-non-root.sh` creates.
+const NON_ROOT_UID: u32 = 77_300;
+/// The number of lines of each log that a failed test prints.
 const LOG_LINES: usize = 25;
 
-/// The folder of the programs, which `make test` builds before the tests run; `BULKHEAD_BIN` names another.
-pub fn programs() -> PathBuf {
-    let folder = std::env::var_os("BULKHEAD_BIN")
+/// Returns the directory of the binaries, which `make test` builds first. `BULKHEAD_BIN` overrides it.
+pub fn bin_dir() -> PathBuf {
+    let directory = std::env::var_os("BULKHEAD_BIN")
         .map(PathBuf::from)
         .unwrap_or_else(|| {
             // target/TRIPLE/debug/deps/test-program
             let test = std::env::current_exe().expect("a test has a path");
-            test.ancestors().nth(2).expect("two folders up").to_owned()
+            test.ancestors()
+                .nth(2)
+                .expect("the test binary is two directories down")
+                .to_owned()
         });
     for name in [
         "bulkhead",
@@ -39,33 +42,34 @@ pub fn programs() -> PathBuf {
         "bulkhead-probe",
     ] {
         let hint = "run: cargo build --workspace --bins";
-        assert!(folder.join(name).exists(), "{name} is not built; {hint}");
+        assert!(directory.join(name).exists(), "{name} is not built; {hint}");
     }
-    folder
+    directory
 }
 
-/// A running cluster; dropping it ends it, and fails if anything of it is left.
+/// A running test cluster. Dropping it stops the cluster and fails the test if anything leaked.
 #[derive(Debug)]
-pub struct Lab {
-    place: Place,
-    /// Whether everything is done by a plain user.
-    plain: bool,
+pub struct TestCluster {
+    slot: TestSlot,
+    /// Whether all commands run as a non-root user.
+    rootless: bool,
 }
 
-impl Lab {
-    /// Makes a cluster and waits until its nodes are ready.
+impl TestCluster {
+    /// Creates a cluster and waits until its nodes are ready.
     pub fn up(managers: u8, workers: u8) -> Self {
-        Self::nothing_yet().with(managers, workers)
+        Self::empty().with(managers, workers)
     }
 
-    /// The same of a user who is not root, and has the user ids that a distribution gives to each.
-    pub fn of_plain_user(managers: u8, workers: u8) -> Self {
-        let mut lab = Self::nothing_yet();
-        lab.plain = true;
-        std::os::unix::fs::chown(lab.folder(), Some(PLAIN_USER), Some(PLAIN_USER)).expect("root may");
-        // As homes are: nobody else passes, the worker's user neither.
+    /// Like [`TestCluster::up`], but as a non-root user with the usual range of subordinate user IDs.
+    pub fn up_rootless(managers: u8, workers: u8) -> Self {
+        let mut lab = Self::empty();
+        lab.rootless = true;
+        std::os::unix::fs::chown(lab.directory(), Some(NON_ROOT_UID), Some(NON_ROOT_UID))
+            .expect("root can change the owner");
+        // Like a home directory: no other user can enter it, including the worker's.
         let closed = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        std::fs::set_permissions(lab.folder(), closed).expect("root may");
+        std::fs::set_permissions(lab.directory(), closed).expect("root can change the mode");
         lab.with(managers, workers)
     }
 
@@ -77,14 +81,14 @@ impl Lab {
             let count = ready.lines().count();
             (count == usize::from(workers))
                 .then_some(())
-                .ok_or(format!("{count} are"))
+                .ok_or(format!("{count} are ready"))
         });
         lab
     }
 
-    /// As [`Lab::up`], with manager programs that wait to be promoted.
+    /// Like [`TestCluster::up`], with additional standby managers.
     pub fn with_standbys(managers: u8, workers: u8, standbys: u8) -> Self {
-        let lab = Self::nothing_yet();
+        let lab = Self::empty();
         lab.ok(&format!(
             "dev up --managers {managers} --workers {workers} --standbys {standbys}"
         ));
@@ -92,131 +96,134 @@ impl Lab {
         lab
     }
 
-    /// A place for a cluster that is not made yet.
-    pub fn nothing_yet() -> Self {
-        let place = Place::take();
-        Self { place, plain: false }
+    /// Reserves a directory and a network without creating a cluster.
+    pub fn empty() -> Self {
+        let place = TestSlot::acquire();
+        Self {
+            slot: place,
+            rootless: false,
+        }
     }
 
-    /// A folder for whatever a test needs; other users may pass it.
-    pub fn folder(&self) -> &Path {
-        self.place.folder()
+    /// Returns the test's scratch directory, which other users can traverse.
+    pub fn directory(&self) -> &Path {
+        self.slot.directory()
     }
 
-    /// The folder of the local cluster.
+    /// Returns the local cluster's directory.
     pub fn dev(&self) -> PathBuf {
-        self.folder().join("dev")
+        self.directory().join("dev")
     }
 
-    /// Three numbers of the cluster's loopback network.
+    /// Returns the first three octets of the cluster's loopback network.
     pub fn network(&self) -> &str {
-        self.place.network()
+        self.slot.network()
     }
 
-    /// A program of this build, in the environment of this cluster's operator.
-    pub fn program(&self, name: &str) -> Command {
-        let programs = programs();
+    /// Returns a command for a binary of this build, in the environment of the cluster's operator.
+    pub fn binary(&self, name: &str) -> Command {
+        let programs = bin_dir();
         let path = std::env::var("PATH").unwrap_or_default();
         let program = programs.join(name);
-        let mut command = match self.plain {
+        let mut command = match self.rootless {
             false => Command::new(program),
             true => {
-                let mut command =
-                    Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("as-plain-user.sh"));
+                let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("as-non-root.sh"));
                 command.arg(program);
                 command
             }
         };
         command
-            .current_dir(self.folder())
+            .current_dir(self.directory())
             .env_clear()
             .env("PATH", format!("{}:{path}", programs.display()))
-            .env("HOME", self.folder())
-            .env("XDG_CONFIG_HOME", self.folder().join("config"))
+            .env("HOME", self.directory())
+            .env("XDG_CONFIG_HOME", self.directory().join("config"))
             .env("BULKHEAD_DEV_DIR", self.dev())
             .env("BULKHEAD_DEV_FAST_FAILOVER", "1")
             .env("BULKHEAD_DEV_SUBNET", self.network());
         command
     }
 
-    /// `bulkhead` with these words.
+    /// Returns a `bulkhead` command with these arguments.
     pub fn command(&self, line: &str) -> Command {
-        let mut command = self.program("bulkhead");
+        let mut command = self.binary("bulkhead");
         command.args(line.split_whitespace());
         command
     }
 
-    /// Runs `bulkhead` with these words.
-    pub fn run(&self, line: &str) -> Answer {
-        self.feed(line, b"")
+    /// Runs `bulkhead` with these arguments.
+    pub fn run(&self, line: &str) -> CommandOutput {
+        self.run_with_input(line, b"")
     }
 
-    /// Runs `bulkhead` with these words and this input.
-    pub fn feed(&self, line: &str, input: &[u8]) -> Answer {
-        Answer::of(&mut self.command(line), input)
+    /// Runs `bulkhead` with these arguments and this standard input.
+    pub fn run_with_input(&self, line: &str, input: &[u8]) -> CommandOutput {
+        CommandOutput::run(&mut self.command(line), input)
     }
 
-    /// What `bulkhead` prints; it must succeed.
+    /// Runs `bulkhead`, asserts success and returns its output.
     pub fn ok(&self, line: &str) -> String {
         self.run(line).success()
     }
 
-    /// What `bulkhead` prints as JSON; it must succeed.
+    /// Runs `bulkhead`, asserts success and returns its JSON output.
     pub fn json(&self, line: &str) -> Value {
-        self.feed(&format!("--format json {line}"), b"").json()
+        self.run_with_input(&format!("--format json {line}"), b"").json()
     }
 
-    /// The lines that `bulkhead` prints as JSON; it must succeed.
+    /// Runs `bulkhead`, asserts success and returns its output as a JSON array.
     pub fn list(&self, line: &str) -> Vec<Value> {
         match self.json(line) {
             Value::Array(all) => all,
-            other => panic!("{line}: no list: {other}"),
+            other => panic!("{line}: not an array: {other}"),
         }
     }
 
     /// Stores the probe as an image.
     pub fn pack(&self, tag: &str) {
-        let probe = programs().join("bulkhead-probe");
+        let probe = bin_dir().join("bulkhead-probe");
         let probe = probe.display();
         self.ok(&format!(
             "image pack {probe} -t {tag} --entrypoint /bin/bulkhead-probe --entrypoint serve"
         ));
     }
 
-    /// Stores a secret.
+    /// Creates a secret.
     pub fn secret(&self, name: &str, value: &[u8]) {
-        self.feed(&format!("secret create {name} -"), value).success();
+        self.run_with_input(&format!("secret create {name} -"), value)
+            .success();
     }
 
-    /// The tasks of a service that run now.
+    /// Returns the running tasks of a service.
     pub fn running(&self, service: &str) -> Vec<Value> {
         self.list(&format!("service ps {service} --filter state=running"))
     }
 
-    /// Waits until so many tasks of a service run, and returns them.
+    /// Waits until a service has `count` running tasks, and returns them.
     pub fn until_running(&self, service: &str, count: usize) -> Vec<Value> {
         eventually(&format!("{count} tasks of {service} run"), || {
             let tasks = self.running(service);
             match tasks.len() == count {
                 true => Ok(tasks),
-                false => Err(self.run(&format!("service ps {service}")).whole()),
+                false => Err(self.run(&format!("service ps {service}")).describe()),
             }
         })
     }
 
-    /// The task and its host's process id, of each task of a service that runs.
+    /// Returns the host PID of each running task of a service, by task ID.
     pub fn pids(&self, service: &str) -> BTreeMap<String, u64> {
         let tasks = self.running(service);
         let pid = |task: &Value| task["pid"].as_u64().expect("a running task has a process");
         tasks.iter().map(|task| (text(task, "id"), pid(task))).collect()
     }
 
-    /// The loopback address of a node.
+    /// Returns a node's loopback address.
     pub fn address(&self, node: &str) -> String {
         text(&self.status(node), "address")
     }
 
-    /// What `dev status` says of a node.
+    /// Returns a node's entry in `dev status`.
     pub fn status(&self, node: &str) -> Value {
         let nodes = self.list(&format!("dev status --filter name={node}"));
         nodes.into_iter().next().expect("a node of this name")
@@ -240,7 +247,7 @@ impl Lab {
         }
     }
 
-    /// The names of all nodes.
+    /// Returns the names of all nodes.
     pub fn nodes(&self) -> Vec<String> {
         self.list("dev status")
             .iter()
@@ -248,7 +255,7 @@ impl Lab {
             .collect()
     }
 
-    /// The process of a node's program.
+    /// Waits until a node runs the binary `program`, and returns its PID.
     pub fn pid(&self, node: &str, program: &str) -> i32 {
         eventually(&format!("{program} of {node} runs"), || {
             let status = self.status(node);
@@ -261,24 +268,24 @@ impl Lab {
         })
     }
 
-    /// The manager that leads.
+    /// Waits for a leader and returns its name.
     pub fn leader(&self) -> String {
         eventually("a manager leads", || {
             let nodes = self.list("dev status --filter leader=true");
             nodes
                 .first()
                 .map(|node| text(node, "name"))
-                .ok_or("none does".into())
+                .ok_or("no leader".into())
         })
     }
 
-    /// All that a node's programs logged.
+    /// Returns a node's log.
     pub fn log(&self, node: &str) -> String {
         let path = self.dev().join(node).join("log");
         std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
     }
 
-    /// Waits until a node's log says this.
+    /// Waits until a node's log contains `words`.
     pub fn until_logged(&self, node: &str, words: &str) {
         eventually(&format!("{node} logs '{words}'"), || {
             let log = self.log(node);
@@ -286,12 +293,12 @@ impl Lab {
         });
     }
 
-    /// The data folder of a node's program.
+    /// Returns a node's data directory.
     pub fn data(&self, node: &str) -> PathBuf {
         self.dev().join(node).join("data")
     }
 
-    /// The local socket of a node's program.
+    /// Returns the path of a node's local socket.
     pub fn socket(&self, node: &str) -> PathBuf {
         match node.starts_with("manager") || node.starts_with("standby") {
             true => self.data(node).join("manager.sock"),
@@ -299,17 +306,17 @@ impl Lab {
         }
     }
 
-    /// Every process of the cluster: those whose control group lies below the cluster's.
+    /// Returns all processes in the cluster's cgroup and its descendants.
     pub fn processes(&self) -> BTreeSet<i32> {
         left::members(&self.dev())
     }
 
-    /// What the published port of a node answers; a reason if it does not.
+    /// Sends a GET request to a node's published port. Returns the body, or a description of the failure.
     pub fn get(&self, node: &str, port: u16, path: &str) -> Result<String, String> {
         self.request("GET", node, port, path)
     }
 
-    /// The same with another method.
+    /// Like [`TestCluster::get`], with any method.
     pub fn request(&self, method: &str, node: &str, port: u16, path: &str) -> Result<String, String> {
         request(method, &format!("{}:{port}", self.address(node)), path)
     }
@@ -328,53 +335,53 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         if failed {
             eprintln!("{}", self.logs());
         }
-        let leftovers = Leftovers::expected(&self.dev());
+        let leftovers = LeakCheck::record(&self.dev());
         if self.dev().exists() {
             let down = self.run("dev down");
             if down.code != 0 {
-                eprintln!("{}", down.whole());
+                eprintln!("{}", down.describe());
             }
         }
-        let left = leftovers.found(self.folder());
+        let left = leftovers.leaks(self.directory());
         // A second panic would hide the first.
         match failed {
-            true if !left.is_empty() => eprintln!("and this is left: {left:#?}"),
+            true if !left.is_empty() => eprintln!("leaked resources: {left:#?}"),
             true => {}
-            false => assert!(left.is_empty(), "this is left: {left:#?}"),
+            false => assert!(left.is_empty(), "leaked resources: {left:#?}"),
         }
     }
 }
 
-/// A field's text.
+/// Returns a string field of a JSON object.
 pub fn text(value: &Value, key: &str) -> String {
     let found = value[key].as_str();
     found
-        .unwrap_or_else(|| panic!("no text '{key}' in {value}"))
+        .unwrap_or_else(|| panic!("no string '{key}' in {value}"))
         .to_owned()
 }
 
-/// The body of an HTTP answer.
+/// Sends a GET request and returns the response body.
 pub fn get(address: &str, path: &str) -> Result<String, String> {
     request("GET", address, path)
 }
 
 fn request(method: &str, address: &str, path: &str) -> Result<String, String> {
-    let ask = || -> std::io::Result<String> {
+    let exchange = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     };
-    let answer = ask().map_err(|e| format!("{address}: {e}"))?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("a cut answer")?;
+    let response = exchange().map_err(|e| format!("{address}: {e}"))?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("truncated response")?;
     match head.starts_with("HTTP/1.1 200 ") {
         true => Ok(body.to_owned()),
         false => Err(head.to_owned()),
@@ -382,7 +389,7 @@ fn request(method: &str, address: &str, path: &str) -> Result<String, String> {
 }
 
 fn tail(log: &str) -> String {
-    // On a busy machine late signs of life are many lines, and say little.
+    // On a busy machine, warnings about late heartbeats drown out everything else.
     let lines: Vec<&str> = log.lines().filter(|line| !line.contains("heartbeat")).collect();
     lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
 }

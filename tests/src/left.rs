@@ -1,4 +1,4 @@
-//! What a cluster left behind: processes, mounts, control groups, claims of user ids, files.
+//! Detects resources that a cluster leaked: processes, mounts, cgroups, user ID claims and files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,42 +6,42 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_lab::claims_of;
 
-/// What must be gone when a cluster is.
+/// The resources that must be removed with a cluster.
 #[derive(Debug)]
-pub(crate) struct Leftovers {
+pub(crate) struct LeakCheck {
     groups: BTreeSet<PathBuf>,
 }
 
-impl Leftovers {
-    /// Writes down, while a cluster runs, what nobody could find afterwards.
-    pub(crate) fn expected(dev: &Path) -> Self {
+impl LeakCheck {
+    /// Records the cgroups of a running cluster, which could not be identified after its removal.
+    pub(crate) fn record(dev: &Path) -> Self {
         let groups = members(dev).into_iter().flat_map(groups_of).collect();
         Self { groups }
     }
 
-    /// Whatever is still there, in words.
-    pub(crate) fn found(&self, folder: &Path) -> Vec<String> {
-        let needle = folder.to_string_lossy().into_owned();
+    /// Returns a description of each leaked resource.
+    pub(crate) fn leaks(&self, directory: &Path) -> Vec<String> {
+        let needle = directory.to_string_lossy().into_owned();
         let mut found = processes_of(&needle);
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
         let mounts = mounts.lines().filter(|line| line.contains(&needle));
         found.extend(mounts.map(|line| format!("mount: {line}")));
         let groups = self.groups.iter().filter(|group| group.exists());
-        found.extend(groups.map(|group| format!("control group: {}", group.display())));
+        found.extend(groups.map(|group| format!("cgroup: {}", group.display())));
         found.extend(
-            claims_of(folder)
+            claims_of(directory)
                 .iter()
                 .map(|claim| format!("claim: {}", claim.display())),
         );
-        let dev = folder.join("dev");
-        found.extend(dev.exists().then(|| format!("folder: {}", dev.display())));
+        let dev = directory.join("dev");
+        found.extend(dev.exists().then(|| format!("directory: {}", dev.display())));
         found
     }
 }
 
-/// The processes of a local cluster: those below its control group.
+/// Returns the processes in a local cluster's cgroup and its descendants.
 pub(crate) fn members(dev: &Path) -> BTreeSet<i32> {
-    let cluster = fs::read(dev.join("cluster.json")).unwrap_or_default(); // there may be none
+    let cluster = fs::read(dev.join("cluster.json")).unwrap_or_default(); // the cluster may not exist
     let cluster: serde_json::Value = serde_json::from_slice(&cluster).unwrap_or_default();
     let mut found = BTreeSet::new();
     if let Some(group) = cluster["group"].as_str() {
@@ -60,7 +60,7 @@ fn collect(group: &Path, found: &mut BTreeSet<i32>) {
     }
 }
 
-/// The control groups that a process is in and that a launcher or `dev` made, in every hierarchy.
+/// Returns a process's cgroups that a launcher or `dev` created, in every hierarchy.
 fn groups_of(pid: i32) -> Vec<PathBuf> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let of_line = |line: &str| {
@@ -68,21 +68,22 @@ fn groups_of(pid: i32) -> Vec<PathBuf> {
         let (hierarchy, path) = (parts.next()?.trim_start_matches("name="), parts.next()?);
         let own = path.find("/bulkhead-")?;
         let end = path[own + 1..].find('/').map_or(path.len(), |at| own + 1 + at);
-        let place = |folder: &str| PathBuf::from(format!("/sys/fs/cgroup{folder}{}", &path[..end]));
-        let places = match hierarchy {
-            "" => vec![place("/unified"), place("")],
-            name => vec![place(&format!("/{name}"))],
+        let candidate = |directory: &str| PathBuf::from(format!("/sys/fs/cgroup{directory}{}", &path[..end]));
+        let candidates = match hierarchy {
+            "" => vec![candidate("/unified"), candidate("")],
+            name => vec![candidate(&format!("/{name}"))],
         };
-        places.into_iter().find(|place| place.exists())
+        candidates.into_iter().find(|candidate| candidate.exists())
     };
     text.lines().filter_map(of_line).collect()
 }
 
-/// Processes that name the folder in their arguments, or have something open in it, as supervisors of tasks do.
+/// Returns the processes that have the directory in their arguments or have a file open in it, as task
+/// supervisors do.
 fn processes_of(needle: &str) -> Vec<String> {
     let own = std::process::id().to_string();
     let named = |process: &Path| {
-        let line = fs::read(process.join("cmdline")).unwrap_or_default(); // it may have ended
+        let line = fs::read(process.join("cmdline")).unwrap_or_default(); // the process may have exited
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
         let mut files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
         let open = files.any(|file| {

@@ -1,10 +1,9 @@
-//! End-to-end tests with real programs: see `tests/`; `probe` is the workload that they run.
-//!
-//! What is here is what those tests share: a cluster of their own, waiting for a condition, looking for what is left.
+//! Shared helpers for the end-to-end tests in `tests/`: isolated test clusters, polling and leak detection.
+//! `probe` is the workload that the tests run.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests drive real programs: no simulation reads their clock or environment"
+    reason = "these tests drive real processes: no simulation controls their clock or environment"
 )]
 
 mod answer;
@@ -15,10 +14,10 @@ mod place;
 mod spawned;
 mod wait;
 
-pub use answer::Answer;
-pub use bulkhead_lab::scan::{Finding, Needles, files_below, memory_of};
-pub use follow::Follow;
-pub use lab::{Lab, get, programs, text};
-pub use place::{Place, installed, may_run};
-pub use spawned::Spawned;
-pub use wait::{PATIENCE, eventually, within};
+pub use answer::CommandOutput;
+pub use bulkhead_lab::scan::{Finding, Needles, search_files, search_memory};
+pub use follow::OutputFollower;
+pub use lab::{TestCluster, bin_dir, get, text};
+pub use place::{TestSlot, installed, may_run};
+pub use spawned::SpawnedManager;
+pub use wait::{DEFAULT_TIMEOUT, eventually, within};

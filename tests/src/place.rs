@@ -1,4 +1,5 @@
-//! A place of its own for each cluster: a folder, a network, and a turn on the machine.
+//! Isolates test clusters: each gets its own directory, its own network, and one of a limited number of
+//! slots.
 
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
@@ -12,81 +13,81 @@ use tempfile::TempDir;
 
 use crate::wait::within;
 
-/// A test that waits for its turn waits for whole other tests.
-const TURN: Duration = Duration::from_secs(600);
-/// Clusters at once, on however many processors.
-const MOST: usize = 8;
-/// The networks of turn N are 127.(140 + N).0 and up.
+/// Waiting for a slot means waiting for other tests to finish.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The limit on concurrent clusters, regardless of the number of CPUs.
+const MAX_CLUSTERS: usize = 8;
+/// Slot N uses the networks from 127.(140 + N).0 upward.
 const FIRST_NETWORK: u8 = 140;
 
-/// A folder and a network that no other test uses.
+/// A directory and a network that no other test uses.
 #[derive(Debug)]
-pub struct Place {
-    folder: TempDir,
+pub struct TestSlot {
+    directory: TempDir,
     network: String,
-    /// The name in the abstract namespace is the turn: the kernel gives it back, whatever becomes of this process.
-    _turn: UnixListener,
+    /// An abstract socket that acts as the slot's lock. The kernel releases it however this process exits.
+    _lock: UnixListener,
 }
 
-impl Place {
-    /// Waits for a turn: two clusters for each processor, since each waits more than half of the time for something to
-    /// run out or to start. Many more would only slow each other down.
-    pub fn take() -> Self {
-        let turns = (2 * available_parallelism().map_or(2, usize::from)).min(MOST);
-        let (number, turn) = within(TURN, "a turn", || {
-            let free = (0..turns).find_map(|number| Some((number, take_turn(number)?)));
-            free.ok_or_else(|| "all are taken by other tests".into())
+impl TestSlot {
+    /// Waits for a free slot. There are two per CPU, because a cluster spends more than half of its time
+    /// waiting for timeouts and startups. More would only slow each other down.
+    pub fn acquire() -> Self {
+        let slots = (2 * available_parallelism().map_or(2, usize::from)).min(MAX_CLUSTERS);
+        let (number, turn) = within(SLOT_TIMEOUT, "a free test slot", || {
+            let free = (0..slots).find_map(|number| Some((number, try_lock_slot(number)?)));
+            free.ok_or_else(|| "all slots are in use by other tests".into())
         });
         let second = FIRST_NETWORK + u8::try_from(number).expect("at most 8");
-        // A cluster that a killed test left may still listen.
+        // A cluster left by a killed test may still be listening.
         let network = (0..=u8::MAX)
             .map(|third| format!("127.{second}.{third}"))
             .find(|network| TcpListener::bind(format!("{network}.1:7443")).is_ok())
-            .expect("256 networks are not all in use");
-        let folder = tempfile::Builder::new()
+            .expect("one of 256 networks is free");
+        let directory = tempfile::Builder::new()
             .prefix("bh-")
             .tempdir()
-            .expect("a temporary folder");
-        // Every node's user must be able to reach what is its own in it.
+            .expect("create a temporary directory");
+        // Each node's user must be able to reach its own subdirectory.
         let open = std::fs::Permissions::from_mode(0o711);
-        std::fs::set_permissions(folder.path(), open).expect("its owner may");
+        std::fs::set_permissions(directory.path(), open).expect("the owner can change the mode");
         Self {
-            folder,
+            directory,
             network,
-            _turn: turn,
+            _lock: turn,
         }
     }
 
-    /// The folder, which other users may pass.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// Returns the directory, which other users can traverse.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// Three numbers of a loopback network.
+    /// Returns the first three octets of the loopback network.
     pub fn network(&self) -> &str {
         &self.network
     }
 }
 
-fn take_turn(number: usize) -> Option<UnixListener> {
+fn try_lock_slot(number: usize) -> Option<UnixListener> {
     let name = format!("bulkhead-test-turn-{number}");
     let address = SocketAddr::from_abstract_name(name).expect("a short name");
     UnixListener::bind_addr(&address).ok()
 }
 
-/// Whether tests of clusters can run here; says why not.
+/// Returns whether cluster tests can run, which requires root. Prints a skip message if not.
 pub fn may_run() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: it needs root");
+        eprintln!("skipped: requires root");
     }
     root
 }
 
-/// Whether a program is there that the test cannot do without; says so if not.
+/// Returns whether a required binary is in `PATH`. Prints a skip message if not.
 pub fn installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
+    let found = std::env::split_paths(&path).any(|directory| directory.join(program).is_file());
     if !found {
         eprintln!("skipped: '{program}' is not installed");
     }

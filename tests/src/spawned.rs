@@ -1,78 +1,78 @@
-//! A program that `dev` does not run: one that waits to join, or a second cluster's manager.
+//! A manager started outside `bulkhead dev`, either to join a cluster or to form a second one.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
-use crate::lab::Lab;
+use crate::lab::TestCluster;
 use crate::wait::eventually;
 
-/// A user that nothing else of these tests is.
+/// A user ID that nothing else in these tests uses.
 const USER: u32 = 0x6fff_ef00;
 
-/// A manager that was started by hand; it ends with the value.
+/// A manually started manager. Dropping it kills the process.
 #[derive(Debug)]
-pub struct Spawned {
+pub struct SpawnedManager {
     child: Mutex<Child>,
     data: PathBuf,
 }
 
-impl Spawned {
-    /// Starts a manager that waits on its local socket until it is told what to do.
-    pub fn manager(lab: &Lab, name: &str) -> Self {
-        let data = lab.folder().join(name);
-        std::fs::create_dir(&data).expect("a new folder");
-        std::os::unix::fs::chown(&data, Some(USER), Some(USER)).expect("root may");
-        let child = Mutex::new(begin(lab, &data));
+impl SpawnedManager {
+    /// Starts an uninitialized manager that waits for commands on its local socket.
+    pub fn manager(lab: &TestCluster, name: &str) -> Self {
+        let data = lab.directory().join(name);
+        std::fs::create_dir(&data).expect("create the data directory");
+        std::os::unix::fs::chown(&data, Some(USER), Some(USER)).expect("root can change the owner");
+        let child = Mutex::new(spawn_manager(lab, &data));
         let spawned = Self { child, data };
         spawned.until_listening();
         spawned
     }
 
-    /// Kills it, and starts it again in its folder.
-    pub fn restart(&self, lab: &Lab) {
-        let mut child = self.child.lock().expect("its own");
-        child.kill().expect("it runs");
+    /// Kills the manager and restarts it with the same data directory.
+    pub fn restart(&self, lab: &TestCluster) {
+        let mut child = self.child.lock().expect("the lock is not poisoned");
+        child.kill().expect("kill the manager");
         child.wait().expect("a child");
-        std::fs::remove_file(self.socket()).expect("it listened");
-        *child = begin(lab, &self.data);
+        std::fs::remove_file(self.socket()).expect("remove the old socket");
+        *child = spawn_manager(lab, &self.data);
         self.until_listening();
     }
 
     fn until_listening(&self) {
-        eventually("it waits on its socket", || {
+        eventually("the manager listens on its socket", || {
             self.socket().exists().then_some(()).ok_or_else(|| self.log())
         });
     }
 
-    /// Its local socket.
+    /// Returns the path of the local socket.
     pub fn socket(&self) -> PathBuf {
         self.data.join("manager.sock")
     }
 
-    /// All that it logged.
+    /// Returns the manager's log.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(log_of(&self.data)).expect("its log")
+        std::fs::read_to_string(log_of(&self.data)).expect("read the log")
     }
 }
 
-impl Drop for Spawned {
+impl Drop for SpawnedManager {
     fn drop(&mut self) {
-        // It may have ended by itself; it is waited for in any case.
+        // The process may have exited already. Reap it in any case.
         let Ok(child) = self.child.get_mut() else { return };
         let _ = child.kill();
         let _ = child.wait();
     }
 }
 
-fn begin(lab: &Lab, data: &Path) -> Child {
+fn spawn_manager(lab: &TestCluster, data: &Path) -> Child {
     let log = std::fs::File::options()
         .create(true)
         .append(true)
         .open(log_of(data))
-        .expect("a file of its own");
-    let mut command: Command = lab.program("bulkhead-manager");
+        .expect("open the log file");
+    let mut command: Command = lab.binary("bulkhead-manager");
     command
         .arg("--data")
         .arg(data)
@@ -82,7 +82,7 @@ fn begin(lab: &Lab, data: &Path) -> Child {
         .stdout(log.try_clone().expect("a descriptor"))
         .stderr(log)
         .spawn()
-        .expect("it starts")
+        .expect("start the manager")
 }
 
 fn log_of(data: &Path) -> PathBuf {

@@ -1,30 +1,30 @@
-//! Waiting for a condition: never for a time.
+//! Polls for a condition, so that tests need no fixed sleeps.
 
 use std::time::{Duration, Instant};
 
-/// Far longer than anything takes: programs are debug builds, and machines that test are busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-/// The pause between two questions grows with the time that has gone by: most of them start a program, which takes processor time.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+/// A generous timeout, because the binaries are debug builds and test machines are busy.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The poll interval grows with the elapsed time, because most checks start a process, which costs CPU time.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Asks until there is an answer, and fails with the last reason when [`PATIENCE`] is over.
-pub fn eventually<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T {
-    within(PATIENCE, what, ask)
+/// Polls `check` until it succeeds. Panics with the last error after [`DEFAULT_TIMEOUT`].
+pub fn eventually<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    within(DEFAULT_TIMEOUT, what, check)
 }
 
-/// As [`eventually`], with a time of its own.
-pub fn within<T>(patience: Duration, what: &str, mut ask: impl FnMut() -> Result<T, String>) -> T {
+/// Like [`eventually`], with a custom timeout.
+pub fn within<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
-        match ask() {
+        match check() {
             Ok(found) => return found,
             Err(reason) => assert!(
-                begun.elapsed() < patience,
+                begun.elapsed() < timeout,
                 "{what}: not within {} s: {reason}",
-                patience.as_secs()
+                timeout.as_secs()
             ),
         }
-        std::thread::sleep((begun.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+        std::thread::sleep((begun.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }

@@ -1,14 +1,15 @@
-//! The description of this node that managers show and schedule by. No decision about access depends on it.
+//! The description of this node, which managers display and use for scheduling. No authorization decision
+//! depends on it.
 
-use bulkhead_launcher::message::{NodeFacts, Offer, Resource};
+use bulkhead_launcher::message::{AllowedPath, HostInfo, Resource};
 use bulkhead_proto::wire;
 
-/// The highest command level that this program supports.
-const LEVEL: u32 = 1;
+/// The highest feature version that this worker supports.
+const FEATURE_VERSION: u32 = 1;
 
-/// The node as the launcher has found it.
-pub(crate) fn description(facts: &NodeFacts) -> wire::NodeDescription {
-    let has = |controller: &str| facts.controllers.iter().any(|it| it == controller);
+/// Builds the node's description from the facts that the launcher detected.
+pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
+    let has = |controller: &str| facts.controllers.iter().any(|name| name == controller);
     wire::NodeDescription {
         hostname: host_name(),
         architecture: std::env::consts::ARCH.into(),
@@ -17,43 +18,43 @@ pub(crate) fn description(facts: &NodeFacts) -> wire::NodeDescription {
         cpu_millis: facts.cpu_millis,
         memory_bytes: facts.memory_bytes,
         features: features(facts),
-        program_version: env!("CARGO_PKG_VERSION").into(),
-        level: LEVEL,
-        first_port: facts.first_port.into(),
+        binary_version: env!("CARGO_PKG_VERSION").into(),
+        feature_version: FEATURE_VERSION,
+        min_published_port: facts.first_port.into(),
         no_cpu_limit: !has("cpu"),
         no_memory_limit: !has("memory"),
         no_pids_limit: !has("pids"),
         no_volume_size: !facts.volume_sizes,
-        no_calls: !facts.calls,
-        offers: facts.offers.iter().map(offer).collect(),
-        offers_network: facts.offers_network,
+        no_mesh: !facts.calls,
+        allowed_paths: facts.offers.iter().map(allowlist_entry).collect(),
+        allows_host_network: facts.offers_network,
         sandbox_error: facts.sandbox_error.clone().unwrap_or_default(),
         resources: facts.resources.iter().map(resource).collect(),
         ..Default::default()
     }
 }
 
-fn offer(it: &Offer) -> wire::Offer {
-    wire::Offer {
-        path: it.path.clone(),
-        read_only: it.read_only,
+fn allowlist_entry(entry: &AllowedPath) -> wire::AllowedPath {
+    wire::AllowedPath {
+        path: entry.path.clone(),
+        read_only: entry.read_only,
     }
 }
 
-fn resource(it: &Resource) -> wire::GenericResource {
+fn resource(resource: &Resource) -> wire::GenericResource {
     wire::GenericResource {
-        name: it.name.clone(),
-        amount: it.amount,
+        name: resource.name.clone(),
+        amount: resource.amount,
     }
 }
 
-/// The host's name, the wish for the node's own.
+/// Returns the host name, which is the default node name.
 pub(crate) fn host_name() -> String {
     let names = rustix::system::uname();
     names.nodename().to_string_lossy().into_owned()
 }
 
-fn features(facts: &NodeFacts) -> Vec<wire::Feature> {
+fn features(facts: &HostInfo) -> Vec<wire::Feature> {
     let feature = |name: &str, state: String| wire::Feature {
         name: name.into(),
         state,
@@ -79,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_absent_is_said() {
-        let facts = NodeFacts {
+    fn missing_features_are_reported() {
+        let facts = HostInfo {
             kernel: "6.1.0".into(),
             landlock_abi: 0,
             cgroup: "v2".into(),
@@ -92,10 +93,10 @@ mod tests {
             first_port: 1_024,
             volume_sizes: false,
             calls: false,
-            ..NodeFacts::default()
+            ..HostInfo::default()
         };
-        let said = description(&facts);
-        let shown: Vec<_> = said
+        let node = describe_node(&facts);
+        let shown: Vec<_> = node
             .features
             .iter()
             .map(|f| format!("{}={}", f.name, f.state))
@@ -111,10 +112,10 @@ mod tests {
             ]
         );
         assert_eq!(
-            (said.kernel.as_str(), said.cpu_millis, said.level),
+            (node.kernel.as_str(), node.cpu_millis, node.feature_version),
             ("6.1.0", 2_000, 1)
         );
-        assert!(said.no_cpu_limit && !said.no_memory_limit && !said.no_pids_limit);
-        assert_eq!((said.first_port, said.no_volume_size), (1_024, true));
+        assert!(node.no_cpu_limit && !node.no_memory_limit && !node.no_pids_limit);
+        assert_eq!((node.min_published_port, node.no_volume_size), (1_024, true));
     }
 }

@@ -1,13 +1,16 @@
-//! The worker's handle on an extra program that the launcher runs in a task: its streams and its status.
+//! The worker's handle on a process that the launcher executes in a running task: its streams and its exit
+//! status.
 
 use crate::agent::start::{or_default, task_spec};
 use crate::agent::{Assignment, Image, assignment};
 use crate::calls::table::Services;
-use crate::runtime::{Runtime, RuntimeError, register};
+use crate::runtime::{LauncherClient, RuntimeError, register};
 use anyhow::Context as _;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::exec::window_size;
-use bulkhead_launcher::message::{Copy, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, Window};
+use bulkhead_launcher::message::{
+    CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
+};
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::copy_files::Way;
 use rustix::termios::tcsetwinsize;
@@ -23,41 +26,42 @@ use tokio_util::sync::CancellationToken;
 use wire::exec_output::Message as Up;
 use zeroize::Zeroizing;
 
-/// Bytes of one part of what a program writes.
-const PART_BYTES: usize = 32 << 10;
-/// What a program left in its streams is there at once when it ended; what it started may hold them open for ever.
-const SILENCE: Duration = Duration::from_millis(500);
+/// Maximum size of one chunk of output, in bytes.
+const CHUNK_BYTES: usize = 32 << 10;
+/// How long to wait for more output after the process has exited. Buffered output is available immediately,
+/// but child processes may keep the streams open indefinitely.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the launcher is asked for: a program beside the task, as that was started but for this command, or files of a volume; with a pipe that
-/// has the key of that volume, where it has one.
+/// Converts an exec request into a launcher request: either a command in a task, run with the task's
+/// settings, or a copy from or to a volume. For an encrypted volume, also returns a pipe that holds its key.
 ///
 /// # Errors
-/// What the request lacks, or why its task is none.
-pub(crate) fn asked(request: wire::ExecRequest) -> anyhow::Result<(Request, Option<OwnedFd>)> {
+/// Fails if the request is incomplete or its task is invalid.
+pub(crate) fn launcher_request(request: wire::ExecRequest) -> anyhow::Result<(Request, Option<OwnedFd>)> {
     let command = request.command.context("the request has no command")?;
-    let copy = command.copy.and_then(|it| it.way).map(|way| match way {
-        Way::Out(path) => Copy::Out { path },
-        Way::In(path) => Copy::In { path },
-        Way::All(_) => Copy::All,
+    let copy = command.copy.and_then(|copy| copy.way).map(|way| match way {
+        Way::Out(path) => CopyOperation::Out { path },
+        Way::In(path) => CopyOperation::In { path },
+        Way::All(_) => CopyOperation::All,
     });
     if !request.volume_id.is_empty() {
-        let key = request.volume_key.map(once).transpose()?;
+        let key = request.volume_key.map(key_pipe).transpose()?;
         let request = Request::CopyVolume {
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            copy: copy.context("the request does not say in which direction to copy")?,
+            copy: copy.context("the request does not specify a copy direction")?,
         };
         return Ok((request, key));
     }
     let task = request.task.context("the request has no task")?;
     let image = request.image.context("the request has no image")?;
-    let mut program = beside(&task.try_into()?, &image.try_into()?).map_err(anyhow::Error::msg)?;
+    let mut program = exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(anyhow::Error::msg)?;
     if copy.is_none() {
         program.argv = command.command;
     }
     for entry in command.environment {
         let parts = entry.split_once('=');
-        let (name, value) = parts.context("the request has no value for a variable")?;
+        let (name, value) = parts.context("an environment variable in the request has no value")?;
         program.env.retain(|(known, _)| known != name);
         program.env.push((name.to_owned(), value.to_owned()));
     }
@@ -71,56 +75,56 @@ pub(crate) fn asked(request: wire::ExecRequest) -> anyhow::Result<(Request, Opti
     Ok((Request::Exec(Box::new(spec)), None))
 }
 
-/// A key that can be read once.
-fn once(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
+/// Returns the read end of a pipe that holds the key.
+fn key_pipe(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
     let value = Zeroizing::new(std::mem::take(&mut key.value));
-    let (far, mut near) = io::pipe()?;
-    near.write_all(&value)?; // an empty pipe has room for it
-    Ok(far.into())
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(&value)?; // the key fits in the pipe buffer
+    Ok(reader.into())
 }
 
-/// The task as it was started, for a program beside it.
-pub(crate) fn beside(assignment: &Assignment, image: &Image) -> Result<TaskSpec, String> {
+/// Returns the task's spec, as the base for a process that is executed in it.
+pub(crate) fn exec_base_spec(assignment: &Assignment, image: &Image) -> Result<TaskSpec, String> {
     let mut spec = task_spec(assignment, image, &Services::default())?;
-    spec.secrets.clear(); // they are there
+    spec.secrets.clear(); // already mounted
     Ok(spec)
 }
 
-fn window(size: &wire::TerminalSize) -> Window {
-    let short = |it: u32| u16::try_from(it).unwrap_or(u16::MAX);
-    Window {
+fn window(size: &wire::TerminalSize) -> WindowSize {
+    let short = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
+    WindowSize {
         rows: short(size.rows),
         columns: short(size.columns),
     }
 }
 
-/// One end of a stream of a program.
-type End = Arc<AsyncFd<OwnedFd>>;
+/// The worker's end of one of the process's standard streams.
+type StdioFd = Arc<AsyncFd<OwnedFd>>;
 
-/// A program that was executed. It is ended when this is dropped.
+/// An executed process. It is killed when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Program {
-    /// What it writes: its output, and its errors where it has no terminal.
-    outputs: Vec<End>,
-    /// What is told of it.
-    life: AsyncFd<Connection>,
+pub(crate) struct ExecProcess {
+    /// Its stdout and, if it has no terminal, its stderr.
+    outputs: Vec<StdioFd>,
+    /// The connection on which its lifecycle events arrive.
+    events: AsyncFd<Connection>,
 }
 
-/// Runs a program, or copies files, and returns once that began.
+/// Starts a command or a file copy, and returns once it is running.
 ///
 /// # Errors
-/// [`RuntimeError`]: the launcher refused, or the program is not there.
+/// Returns [`RuntimeError`] if the launcher rejects the request or the executable does not exist.
 pub(crate) async fn start(
-    runtime: &Runtime,
+    runtime: &LauncherClient,
     (request, key): (Request, Option<OwnedFd>),
-) -> Result<(Input, Program), RuntimeError> {
+) -> Result<(ExecInput, ExecProcess), RuntimeError> {
     let terminal = matches!(&request, Request::Exec(spec) if spec.terminal.is_some());
     let failed = |_| RuntimeError::Closed;
     let (near, far) = Connection::pair().map_err(failed)?;
-    let life = register(near).map_err(failed)?;
-    let beside = std::iter::once(far.into()).chain(key).collect();
-    runtime.done_with(request, beside).await?;
-    let ends = match told(&life).await {
+    let events = register(near).map_err(failed)?;
+    let descriptors = std::iter::once(far.into()).chain(key).collect();
+    runtime.execute_with_fds(request, descriptors).await?;
+    let ends = match recv_event(&events).await {
         Some((ExecEvent::Started, ends)) => ends,
         Some((ExecEvent::Failed(refusal), _)) => return Err(refusal.into()),
         _ => return Err(RuntimeError::Closed),
@@ -129,103 +133,109 @@ pub(crate) async fn start(
         rustix::io::ioctl_fionbio(&end, true)?;
         Ok(Arc::new(register(end)?))
     });
-    let ends: Vec<End> = ends.collect::<io::Result<_>>().map_err(failed)?;
+    let ends: Vec<StdioFd> = ends.collect::<io::Result<_>>().map_err(failed)?;
     let (input, outputs) = match (&ends[..], terminal) {
         ([both], true) => (both, &ends[..]),
         ([input, _, _], false) => (input, &ends[1..]),
-        _ => return Err(RuntimeError::Unfitting),
+        _ => return Err(RuntimeError::UnexpectedResponse),
     };
     let to = Some(input.clone());
     let outputs = outputs.to_vec();
-    Ok((Input { to, terminal }, Program { outputs, life }))
+    Ok((
+        ExecInput { fd: to, terminal },
+        ExecProcess {
+            outputs,
+            events: events,
+        },
+    ))
 }
 
-async fn told(life: &AsyncFd<Connection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
-    let next = life.async_io(Interest::READABLE, |it| it.receive());
+async fn recv_event(events: &AsyncFd<Connection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
+    let next = events.async_io(Interest::READABLE, |connection| connection.receive());
     next.await.ok().flatten()
 }
 
-/// Where a program reads from.
+/// The stdin of an executed process.
 #[derive(Debug)]
-pub(crate) struct Input {
-    to: Option<End>,
+pub(crate) struct ExecInput {
+    fd: Option<StdioFd>,
     terminal: bool,
 }
 
-impl Input {
-    /// Writes all of it, or as much as the program wants to read.
+impl ExecInput {
+    /// Writes all bytes, or stops if the process has closed its stdin.
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) {
-        while let (Some(to), false) = (&self.to, bytes.is_empty()) {
+        while let (Some(to), false) = (&self.fd, bytes.is_empty()) {
             let written = to.async_io(Interest::WRITABLE, |to| Ok(rustix::io::write(to, bytes)?));
             match written.await {
                 Ok(written) => bytes = &bytes[written..],
-                Err(_) => self.to = None, // it reads no more
+                Err(_) => self.fd = None, // the process closed its stdin
             }
         }
     }
 
-    /// The program reads the end.
-    pub(crate) fn end(&mut self) {
-        self.to = None;
+    /// Closes stdin, so that the process reads EOF.
+    pub(crate) fn close(&mut self) {
+        self.fd = None;
     }
 
-    /// Gives its terminal another size, where it has one.
+    /// Resizes the process's terminal, if it has one.
     pub(crate) fn resize(&self, size: &wire::TerminalSize) {
-        if let (Some(terminal), true) = (&self.to, self.terminal) {
-            let _ = tcsetwinsize(terminal.get_ref(), window_size(window(size))); // it may have ended
+        if let (Some(terminal), true) = (&self.fd, self.terminal) {
+            let _ = tcsetwinsize(terminal.get_ref(), window_size(window(size))); // the process may have exited
         }
     }
 }
 
-impl Program {
-    /// Hands on what it writes, to its end and a short silence after it; how it ended.
-    pub(crate) async fn written(&self, to: &mpsc::Sender<wire::ExecOutput>) -> ExitCause {
-        let over = CancellationToken::new();
+impl ExecProcess {
+    /// Forwards the process's output until it has exited and the output is drained. Returns the exit cause.
+    pub(crate) async fn forward_output(&self, to: &mpsc::Sender<wire::ExecOutput>) -> ExitCause {
+        let exited = CancellationToken::new();
         let ends = async {
-            let last = told(&self.life).await;
-            over.cancel();
+            let last = recv_event(&self.events).await;
+            exited.cancel();
             match last {
                 Some((ExecEvent::Ended(cause), _)) => cause,
                 _ => ExitCause::Lost,
             }
         };
-        // Both at once: a program that waits for the reader of one does not write to the other.
-        let output = forward(self.outputs.first(), Up::Output, to, &over);
-        let errors = forward(self.outputs.get(1), Up::ErrorOutput, to, &over);
+        // Read both concurrently: a process that is blocked on one stream does not write to the other.
+        let output = forward(self.outputs.first(), Up::Output, to, &exited);
+        let errors = forward(self.outputs.get(1), Up::ErrorOutput, to, &exited);
         tokio::join!(ends, output, errors).0
     }
 }
 
 async fn forward(
-    from: Option<&End>,
+    from: Option<&StdioFd>,
     wrap: fn(Vec<u8>) -> Up,
     to: &mpsc::Sender<wire::ExecOutput>,
-    over: &CancellationToken,
+    exited: &CancellationToken,
 ) {
     let Some(from) = from else { return };
-    let mut buffer = vec![0; PART_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let silent = async {
-            over.cancelled().await;
-            sleep(SILENCE).await;
+            exited.cancelled().await;
+            sleep(OUTPUT_DRAIN_TIMEOUT).await;
         };
         let read = from.async_io(Interest::READABLE, |from| {
             Ok(rustix::io::read(from, &mut buffer[..])?)
         });
-        // A terminal without programs is an error for the kernel, and an end for everyone else.
+        // Reading a terminal with no processes left fails with `EIO`, which means EOF.
         let read = tokio::select! {
             biased;
             read = read => read.unwrap_or(0),
             () = silent => 0,
         };
-        if read == 0 || to.send(said(wrap(buffer[..read].to_vec()))).await.is_err() {
+        if read == 0 || to.send(exec_output(wrap(buffer[..read].to_vec()))).await.is_err() {
             return;
         }
     }
 }
 
-/// What is told of a program, as a message.
-pub(crate) fn said(message: Up) -> wire::ExecOutput {
+/// Wraps a message in an `ExecOutput`.
+pub(crate) fn exec_output(message: Up) -> wire::ExecOutput {
     wire::ExecOutput {
         message: Some(message),
     }
@@ -237,7 +247,7 @@ mod tests {
     use crate::agent::assignments::tests::{wire_image, wire_task};
 
     #[tokio::test]
-    async fn errors_are_read_beside_the_output_and_what_is_left_behind_is_not_waited_for() {
+    async fn stderr_is_drained_while_stdout_stays_open() {
         let ends = || {
             let (reader, writer) = io::pipe().expect("a pipe");
             rustix::io::ioctl_fionbio(&reader, true).expect("a pipe");
@@ -245,20 +255,20 @@ mod tests {
         };
         let ((output, _held), (errors, mut writes)) = (ends(), ends());
         let (near, far) = Connection::pair().expect("a pair");
-        let running = Program {
+        let running = ExecProcess {
             outputs: vec![output, errors],
-            life: register(near).expect("a socket"),
+            events: register(near).expect("a socket"),
         };
-        // More than a pipe holds; the output stays open, as by a program in the background.
+        // Write more than a pipe holds. Stdout stays open, as if a background process held it.
         let program = std::thread::spawn(move || {
-            std::io::Write::write_all(&mut writes, &vec![7; 300_000]).expect("somebody reads");
+            std::io::Write::write_all(&mut writes, &vec![7; 300_000]).expect("the pipe has a reader");
             far.send(&ExecEvent::Ended(ExitCause::Code(3)), &[])
                 .expect("it listens");
             far
         });
         let (to, mut parts) = mpsc::channel(1);
-        let told = async {
-            let cause = running.written(&to).await;
+        let exit = async {
+            let cause = running.forward_output(&to).await;
             drop(to);
             cause
         };
@@ -272,12 +282,12 @@ mod tests {
             }
             bytes
         };
-        assert_eq!(tokio::join!(told, counted), (ExitCause::Code(3), 300_000));
+        assert_eq!(tokio::join!(exit, counted), (ExitCause::Code(3), 300_000));
         drop(program.join());
     }
 
     #[test]
-    fn a_program_beside_a_task_is_described_as_the_task_is_but_for_what_was_said() {
+    fn exec_inherits_task_spec_except_for_overrides() {
         let mut task = wire_task(1, wire::DesiredState::Running);
         task.spec = Some(wire::ServiceSpec {
             image_id: vec![7; 16],
@@ -309,7 +319,7 @@ mod tests {
             command: Some(command(user)),
             ..Default::default()
         };
-        let program = |user: &str| match asked(request(user)) {
+        let program = |user: &str| match launcher_request(request(user)) {
             Ok((Request::Exec(spec), _)) => spec.program,
             other => panic!("{other:?}"),
         };
@@ -326,6 +336,6 @@ mod tests {
             image: None,
             ..request("")
         };
-        assert!(asked(without).is_err());
+        assert!(launcher_request(without).is_err());
     }
 }

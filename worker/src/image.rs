@@ -1,9 +1,10 @@
-//! Image blobs on this node: an OCI layout on disk (image specification, "image-layout.md"), content by digest.
+//! The node's blob store: a content-addressed OCI image layout on disk (image specification,
+//! "image-layout.md").
 //!
-//! A blob appears under its digest only after its size and its hash were found right and its bytes are on disk, so
-//! what is there is whole. All calls block on the disk; the agent makes them beside its loop.
+//! A blob appears under its digest only after its size and hash are verified and its data is synced, so every
+//! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
-use bulkhead_launcher::message::{DISK_FULL, is_full};
+use bulkhead_launcher::message::{DISK_FULL, is_disk_full};
 use bulkhead_proto::{Digest, limits};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,19 +12,19 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Marks the folder for other tools.
+/// Contents of the `oci-layout` marker file.
 const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 
-/// An error of the disk, with what to do where that is full.
-fn of_disk(error: io::Error) -> io::Error {
-    match is_full(&error) {
+/// Adds context to a disk error, with a hint if the disk is full.
+fn disk_error(error: io::Error) -> io::Error {
+    match is_disk_full(&error) {
         true => io::Error::new(error.kind(), DISK_FULL),
-        false => io::Error::new(error.kind(), format!("the blob store's disk: {error}")),
+        false => io::Error::new(error.kind(), format!("blob store I/O error: {error}")),
     }
 }
 
-/// A removal of something that is not there has succeeded.
-fn unless_absent(removed: io::Result<()>) -> io::Result<()> {
+/// Treats the removal of a nonexistent path as a success.
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -39,21 +40,22 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// Opens or makes the store; what an earlier run left half-received is deleted. One program uses a store.
-    pub fn open(folder: &Path, capacity: u64) -> io::Result<Self> {
+    /// Opens or creates the store and deletes partial downloads of an earlier run. Only one process may use a
+    /// store.
+    pub fn open(directory: &Path, capacity: u64) -> io::Result<Self> {
         let store = BlobStore {
-            blobs: folder.join("blobs/sha256"),
-            ingest: folder.join("ingest"),
+            blobs: directory.join("blobs/sha256"),
+            ingest: directory.join("ingest"),
             capacity,
         };
-        unless_absent(fs::remove_dir_all(&store.ingest))?;
+        ignore_not_found(fs::remove_dir_all(&store.ingest))?;
         fs::create_dir_all(&store.blobs)?;
         fs::create_dir_all(&store.ingest)?;
-        fs::write(folder.join("oci-layout"), LAYOUT)?;
+        fs::write(directory.join("oci-layout"), LAYOUT)?;
         Ok(store)
     }
 
-    /// Which blobs are here, with their sizes. A file that is not named by a digest is no blob.
+    /// Returns the stored blobs and their sizes. Files whose name is not a digest are ignored.
     pub fn list(&self) -> io::Result<BTreeMap<Digest, u64>> {
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&self.blobs)? {
@@ -65,33 +67,35 @@ impl BlobStore {
         Ok(found)
     }
 
-    /// The blob, read-only, at its start.
+    /// Opens a blob for reading.
     pub fn read(&self, digest: Digest) -> io::Result<File> {
-        File::open(self.path(digest)).map_err(of_disk)
+        File::open(self.path(digest)).map_err(disk_error)
     }
 
-    /// Begins to receive a blob. Nothing is stored until [`Ingest::finish`]; dropping it deletes what came.
+    /// Starts receiving a blob. Nothing is stored until [`Ingest::finish`], and dropping the `Ingest` deletes
+    /// the partial data.
     pub fn receive(&self, digest: Digest, size: u64) -> io::Result<Ingest> {
-        let most = limits::BLOB_BYTES;
-        if size > most {
-            let why = format!("the blob {digest} has {size} bytes; {most} are the most");
-            return Err(io::Error::other(why));
+        let limit = limits::MAX_BLOB_BYTES;
+        if size > limit {
+            let reason = format!("blob {digest} is too large: {size} bytes (the limit is {limit})");
+            return Err(io::Error::other(reason));
         }
         let used: u64 = self.list()?.values().sum();
         let capacity = self.capacity;
         let free = capacity.saturating_sub(used);
         if size > free {
             return Err(io::Error::other(format!(
-                "the blob {digest} needs {size} bytes; {free} of the store's {capacity} are free: remove unused images"
+                "blob {digest} needs {size} bytes, but only {free} of the store's {capacity} are free; \
+                 remove unused images"
             )));
         }
         let temporary = self.ingest.join(digest.hex());
-        // Whoever received it before has lost it: one blob is fetched once at a time.
-        let file = File::create(&temporary).map_err(of_disk)?;
+        // Truncating is safe, because a blob has at most one download at a time.
+        let file = File::create(&temporary).map_err(disk_error)?;
         Ok(Ingest {
             file,
             temporary,
-            place: self.path(digest),
+            destination: self.path(digest),
             digest,
             size,
             written: 0,
@@ -99,9 +103,9 @@ impl BlobStore {
         })
     }
 
-    /// Deletes a blob, also one that is not there.
+    /// Deletes a blob. Succeeds if it does not exist.
     pub fn remove(&self, digest: Digest) -> io::Result<()> {
-        unless_absent(fs::remove_file(self.path(digest)))
+        ignore_not_found(fs::remove_file(self.path(digest)))
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
@@ -114,7 +118,7 @@ impl BlobStore {
 pub struct Ingest {
     file: File,
     temporary: PathBuf,
-    place: PathBuf,
+    destination: PathBuf,
     digest: Digest,
     size: u64,
     written: u64,
@@ -122,73 +126,75 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    /// Takes the next bytes. More than were announced are refused before they reach the disk.
+    /// Appends bytes. Data beyond the expected size is rejected before it reaches the disk.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let written = self.written.saturating_add(bytes.len() as u64);
         if written > self.size {
-            return Err(self.unfit("more"));
+            return Err(self.size_mismatch("more"));
         }
-        self.file.write_all(bytes).map_err(of_disk)?;
+        self.file.write_all(bytes).map_err(disk_error)?;
         self.hash.update(bytes);
         self.written = written;
         Ok(())
     }
 
-    /// How many bytes have come: where a broken transfer goes on.
+    /// Returns the number of bytes received, which is the offset at which an interrupted transfer resumes.
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Checks size and digest, brings the bytes to the disk, and only then names them by the digest.
+    /// Verifies the size and digest, syncs the data, and only then renames the file to its digest.
     pub fn finish(self) -> io::Result<()> {
         if self.written < self.size {
-            return Err(self.unfit("fewer"));
+            return Err(self.size_mismatch("fewer"));
         }
         let got = Digest::from_bytes(self.hash.clone().finalize().into());
         if got != self.digest {
             let digest = self.digest;
-            let why = format!("the content that came for the blob {digest} has the digest {got}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let reason =
+                format!("digest mismatch for blob {digest}: the received content has the digest {got}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        self.file.sync_all().map_err(of_disk)?;
-        fs::rename(&self.temporary, &self.place).map_err(of_disk)?;
-        match self.place.parent() {
-            Some(folder) => File::open(folder)?.sync_all().map_err(of_disk),
+        self.file.sync_all().map_err(disk_error)?;
+        fs::rename(&self.temporary, &self.destination).map_err(disk_error)?;
+        match self.destination.parent() {
+            Some(directory) => File::open(directory)?.sync_all().map_err(disk_error),
             None => Ok(()),
         }
     }
 
-    fn unfit(&self, has: &str) -> io::Error {
+    fn size_mismatch(&self, comparison: &str) -> io::Error {
         let (digest, size) = (self.digest, self.size);
-        let why = format!("the blob {digest} was announced with {size} bytes and has {has}");
-        io::Error::new(io::ErrorKind::InvalidData, why)
+        let reason = format!("size mismatch for blob {digest}: expected {size} bytes, received {comparison}");
+        io::Error::new(io::ErrorKind::InvalidData, reason)
     }
 }
 
 impl Drop for Ingest {
     fn drop(&mut self) {
-        // After `finish` the file has moved away; otherwise the next start deletes what this cannot.
+        // After `finish` the file has been renamed. If the removal fails, the next start deletes the file.
         let _ = fs::remove_file(&self.temporary);
     }
 }
 
-/// Since when each blob has had no task that needs it. Pure; the agent deletes what it names.
+/// Tracks since when each blob has been unused. Does no I/O; the agent deletes the expired blobs.
 ///
-/// An image outlives its last task for a while: the next task of an update or a restart would fetch it again.
+/// An image is kept for a while after its last task, because the next task of an update or restart would
+/// fetch it again.
 #[derive(Debug, Default)]
-pub struct Unused(BTreeMap<Digest, i64>);
+pub struct UnusedBlobs(BTreeMap<Digest, i64>);
 
-impl Unused {
-    /// The blobs that have been without use for [`limits::BLOB_GRACE`].
+impl UnusedBlobs {
+    /// Returns the blobs that have been unused for [`limits::BLOB_GRACE`].
     pub fn expired(
         &mut self,
-        here: &BTreeSet<Digest>,
+        stored: &BTreeSet<Digest>,
         needed: &BTreeSet<Digest>,
         now_ms: i64,
     ) -> Vec<Digest> {
         self.0
-            .retain(|digest, _| here.contains(digest) && !needed.contains(digest));
-        for digest in here.difference(needed) {
+            .retain(|digest, _| stored.contains(digest) && !needed.contains(digest));
+        for digest in stored.difference(needed) {
             self.0.entry(*digest).or_insert(now_ms);
         }
         let grace = i64::try_from(limits::BLOB_GRACE.as_millis()).unwrap_or(i64::MAX);
@@ -205,22 +211,25 @@ mod tests {
     use super::*;
 
     fn store(capacity: u64) -> (tempfile::TempDir, BlobStore) {
-        let folder = tempfile::tempdir().expect("folder");
-        let store = BlobStore::open(folder.path(), capacity).expect("store");
-        (folder, store)
+        let directory = tempfile::tempdir().expect("directory");
+        let store = BlobStore::open(directory.path(), capacity).expect("store");
+        (directory, store)
     }
 
-    fn files(folder: &Path) -> usize {
-        fs::read_dir(folder).expect("folder").count()
+    fn files(directory: &Path) -> usize {
+        fs::read_dir(directory).expect("directory").count()
     }
 
     #[test]
-    fn what_is_stored_is_what_was_announced() {
-        let (folder, store) = store(100);
+    fn verified_blob_is_stored() {
+        let (directory, store) = store(100);
         let digest = Digest::of(b"hello");
-        let mut ingest = store.receive(digest, 5).expect("room");
+        let mut ingest = store.receive(digest, 5).expect("enough space");
         ingest.write(b"he").expect("part");
-        assert!(store.list().expect("list").is_empty(), "not before it is whole");
+        assert!(
+            store.list().expect("list").is_empty(),
+            "an incomplete blob is not listed"
+        );
         ingest.write(b"llo").expect("part");
         ingest.finish().expect("whole");
         assert_eq!(store.list().expect("list"), BTreeMap::from([(digest, 5)]));
@@ -228,34 +237,38 @@ mod tests {
             io::read_to_string(store.read(digest).expect("open")).expect("text"),
             "hello"
         );
-        assert_eq!(files(&folder.path().join("ingest")), 0);
-        let again = BlobStore::open(folder.path(), 100).expect("store");
-        assert_eq!(again.list().expect("list").len(), 1, "it outlives the program");
+        assert_eq!(files(&directory.path().join("ingest")), 0);
+        let again = BlobStore::open(directory.path(), 100).expect("store");
+        assert_eq!(
+            again.list().expect("list").len(),
+            1,
+            "the blob survives a restart"
+        );
     }
 
     #[test]
-    fn what_differs_is_not_stored_and_leaves_nothing() {
-        let (folder, store) = store(100);
+    fn mismatching_blob_is_discarded() {
+        let (directory, store) = store(100);
         let digest = Digest::of(b"hello");
         let cases: [(&[u8], &str); 3] = [
-            (b"hell", "announced with 5 bytes and has fewer"),
-            (b"hello!", "announced with 5 bytes and has more"),
+            (b"hell", "expected 5 bytes, received fewer"),
+            (b"hello!", "expected 5 bytes, received more"),
             (b"hallo", "has the digest"),
         ];
         for (content, expected) in cases {
-            let mut ingest = store.receive(digest, 5).expect("room");
+            let mut ingest = store.receive(digest, 5).expect("enough space");
             let result = ingest.write(content).and_then(|()| ingest.finish());
             let error = result.expect_err("it differs");
             assert!(error.to_string().contains(expected), "{error}");
             assert!(store.list().expect("list").is_empty());
-            assert_eq!(files(&folder.path().join("ingest")), 0);
+            assert_eq!(files(&directory.path().join("ingest")), 0);
         }
     }
 
     #[test]
-    fn the_store_has_a_bound() {
-        let (_folder, store) = store(8);
-        let mut ingest = store.receive(Digest::of(b"hello"), 5).expect("room");
+    fn store_enforces_capacity() {
+        let (_directory, store) = store(8);
+        let mut ingest = store.receive(Digest::of(b"hello"), 5).expect("enough space");
         ingest.write(b"hello").expect("part");
         ingest.finish().expect("whole");
         let error = store.receive(Digest::of(b"more"), 4).expect_err("full");
@@ -264,35 +277,35 @@ mod tests {
             "{error}"
         );
         let error = store
-            .receive(Digest::of(b"x"), limits::BLOB_BYTES + 1)
+            .receive(Digest::of(b"x"), limits::MAX_BLOB_BYTES + 1)
             .expect_err("too large");
-        assert!(error.to_string().contains("are the most"), "{error}");
+        assert!(error.to_string().contains("is too large"), "{error}");
         store.remove(Digest::of(b"hello")).expect("remove");
         store.remove(Digest::of(b"hello")).expect("and again");
-        store.receive(Digest::of(b"more"), 4).expect("room again");
+        store.receive(Digest::of(b"more"), 4).expect("enough space again");
     }
 
     #[test]
-    fn a_start_deletes_what_was_half_received() {
-        let (folder, store) = store(100);
-        let ingest = store.receive(Digest::of(b"hello"), 5).expect("room");
-        std::mem::forget(ingest); // as if the program had been killed
-        assert_eq!(files(&folder.path().join("ingest")), 1);
-        BlobStore::open(folder.path(), 100).expect("store");
-        assert_eq!(files(&folder.path().join("ingest")), 0);
+    fn open_deletes_partial_downloads() {
+        let (directory, store) = store(100);
+        let ingest = store.receive(Digest::of(b"hello"), 5).expect("enough space");
+        std::mem::forget(ingest); // as if the worker had been killed
+        assert_eq!(files(&directory.path().join("ingest")), 1);
+        BlobStore::open(directory.path(), 100).expect("store");
+        assert_eq!(files(&directory.path().join("ingest")), 0);
     }
 
     #[test]
-    fn a_blob_goes_only_after_a_whole_grace_without_use() {
+    fn blob_expires_only_after_full_unused_grace_period() {
         let grace = i64::try_from(limits::BLOB_GRACE.as_millis()).expect("fits");
         let (digest, none) = (Digest::of(b"a"), BTreeSet::new());
         let here = BTreeSet::from([digest]);
-        let mut unused = Unused::default();
+        let mut unused = UnusedBlobs::default();
         assert!(unused.expired(&here, &none, 0).is_empty());
         assert!(unused.expired(&here, &here, grace / 2).is_empty(), "used again");
         assert!(
             unused.expired(&here, &none, grace).is_empty(),
-            "its grace began anew"
+            "the grace period restarted"
         );
         assert_eq!(unused.expired(&here, &none, 2 * grace), [digest]);
         assert!(unused.expired(&none, &none, 3 * grace).is_empty(), "it is gone");

@@ -1,9 +1,10 @@
-//! The worker's key file. Renewal writes new credentials into it, and a session writes the managers' addresses and the trusted roots.
+//! The worker's key file. Renewal writes new credentials to it, and the session writes the managers'
+//! addresses and the trusted roots.
 
 use crate::lock;
-use crate::upkeep::due;
+use crate::upkeep::next_rotation_step;
 use anyhow::{Context as _, anyhow, ensure};
-use bulkhead_identity::follow::Due;
+use bulkhead_identity::follow::RotationAction;
 use bulkhead_identity::join::Enrolled;
 use bulkhead_identity::store::{KeyFile, StoreError};
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
@@ -12,109 +13,111 @@ use bulkhead_proto::wire::{ManagerAddress, Managers};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// Why credentials whose parts do not fit are not taken up.
-const UNUSABLE: &str = "these credentials cannot be used";
+/// Error context for inconsistent credentials.
+const INVALID_CREDENTIALS: &str = "invalid credentials";
 
-/// Keeps file and live identity in step: what is in use is on disk first.
+/// Keeps the key file and the live identity consistent. Credentials are persisted before they are used.
 #[derive(Debug)]
-pub(crate) struct Keep {
+pub(crate) struct KeyStore {
     path: PathBuf,
     file: Mutex<KeyFile>,
-    /// Who this node is.
+    /// The node's live identity.
     pub(crate) identity: Identity,
     /// The node's name.
     pub(crate) name: String,
-    /// The right to ask for new credentials and to take them up. One at a time: of two answers the one that was committed
-    /// first could be taken up last, and the cluster takes who uses an older key than it saw for a clone of this node.
-    pub(crate) turn: tokio::sync::Mutex<()>,
+    /// Serializes requesting and installing credentials. With concurrent renewals, the one that was committed
+    /// first could be installed last, and the cluster treats a node that uses an outdated key as a clone.
+    pub(crate) renewal_lock: tokio::sync::Mutex<()>,
 }
 
-impl Keep {
-    /// Opens the key file; `None` when there is none.
-    pub(crate) fn open(path: &Path) -> anyhow::Result<Option<Keep>> {
+impl KeyStore {
+    /// Opens the key file. Returns `None` if it does not exist.
+    pub(crate) fn open(path: &Path) -> anyhow::Result<Option<KeyStore>> {
         match KeyFile::load(path) {
-            Ok(file) => Keep::new(path, file).map(Some),
+            Ok(file) => KeyStore::new(path, file).map(Some),
             Err(StoreError::Missing(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Writes the first key file of a node that was admitted.
-    pub(crate) fn create(path: &Path, enrolled: Enrolled) -> anyhow::Result<Keep> {
-        let file = content(enrolled.credentials.into(), enrolled.name, enrolled.managers);
+    /// Writes the first key file of a newly enrolled node.
+    pub(crate) fn create(path: &Path, enrolled: Enrolled) -> anyhow::Result<KeyStore> {
+        let file = worker_key_file(enrolled.credentials.into(), enrolled.name, enrolled.managers);
         file.save(path)?;
-        Keep::new(path, file)
+        KeyStore::new(path, file)
     }
 
-    fn new(path: &Path, file: KeyFile) -> anyhow::Result<Keep> {
+    fn new(path: &Path, file: KeyFile) -> anyhow::Result<KeyStore> {
         let role = file.subject().role;
         ensure!(
             role == Role::Worker,
-            "the key file is a {role}'s: this data folder belongs to another program"
+            "the key file belongs to a {role}; this data directory is not a worker's"
         );
-        Ok(Keep {
+        Ok(KeyStore {
             path: path.to_owned(),
-            identity: Identity::new(file.credentials.clone()).context(UNUSABLE)?,
+            identity: Identity::new(file.credentials.clone()).context(INVALID_CREDENTIALS)?,
             name: file.name.clone(),
             file: Mutex::new(file),
-            turn: tokio::sync::Mutex::default(),
+            renewal_lock: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Where managers were last known to be.
+    /// Returns the last known addresses of the managers.
     pub(crate) fn managers(&self) -> Vec<ManagerAddress> {
         lock(&self.file).managers.clone()
     }
 
-    /// Remembers where managers are, and trusts what the cluster trusts; the certificate stays.
-    pub(crate) fn follow(&self, told: &Managers) -> anyhow::Result<()> {
+    /// Stores the managers' addresses and adopts the cluster's trusted roots. The certificate is unchanged.
+    pub(crate) fn update_managers(&self, update: &Managers) -> anyhow::Result<()> {
         let file = &mut *lock(&self.file);
-        let managers = match &told.managers[..] {
+        let managers = match &update.managers[..] {
             [] => file.managers.clone(),
             known => known.to_vec(),
         };
-        if due(&self.identity, told) == Some(Due::Trust) {
+        if next_rotation_step(&self.identity, update) == Some(RotationAction::Trust) {
             let bundle =
-                Bundle::from_ders(told.roots.clone()).context("the cluster's roots cannot be used")?;
+                Bundle::from_ders(update.roots.clone()).context("invalid cluster root certificates")?;
             let trusting = Arc::new(file.credentials.with_bundle(bundle));
-            self.take_up(file, trusting, managers)?;
-            tracing::info!(target: "audit", "this node trusts other roots now");
+            self.install(file, trusting, managers)?;
+            tracing::info!(target: "audit", "updated the trusted roots of this node");
         } else if managers != file.managers {
-            self.take_up(file, file.credentials.clone(), managers)?;
+            self.install(file, file.credentials.clone(), managers)?;
         }
         Ok(())
     }
 
-    /// Takes up new credentials.
+    /// Installs new credentials.
     pub(crate) fn renew(&self, credentials: Credentials) -> anyhow::Result<()> {
         let file = &mut *lock(&self.file);
-        self.take_up(file, credentials.into(), file.managers.clone())
+        self.install(file, credentials.into(), file.managers.clone())
     }
 
-    /// First on disk, then live. When that fails the old ones stay.
-    fn take_up(
+    /// Persists the credentials and then activates them. On failure the previous ones stay in use.
+    fn install(
         &self,
         file: &mut KeyFile,
         credentials: Arc<Credentials>,
         managers: Vec<ManagerAddress>,
     ) -> anyhow::Result<()> {
-        // Whether the parts fit is known before anything is written.
-        let subject = Identity::new(credentials.clone()).context(UNUSABLE)?.subject();
+        // Validate the credentials before writing anything.
+        let subject = Identity::new(credentials.clone())
+            .context(INVALID_CREDENTIALS)?
+            .subject();
         if subject != self.identity.subject() {
-            return Err(anyhow!(CredentialsError::Subject).context(UNUSABLE));
+            return Err(anyhow!(CredentialsError::Subject).context(INVALID_CREDENTIALS));
         }
-        let new = content(credentials.clone(), file.name.clone(), managers);
+        let new = worker_key_file(credentials.clone(), file.name.clone(), managers);
         new.save(&self.path)?;
         let old = std::mem::replace(file, new);
         match Arc::ptr_eq(&old.credentials, &credentials) {
             true => Ok(()),
-            false => self.identity.replace(credentials).context(UNUSABLE),
+            false => self.identity.replace(credentials).context(INVALID_CREDENTIALS),
         }
     }
 }
 
-/// What a worker's key file holds.
-fn content(credentials: Arc<Credentials>, name: String, managers: Vec<ManagerAddress>) -> KeyFile {
+/// Builds the contents of a worker's key file.
+fn worker_key_file(credentials: Arc<Credentials>, name: String, managers: Vec<ManagerAddress>) -> KeyFile {
     KeyFile {
         credentials,
         name,

@@ -1,40 +1,44 @@
-//! The common start of worker and proxy: `bulkhead-launcher` starts them, and they confine themselves before they do anything else.
+//! Startup code shared by the worker and the proxy. `bulkhead-launcher` starts both, and they sandbox
+//! themselves before doing anything else.
 
 use bulkhead_identity::log;
-use bulkhead_identity::process::{self, Program};
+use bulkhead_identity::process::{self, DaemonKind};
 use bulkhead_launcher::connection::Connection;
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
 
-/// A worker has one for streams and the agent, and one for blobs beside them; the proxy carries calls on while a handshake is computed.
-const THREADS: usize = 2;
+/// Number of runtime threads. The worker uses one for streams and the agent and one for blobs; the proxy
+/// keeps forwarding while it computes a handshake.
+const RUNTIME_THREADS: usize = 2;
 
-/// Runs a program to its end, with its way to the launcher.
+/// Sets up logging, the sandbox and the runtime, and runs the daemon with its launcher connection until it
+/// exits.
 pub fn run<F: Future<Output = anyhow::Result<()>>>(
-    program: Program,
+    program: DaemonKind,
     launcher: Option<Connection>,
     run: impl FnOnce(Connection) -> F,
 ) -> ExitCode {
-    let left_out = log::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
+    let suppressed = log::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
     let confined = || -> anyhow::Result<()> {
         process::harden()?;
         process::confine(program)?;
-        let launcher = launcher.ok_or_else(|| anyhow::anyhow!("only bulkhead-launcher can start this"))?;
+        let launcher =
+            launcher.ok_or_else(|| anyhow::anyhow!("this binary must be started by bulkhead-launcher"))?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(THREADS)
+            .worker_threads(RUNTIME_THREADS)
             .enable_all()
             .build()?;
         runtime.block_on(async {
-            let telling = tokio::spawn(left_out.tell());
-            let ended = run(launcher).await;
-            telling.abort();
-            ended
+            let log_reporter = tokio::spawn(suppressed.report_suppressed());
+            let result = run(launcher).await;
+            log_reporter.abort();
+            result
         })
     };
     match confined() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("ending: {error:#}");
+            tracing::error!("exiting: {error:#}");
             ExitCode::FAILURE
         }
     }

@@ -1,9 +1,12 @@
-//! The worker: takes the tasks that managers assign to this node, has the launcher run them, and reports.
+//! The worker receives the tasks that managers assign to this node, has the launcher run them, and reports
+//! their status.
 //!
-//! It speaks to the network and has no privilege; whatever needs root is a request to `bulkhead-launcher`
-//! ([`bulkhead_launcher::message`]). What decides is pure ([`agent::plan`], [`task`]); the rest carries it out.
+//! It is network-facing and unprivileged: anything that needs root is a request to `bulkhead-launcher`
+//! ([`bulkhead_launcher::message`]). Decisions are pure functions ([`agent::plan`], [`task`]), and the other
+//! modules carry them out.
 //!
-//! [`proxy`] and [`calls`] are another program, `bulkhead-proxy`, which has the tasks' keys and not the node's; `carrier` tells it what to do.
+//! [`proxy`] and [`calls`] run in a separate process, `bulkhead-proxy`, which holds the tasks' keys but not
+//! the node's. `carrier` configures it.
 
 pub mod agent;
 pub mod calls;
@@ -32,26 +35,27 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-/// A connection of any kind: bytes both ways.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Duplex for T {}
 
-/// An error with its causes, for the log.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error and its causes for logging.
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// Locks a mutex. Every value under one here is whole after each change, so a panic elsewhere does not spoil it.
+/// Locks a mutex, ignoring poisoning. Every update in this crate leaves the value consistent, so a panic
+/// cannot corrupt it.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Wakes those who watch a value, where it is another one.
-pub(crate) fn tell<T: PartialEq>(to: &watch::Sender<T>, now: T) {
-    to.send_if_modified(|known| {
-        let news = *known != now;
-        *known = now;
-        news
+/// Stores a value and notifies the receivers only if it differs from the current one.
+pub(crate) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let changed = *current != value;
+        *current = value;
+        changed
     });
 }

@@ -1,10 +1,11 @@
-//! The local socket: how an operator on this machine asks the program for its state, and tells it to join or leave.
+//! The worker's local API, on a Unix socket. An operator on this host uses it to query the worker's status
+//! and to join or leave a cluster.
 
 use crate::member::Member;
 use bulkhead_identity::local;
-use bulkhead_identity::one_message::OneMessage;
-use bulkhead_identity::process::Program;
-use bulkhead_proto::refusal::refuse;
+use bulkhead_identity::one_message::SingleMessageLayer;
+use bulkhead_identity::process::DaemonKind;
+use bulkhead_proto::refusal::error_status;
 use bulkhead_proto::{Code, limits, wire};
 use std::io;
 use std::path::Path;
@@ -14,168 +15,173 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::local_server::{self, LocalServer};
 
-/// Requests that wait for the program.
-const COMMANDS: usize = 4;
-/// Steps of a join that wait to be shown.
-const STEPS: usize = 16;
+/// Capacity of the command queue.
+const COMMAND_QUEUE_CAPACITY: usize = 4;
+/// Capacity of the queue of join progress updates.
+const PROGRESS_QUEUE_CAPACITY: usize = 16;
 
-/// Where the program stands.
+/// The worker's cluster membership state.
 #[derive(Debug, Clone)]
-pub(crate) enum Standing {
-    /// In no cluster.
-    Uninitialised,
-    /// Being admitted, and how far it came.
+pub(crate) enum NodePhase {
+    /// Not in a cluster.
+    Uninitialized,
+    /// Joining a cluster, with a description of the progress.
     Joining(String),
     /// In a cluster.
     Member(Arc<Member>),
 }
 
-/// What the program is told to do.
+/// A command from the local API to the worker's main loop.
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Join a cluster.
     Join {
-        /// With this ticket, there.
+        /// The join token and the managers' addresses.
         request: wire::JoinRequest,
-        /// Tells the steps; dropping it ends the answer.
-        steps: Steps,
+        /// Receives progress updates. Dropping it closes the response stream.
+        steps: ProgressSender,
     },
-    /// Leave the cluster, and tell it.
+    /// Leave the cluster and notify the managers.
     Leave {
-        /// Even with tasks running.
+        /// Whether to leave even if tasks are running.
         force: bool,
-        /// The answer.
-        answer: oneshot::Sender<Result<wire::LeaveResponse, Status>>,
+        /// Receives the result.
+        reply: oneshot::Sender<Result<wire::LeaveResponse, Status>>,
     },
 }
 
 impl Command {
-    /// Answers that it is not done, and why. Whoever asked may have left.
-    pub(crate) async fn refuse(self, code: Code, message: &str, hint: &str) {
-        let refusal = refuse(code, tonic::Code::FailedPrecondition, message, hint);
+    /// Responds to the command with an error. The client may have disconnected.
+    pub(crate) async fn reject(self, code: Code, message: &str, hint: &str) {
+        let status = error_status(code, tonic::Code::FailedPrecondition, message, hint);
         match self {
-            Command::Join { steps, .. } => drop(steps.send(Err(refusal)).await),
-            Command::Leave { answer, .. } => drop(answer.send(Err(refusal))),
+            Command::Join { steps, .. } => drop(steps.send(Err(status)).await),
+            Command::Leave { reply: answer, .. } => drop(answer.send(Err(status))),
         }
     }
 }
 
-/// The checklist of a join, or the refusal of one.
-pub(crate) type Steps = mpsc::Sender<Result<wire::JoinProgress, Status>>;
+/// The sender for the progress updates of a join, or for its error.
+pub(crate) type ProgressSender = mpsc::Sender<Result<wire::JoinProgress, Status>>;
 
-/// The answer to one request, or its refusal.
-type Answer<T> = Result<Response<T>, Status>;
+/// The result of an RPC.
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Debug)]
-struct Service {
-    standing: watch::Receiver<Standing>,
+struct LocalApi {
+    phase: watch::Receiver<NodePhase>,
     commands: mpsc::Sender<Command>,
 }
 
-/// Serves the socket until `stop`. Commands come out of the receiver.
+/// Returns a future that serves the socket until `stop` completes, and the receiver of the commands.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     path: &Path,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<NodePhase>,
     stop: F,
 ) -> io::Result<(
     impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
     mpsc::Receiver<Command>,
 )> {
-    let (commands, told) = mpsc::channel(COMMANDS);
-    let incoming = local::listen(path, Program::Worker)?;
-    let service =
-        LocalServer::new(Service { standing, commands }).max_decoding_message_size(limits::MESSAGE_BYTES);
+    let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+    let incoming = local::listen(path, DaemonKind::Worker)?;
+    let service = LocalServer::new(LocalApi {
+        phase: standing,
+        commands,
+    })
+    .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
     let server = tonic::transport::Server::builder()
-        .layer(OneMessage)
+        .layer(SingleMessageLayer)
         .add_service(service)
         .serve_with_incoming_shutdown(incoming, stop);
-    Ok((server, told))
+    Ok((server, receiver))
 }
 
-impl Service {
-    async fn tell(&self, command: Command) -> Result<(), Status> {
-        self.commands.send(command).await.map_err(|_| ending())
+impl LocalApi {
+    async fn send_command(&self, command: Command) -> Result<(), Status> {
+        self.commands.send(command).await.map_err(|_| shutting_down())
     }
 }
 
-/// Says no to what only a manager does.
+/// Returns the error for an operation that only managers support.
 fn unsupported(message: &str, hint: &str) -> Status {
-    refuse(Code::Unsupported, tonic::Code::Unimplemented, message, hint)
+    error_status(Code::Unsupported, tonic::Code::Unimplemented, message, hint)
 }
 
-fn ending() -> Status {
-    let message = "this worker is ending";
-    let hint = "try again when it has started anew";
-    refuse(Code::NotReady, tonic::Code::Unavailable, message, hint)
+fn shutting_down() -> Status {
+    let message = "this worker is shutting down";
+    let hint = "try again after it has restarted";
+    error_status(Code::NotReady, tonic::Code::Unavailable, message, hint)
 }
 
 #[tonic::async_trait]
-impl local_server::Local for Service {
-    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> Answer<wire::LocalStatus> {
-        Ok(Response::new(status(&self.standing.borrow())))
+impl local_server::Local for LocalApi {
+    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<wire::LocalStatus> {
+        Ok(Response::new(local_status(&self.phase.borrow())))
     }
 
-    async fn init(&self, _: Request<wire::InitRequest>) -> Answer<wire::InitResponse> {
+    async fn init(&self, _: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
         Err(unsupported(
-            "a cluster begins on a manager; this program is a worker",
+            "a cluster can only be initialized on a manager; this node is a worker",
             "run `bulkhead cluster init` with the --socket of a bulkhead-manager",
         ))
     }
 
-    async fn unlock(&self, _: Request<wire::UnlockRequest>) -> Answer<wire::UnlockResponse> {
+    async fn unlock(&self, _: Request<wire::UnlockRequest>) -> RpcResult<wire::UnlockResponse> {
         Err(unsupported(
-            "a worker is never locked: it keeps nothing secret but its own key",
-            "name the --socket of a bulkhead-manager",
+            "a worker cannot be locked or unlocked: it stores no secret other than its own key",
+            "specify the --socket of a bulkhead-manager",
         ))
     }
 
     type JoinStream = ReceiverStream<Result<wire::JoinProgress, Status>>;
 
-    async fn join(&self, request: Request<wire::JoinRequest>) -> Answer<Self::JoinStream> {
-        let (steps, shown) = mpsc::channel(STEPS);
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
+        let (steps, progress) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
         let request = request.into_inner();
-        self.tell(Command::Join { request, steps }).await?;
-        Ok(Response::new(ReceiverStream::new(shown)))
+        self.send_command(Command::Join { request, steps }).await?;
+        Ok(Response::new(ReceiverStream::new(progress)))
     }
 
-    async fn leave(&self, request: Request<wire::LeaveRequest>) -> Answer<wire::LeaveResponse> {
-        let (answer, answered) = oneshot::channel();
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
+        let (answer, response) = oneshot::channel();
         let force = request.into_inner().force;
-        self.tell(Command::Leave { force, answer }).await?;
-        Ok(Response::new(answered.await.map_err(|_| ending())??))
+        self.send_command(Command::Leave { force, reply: answer }).await?;
+        Ok(Response::new(response.await.map_err(|_| shutting_down())??))
     }
 
-    async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> Answer<wire::RestoreResponse> {
+    async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> RpcResult<wire::RestoreResponse> {
         Err(unsupported(
-            "a cluster is restored on a manager; this program is a worker",
-            "run `bulkhead cluster restore` with the --socket of a bulkhead-manager; workers come back by themselves",
+            "a cluster can only be restored on a manager; this node is a worker",
+            "run `bulkhead cluster restore` with the --socket of a bulkhead-manager; workers rejoin \
+             automatically",
         ))
     }
 
-    async fn recover(&self, _: Request<wire::RecoverRequest>) -> Answer<wire::RecoverResponse> {
+    async fn recover(&self, _: Request<wire::RecoverRequest>) -> RpcResult<wire::RecoverResponse> {
         Err(unsupported(
-            "a cluster is recovered from a manager; this program is a worker",
-            "run `bulkhead cluster recover` with the --socket of a manager that is left; workers come back by themselves",
+            "a cluster can only be recovered on a manager; this node is a worker",
+            "run `bulkhead cluster recover` with the --socket of a surviving manager; workers rejoin \
+             automatically",
         ))
     }
 }
 
-fn status(standing: &Standing) -> wire::LocalStatus {
+fn local_status(standing: &NodePhase) -> wire::LocalStatus {
     let role = wire::Role::Worker.into();
-    let outside = |phase: wire::Phase, detail: &str| wire::LocalStatus {
+    let not_member = |phase: wire::Phase, detail: &str| wire::LocalStatus {
         phase: phase.into(),
         role,
         detail: detail.into(),
         ..Default::default()
     };
     match standing {
-        Standing::Uninitialised => outside(
-            wire::Phase::Uninitialised,
-            "waits for `bulkhead cluster join --ticket-file FILE ADDRESS`",
+        NodePhase::Uninitialized => not_member(
+            wire::Phase::Uninitialized,
+            "waiting for `bulkhead cluster join --token-file FILE ADDRESS`",
         ),
-        Standing::Joining(detail) => outside(wire::Phase::Joining, detail),
-        Standing::Member(member) => {
-            let identity = &member.keep.identity;
+        NodePhase::Joining(detail) => not_member(wire::Phase::Joining, detail),
+        NodePhase::Member(member) => {
+            let identity = &member.key_store.identity;
             let connected = member.connected.borrow();
             let subject = identity.subject();
             let sandbox_error = &member.node.description.sandbox_error;
@@ -187,12 +193,12 @@ fn status(standing: &Standing) -> wire::LocalStatus {
                 ready: connected.is_some() && sandbox_error.is_empty(),
                 detail: match &*connected {
                     _ if !sandbox_error.is_empty() => format!("cannot start tasks: {sandbox_error}"),
-                    Some(connected) => format!("has a session with the manager at {}", connected.manager),
-                    None => "looks for a manager; its tasks run on".into(),
+                    Some(connected) => format!("connected to the manager at {}", connected.manager),
+                    None => "connecting to a manager; tasks keep running".into(),
                 },
-                name: member.keep.name.clone(),
+                name: member.key_store.name.clone(),
                 managers: member
-                    .told
+                    .managers
                     .borrow()
                     .managers
                     .iter()
@@ -205,20 +211,20 @@ fn status(standing: &Standing) -> wire::LocalStatus {
     }
 }
 
-/// Steps as the enrolment tells them, for an answer that may also end in a refusal. What is waited for is where the
-/// program stands.
-pub(crate) async fn forward(
+/// Logs the enrollment's progress updates and forwards them to the client, if any. A step that is waiting
+/// also becomes the worker's status.
+pub(crate) async fn forward_progress(
     mut from: mpsc::Receiver<wire::JoinProgress>,
-    to: Option<Steps>,
-    standing: &watch::Sender<Standing>,
+    to: Option<ProgressSender>,
+    standing: &watch::Sender<NodePhase>,
 ) {
     while let Some(step) = from.recv().await {
         tracing::info!(step = step.step, state = ?step.state(), detail = step.detail, "joining");
         if step.state() == wire::StepState::Waiting {
-            standing.send_replace(Standing::Joining(format!("waits {}", step.detail)));
+            standing.send_replace(NodePhase::Joining(format!("waiting {}", step.detail)));
         }
         if let Some(to) = &to {
-            // Whoever asked may have left; the join goes on.
+            // The join continues even if the client has disconnected.
             drop(to.send(Ok(step)).await);
         }
     }

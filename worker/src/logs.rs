@@ -1,7 +1,8 @@
-//! Reading a task's log: the two bounded files that its supervisor writes, as lines, once or as they grow.
+//! Reads a task's log, which its supervisor writes to two size-limited files, as lines. Supports following
+//! the log.
 
-use crate::runtime::{Runtime, RuntimeError, launched};
-use bulkhead_launcher::log_file::{DamagedLog, Decoder, HEADER_BYTES, Stream, file_number};
+use crate::runtime::{LauncherClient, RuntimeError, launcher_task_id};
+use bulkhead_launcher::log_file::{CorruptLogError, Decoder, HEADER_BYTES, Stream, file_number};
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
 use std::collections::VecDeque;
@@ -11,52 +12,52 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long a line of a followed log may wait to be seen. The files are on this host: looking costs one `pread`.
-const FOLLOW_PERIOD: Duration = Duration::from_millis(200);
+/// Poll interval when following a log. The files are local, so a poll costs one `pread`.
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a log cannot be read (further).
+/// An error while reading a log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
-    /// The launcher does not give the files.
+    /// The launcher did not provide the files.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The files are damaged.
-    #[error("the task's log is damaged from here on")]
-    Damaged(#[from] DamagedLog),
-    /// The disk.
-    #[error("the task's log cannot be read")]
+    /// A log file is corrupt.
+    #[error("the rest of the task's log is corrupt")]
+    Corrupt(#[from] CorruptLogError),
+    /// A disk read failed.
+    #[error("could not read the task's log")]
     Io(#[from] io::Error),
 }
 
-/// Reads the lines of a task's log that were asked for, and hands them to `send` in parts that fit a message. Ends with the log, when all is
-/// read and nothing is followed, or when `send` says that nobody takes more.
+/// Reads the requested lines of a task's log and passes them to `send` in batches that fit a message. Returns
+/// when the log ends, when everything is read and `follow` is not set, or when `send` returns false.
 pub(crate) async fn read<F: Future<Output = bool>>(
-    runtime: &Runtime,
+    runtime: &LauncherClient,
     task: TaskId,
-    asked: &LogRequest,
+    request: &LogRequest,
     mut send: impl FnMut(Vec<LogLine>) -> F,
 ) -> Result<(), LogError> {
     let mut reader = LogReader::default();
-    let mut waiting = VecDeque::new();
-    // Whether all was read that was there: before that nobody knows which lines are the newest.
+    let mut pending = VecDeque::new();
+    // Whether the existing lines have all been read. Until then, the tail is not known.
     let mut is_current = false;
     loop {
-        reader.hold(runtime, task).await?;
+        reader.ensure_open(runtime, task).await?;
         let (step, lines) = reader.read()?;
-        waiting.extend(lines.into_iter().filter(|it| it.at >= asked.since));
-        if let (Some(tail), false) = (asked.tail, is_current) {
+        pending.extend(lines.into_iter().filter(|line| line.at >= request.since));
+        if let (Some(tail), false) = (request.tail, is_current) {
             let tail = usize::try_from(tail).unwrap_or(usize::MAX);
-            waiting.drain(..waiting.len().saturating_sub(tail));
+            pending.drain(..pending.len().saturating_sub(tail));
         }
-        let has_ended = step == Step::End || step == Step::CaughtUp && !asked.follow;
+        let has_ended = step == ReadState::End || step == ReadState::CaughtUp && !request.follow;
         if has_ended {
-            waiting.extend(reader.unfinished());
-        } else if step == Step::CaughtUp && is_current {
-            sleep(FOLLOW_PERIOD).await;
+            pending.extend(reader.flush_partial_lines());
+        } else if step == ReadState::CaughtUp && is_current {
+            sleep(FOLLOW_POLL_INTERVAL).await;
         }
-        is_current |= step != Step::More;
-        while is_current && !waiting.is_empty() {
-            if !send(part(&mut waiting)).await {
+        is_current |= step != ReadState::More;
+        while is_current && !pending.is_empty() {
+            if !send(take_batch(&mut pending)).await {
                 return Ok(());
             }
         }
@@ -66,8 +67,8 @@ pub(crate) async fn read<F: Future<Output = bool>>(
     }
 }
 
-/// Takes lines that together fit a message.
-fn part(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
+/// Removes and returns as many lines as fit in one message.
+fn take_batch(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
     const LINE_OVERHEAD: usize = 32;
     let mut bytes = 0;
     let fits = |line: &&LogLine| {
@@ -78,30 +79,30 @@ fn part(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
     lines.drain(..count.max(1).min(lines.len())).collect()
 }
 
-/// What to do after a read.
+/// The state of a log after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Read again: this read has used its budget.
+pub(crate) enum ReadState {
+    /// The read used up its budget, and more data may be available.
     More,
-    /// All that is written was read.
+    /// Everything written so far has been read.
     CaughtUp,
-    /// The task has ended, and with it the log.
+    /// The task has exited and the log is complete.
     End,
 }
 
-/// Reads a log from file to file. Knows by the files' numbers which it has read, and notes a gap when the log went
-/// round while nobody read.
+/// A reader that follows a log across rotations. It tracks the files' sequence numbers and reports a gap if
+/// files were overwritten before they were read.
 #[derive(Debug, Default)]
 pub(crate) struct LogReader {
     files: VecDeque<(u64, File)>,
     offset: u64,
     decoder: Decoder,
     next_number: Option<u64>,
-    lines: Lines,
+    lines: LineBuffer,
 }
 
 impl LogReader {
-    /// Takes the log's files as they are now, older first; those that were read before are dropped.
+    /// Replaces the open files with `files`, oldest first, skipping those that were already read.
     pub(crate) fn open(&mut self, files: Vec<File>) -> Result<(), LogError> {
         self.files.clear();
         self.offset = 0;
@@ -119,29 +120,33 @@ impl LogReader {
         {
             let lost = number - next;
             let note = format!("({lost} log files were overwritten before they were read)");
-            self.lines.note(note);
+            self.lines.push_notice(note);
         }
         Ok(())
     }
 
-    /// Has the launcher give the next files, where none is left to read on in.
-    pub(crate) async fn hold(&mut self, runtime: &Runtime, task: TaskId) -> Result<(), LogError> {
+    /// Requests the current files from the launcher if all open files have been read.
+    pub(crate) async fn ensure_open(
+        &mut self,
+        runtime: &LauncherClient,
+        task: TaskId,
+    ) -> Result<(), LogError> {
         if !self.files.is_empty() {
             return Ok(());
         }
-        let files = runtime.logs(launched(task)).await?;
+        let files = runtime.logs(launcher_task_id(task)).await?;
         self.open(files.into_iter().map(File::from).collect())
     }
 
-    /// Reads on: one budget of bytes, whole lines.
-    pub(crate) fn read(&mut self) -> Result<(Step, Vec<LogLine>), LogError> {
+    /// Reads up to one chunk and returns the complete lines.
+    pub(crate) fn read(&mut self) -> Result<(ReadState, Vec<LogLine>), LogError> {
         let Some((number, file)) = self.files.front() else {
-            return Ok((Step::CaughtUp, self.lines.take())); // the next file has not been made yet
+            return Ok((ReadState::CaughtUp, self.lines.take())); // the next file does not exist yet
         };
         let mut buffer = vec![0; limits::CHUNK_BYTES];
         let length = file.read_at(&mut buffer, self.offset)?;
         if length == 0 {
-            return Ok((Step::CaughtUp, self.lines.take()));
+            return Ok((ReadState::CaughtUp, self.lines.take()));
         }
         self.offset += length as u64;
         let number = *number;
@@ -152,46 +157,48 @@ impl LogReader {
                 Stream::Lost => {
                     let bytes = String::from_utf8_lossy(&record.content).into_owned();
                     self.lines
-                        .note(format!("({bytes} bytes of output were lost: the disk was full)"));
+                        .push_notice(format!("({bytes} bytes of output were lost: the disk was full)"));
                 }
                 Stream::Continued => {
                     self.files.pop_front();
                     self.next_number = Some(number + 1);
                     self.offset = 0;
                     self.decoder = Decoder::default();
-                    return Ok((Step::More, self.lines.take()));
+                    return Ok((ReadState::More, self.lines.take()));
                 }
                 Stream::End => {
-                    return Ok((Step::End, self.unfinished()));
+                    return Ok((ReadState::End, self.flush_partial_lines()));
                 }
             }
         }
-        Ok((Step::More, self.lines.take()))
+        Ok((ReadState::More, self.lines.take()))
     }
 
-    /// What was begun without a line end, for a reader that does not wait for it.
-    pub(crate) fn unfinished(&mut self) -> Vec<LogLine> {
-        let begun = self.lines.begun.iter_mut().filter_map(Option::take);
-        self.lines.whole.extend(begun);
+    /// Returns the buffered lines, including incomplete ones, for a reader that does not wait for their
+    /// newline.
+    pub(crate) fn flush_partial_lines(&mut self) -> Vec<LogLine> {
+        let begun = self.lines.partial.iter_mut().filter_map(Option::take);
+        self.lines.complete.extend(begun);
         self.lines.take()
     }
 }
 
-/// Makes lines of pieces; the two streams of a task do not mix within a line. A line has the time at which its first byte was read from the
-/// task, no line end, and not yet its task's id. Its bytes are the task's own: who shows them to a person cleans them.
+/// Assembles records into lines, keeping stdout and stderr separate. A line has the timestamp of its first
+/// byte, no trailing newline and no task ID yet. Its bytes are untrusted and must be escaped before they are
+/// displayed.
 #[derive(Debug, Default)]
-struct Lines {
-    whole: Vec<LogLine>,
-    begun: [Option<LogLine>; 2],
+struct LineBuffer {
+    complete: Vec<LogLine>,
+    partial: [Option<LogLine>; 2],
     last_ms: i64,
 }
 
-impl Lines {
+impl LineBuffer {
     fn add(&mut self, time_ns: u64, stderr: bool, content: &[u8]) {
         let at_ms = i64::try_from(time_ns / 1_000_000).unwrap_or(i64::MAX);
         self.last_ms = at_ms;
         for piece in content.split_inclusive(|byte| *byte == b'\n') {
-            let begun = &mut self.begun[usize::from(stderr)];
+            let begun = &mut self.partial[usize::from(stderr)];
             let line = begun.get_or_insert_with(|| LogLine {
                 at: at_ms,
                 stderr,
@@ -200,15 +207,15 @@ impl Lines {
             let ends = piece.ends_with(b"\n");
             line.text
                 .extend_from_slice(piece.strip_suffix(b"\n").unwrap_or(piece));
-            // A task that never ends its line must not fill this program's memory.
-            if ends || line.text.len() > limits::LOG_LINE_BYTES {
-                self.whole.extend(begun.take());
+            // A task that never writes a newline must not exhaust the worker's memory.
+            if ends || line.text.len() > limits::MAX_LOG_LINE_BYTES {
+                self.complete.extend(begun.take());
             }
         }
     }
 
-    fn note(&mut self, text: String) {
-        self.whole.push(LogLine {
+    fn push_notice(&mut self, text: String) {
+        self.complete.push(LogLine {
             at: self.last_ms,
             stderr: true,
             text: text.into_bytes(),
@@ -217,7 +224,7 @@ impl Lines {
     }
 
     fn take(&mut self) -> Vec<LogLine> {
-        std::mem::take(&mut self.whole)
+        std::mem::take(&mut self.complete)
     }
 }
 

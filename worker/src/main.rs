@@ -1,26 +1,28 @@
-//! `bulkhead-worker`: runs what a cluster gives to this node. Started by `bulkhead-launcher`, without privileges.
+//! `bulkhead-worker` runs the tasks that the cluster assigns to this node. `bulkhead-launcher` starts it
+//! without privileges.
 
-use bulkhead_identity::process::Program;
+use bulkhead_identity::process::DaemonKind;
 use bulkhead_identity::seam::{SystemClock, SystemEntropy};
 use bulkhead_worker::config::Config;
 use bulkhead_worker::launched;
-use bulkhead_worker::program::{self, Machine};
+use bulkhead_worker::program::{self, WorkerEnvironment};
 use bulkhead_worker::runtime::Launcher;
 use clap::Parser;
 use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Memory is wiped when it is freed: a secret passes through buffers of TLS, HTTP/2 and protobuf that no type of ours owns.
+/// Zeroizes memory when it is freed, because secrets pass through TLS, HTTP/2 and protobuf buffers that we do
+/// not control.
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
     zeroizing_alloc::ZeroAlloc(std::alloc::System);
 
 fn main() -> ExitCode {
-    // Before anything is opened: nothing else may have the launcher's descriptor.
+    // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher::take_channel();
     let config = Config::parse();
-    launched::run(Program::Worker, launcher, async |launcher| {
+    launched::run(DaemonKind::Worker, launcher, async |launcher| {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = async {
@@ -30,7 +32,7 @@ fn main() -> ExitCode {
                 _ = interrupt.recv() => {}
             }
         };
-        let machine = Machine {
+        let machine = WorkerEnvironment {
             clock: Arc::new(SystemClock::start()),
             entropy: Arc::new(SystemEntropy),
             launcher: Launcher::connected(launcher)?,

@@ -1,19 +1,19 @@
-//! The worker as a member of a cluster. It runs the agent, the session, the proxy's link and the upkeep of its certificate, until one of them
-//! ends or the node leaves.
+//! The worker as a cluster member. Runs the agent, the session, the proxy client and certificate renewal,
+//! until one of them exits or the node leaves the cluster.
 
 use crate::agent::Agent;
-use crate::agent::shell::DISK;
+use crate::agent::shell::DISK_ERROR_CONTEXT;
 use crate::image::BlobStore;
-use crate::keep::Keep;
-use crate::local::{Command, Standing, Steps};
-use crate::program::{ENDED, Node};
-use crate::records::Records;
-use crate::session::{Connected, ManagerFetch, Session};
+use crate::keep::KeyStore;
+use crate::local::{Command, NodePhase, ProgressSender};
+use crate::program::{COMPONENT_EXITED, NodeContext};
+use crate::records::TaskRecords;
+use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use crate::{carrier, onward, upkeep};
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::seam::random;
 use bulkhead_launcher::message::Event;
-use bulkhead_proto::refusal::refuse;
+use bulkhead_proto::refusal::error_status;
 use bulkhead_proto::{Code, wire};
 use futures::FutureExt as _;
 use std::sync::Arc;
@@ -25,189 +25,225 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use wire::dispatcher_client::DispatcherClient;
 
-/// Bytes of image blobs that one node keeps.
-const IMAGE_BYTES: u64 = 64 << 30;
-/// How long `join` waits for the first session. The node goes on trying after that.
-const FIRST_SESSION: Duration = Duration::from_secs(30);
-/// How long a manager is waited for that is told that this node leaves.
-const WITHDRAW: Duration = Duration::from_secs(15);
-/// Messages between session and agent.
-const QUEUE: usize = 16;
+/// Capacity of the node's blob store, in bytes.
+const BLOB_STORE_CAPACITY: u64 = 64 << 30;
+/// How long `join` waits for the first session. The node keeps trying afterwards.
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a manager to acknowledge that this node is leaving.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Capacity of the channels between the session and the agent.
+const CHANNEL_CAPACITY: usize = 16;
 
-/// What all parts of a member work with.
+/// State shared by all components of a worker that is in a cluster.
 #[derive(Debug)]
 pub(crate) struct Member {
-    pub(crate) node: Node,
-    /// Its key file.
-    pub(crate) keep: Keep,
-    /// With which manager the session is.
-    pub(crate) connected: watch::Sender<Option<Connected>>,
-    /// What managers told last: where they are, what the cluster trusts, and which key ring it has.
-    pub(crate) told: watch::Sender<wire::Managers>,
+    pub(crate) node: NodeContext,
+    /// The node's key file.
+    pub(crate) key_store: KeyStore,
+    /// The current session, if any.
+    pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
+    /// The latest information from the managers: their addresses, the trusted roots and the key ring
+    /// generation.
+    pub(crate) managers: watch::Sender<wire::Managers>,
 }
 
-/// Runs until the node has left the cluster, or cannot go on. `joined` is the checklist that waits for a first session.
+/// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
+/// receives the progress of its first session.
 pub(crate) async fn run(
-    node: Node,
-    keep: Keep,
+    node: NodeContext,
+    key_store: KeyStore,
     events: mpsc::Receiver<Event>,
-    standing: &watch::Sender<Standing>,
+    phase: &watch::Sender<NodePhase>,
     commands: &mut mpsc::Receiver<Command>,
-    joined: Option<Steps>,
+    joined: Option<ProgressSender>,
 ) -> anyhow::Result<()> {
     let member = Arc::new(Member {
-        told: watch::Sender::new(wire::Managers {
-            managers: keep.managers(),
+        managers: watch::Sender::new(wire::Managers {
+            managers: key_store.managers(),
             ..Default::default()
         }),
         connected: watch::Sender::default(),
         node,
-        keep,
+        key_store: key_store,
     });
-    standing.send_replace(Standing::Member(member.clone()));
-    let mut needed = start(&member, events)?;
+    phase.send_replace(NodePhase::Member(member.clone()));
+    let mut components = spawn_components(&member, events)?;
     let _joining =
-        joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(first_session(member.clone(), steps))));
+        joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(report_first_session(member.clone(), steps))));
     loop {
         let command = tokio::select! {
             biased;
-            Some(ended) = needed.join_next() => return ended.context(ENDED)?.and(Err(anyhow!(ENDED))),
-            command = commands.recv() => command.context(ENDED)?,
+            Some(ended) = components.join_next() => return ended.context(COMPONENT_EXITED)?.and(Err(anyhow!(COMPONENT_EXITED))),
+            command = commands.recv() => command.context(COMPONENT_EXITED)?,
         };
-        let name = member.keep.name.clone();
-        let Command::Leave { force, answer } = command else {
-            let message = format!("this worker is the node '{name}' of a cluster");
+        let name = member.key_store.name.clone();
+        let Command::Leave { force, reply: reply } = command else {
+            let message = format!("this worker is already in a cluster, as node '{name}'");
             let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
-            command.refuse(Code::AlreadyMember, &message, hint).await;
+            command.reject(Code::AlreadyMember, &message, hint).await;
             continue;
         };
-        let withdrawn = async {
+        let leave = async {
             if !force {
-                is_idle(&member).await?;
+                ensure_no_running_tasks(&member).await?;
             }
-            withdraw(&member).await
+            deregister(&member).await
         };
-        let told = match withdrawn.await {
-            Err(refusal) if !force => {
-                drop(answer.send(Err(refusal)));
+        let deregistered = match leave.await {
+            Err(status) if !force => {
+                drop(reply.send(Err(status)));
                 continue;
             }
-            told => told.is_ok(),
+            deregistered => deregistered.is_ok(),
         };
-        // First the key: what is left of a membership without one is cleared at the next start.
+        // Remove the key first. Without a key, the next start clears the remaining membership state.
         std::fs::remove_file(member.node.config.key_file()).context("could not remove the key file")?;
-        tracing::info!(target: "audit", told, "this node has left its cluster");
-        drop(answer.send(Ok(wire::LeaveResponse { told, name })));
+        tracing::info!(target: "audit", deregistered, "this node has left its cluster");
+        drop(reply.send(Ok(wire::LeaveResponse {
+            deregistered: deregistered,
+            name,
+        })));
         return Ok(());
     }
 }
 
-/// Starts all parts. Each is needed: where one ends, the program does.
-fn start(member: &Arc<Member>, events: mpsc::Receiver<Event>) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+/// Starts all components. If any of them exits, the worker exits.
+fn spawn_components(
+    member: &Arc<Member>,
+    events: mpsc::Receiver<Event>,
+) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
     let node = &member.node;
     let clock = member.node.clock.clone();
-    let records = Records::open(&node.config.records()).context(DISK)?;
-    let blobs = BlobStore::open(&node.config.data.join("images"), IMAGE_BYTES).context(DISK)?;
-    let fetch = ManagerFetch::new(member.connected.subscribe());
-    let (unopened, ports) = watch::channel(carrier::Unopened::new());
+    let records = TaskRecords::open(&node.config.records()).context(DISK_ERROR_CONTEXT)?;
+    let blobs =
+        BlobStore::open(&node.config.data.join("images"), BLOB_STORE_CAPACITY).context(DISK_ERROR_CONTEXT)?;
+    let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
+    let (port_errors, ports) = watch::channel(carrier::PortErrors::new());
     let now_ms = move || clock.now_ms();
-    let agent = Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK)?;
-    let (count, counts) = mpsc::channel(QUEUE);
-    let (inputs, from_session) = mpsc::channel(QUEUE);
-    let (to_session, outputs) = mpsc::channel(QUEUE);
+    let agent =
+        Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK_ERROR_CONTEXT)?;
+    let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
+    let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
+    let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
     let session = Session {
-        identity: member.keep.identity.clone(),
+        identity: member.key_store.identity.clone(),
         description: node.description.clone(),
-        told: member.told.clone(),
+        managers: member.managers.clone(),
         connected: member.connected.clone(),
         runtime: node.runtime.clone(),
-        count,
-        known: agent.known.subscribe(),
+        stats_requests: count,
+        agent_summary: agent.summary.subscribe(),
         inputs,
         outputs,
         clock: node.clock.clone(),
     };
-    // Without randomness workers merely begin at the same manager.
+    // Without entropy, the only consequence is that workers start with the same manager.
     let seed = random(&*node.entropy).map_or(0, u64::from_le_bytes);
 
-    let mut needed = JoinSet::new();
-    // Logs are sent on where this host's administrator wants that.
-    if let Some(place) = node.config.send_logs.clone() {
-        let anchor = onward::authorities(node.config.send_logs_ca.as_deref()).context("--send-logs-ca")?;
-        let sender = onward::Sender::new(place, anchor);
-        needed.spawn(onward::run(member.clone(), sender, agent.logged.subscribe()).map(Ok));
+    let mut components = JoinSet::new();
+    // Forward logs if the host's administrator has configured a sink.
+    if let Some(sink) = node.config.send_logs.clone() {
+        let anchor =
+            onward::load_trust_anchors(node.config.send_logs_ca.as_deref()).context("--send-logs-ca")?;
+        let sender = onward::SinkClient::new(sink, anchor);
+        components.spawn(onward::run(member.clone(), sender, agent.log_sources.subscribe()).map(Ok));
     }
-    needed.spawn(carrier::run(member.clone(), agent.carried.subscribe(), unopened, counts).map(Ok));
-    needed.spawn(session.run(seed).map(Ok));
-    needed.spawn(upkeep::run(member.clone()).map(Ok));
-    needed.spawn(agent.run(from_session, to_session, events));
-    Ok(needed)
+    components.spawn(
+        carrier::run(
+            member.clone(),
+            agent.proxy_config.subscribe(),
+            port_errors,
+            counts,
+        )
+        .map(Ok),
+    );
+    components.spawn(session.run(seed).map(Ok));
+    components.spawn(upkeep::run(member.clone()).map(Ok));
+    components.spawn(agent.run(from_session, to_session, events));
+    Ok(components)
 }
 
-/// The last step of a join: the first session.
-async fn first_session(member: Arc<Member>, steps: Steps) {
-    let say = async |state: wire::StepState, detail: String, hint: &str| {
+/// Reports the last step of a join, which is establishing the first session.
+async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
+    let report = async |state: wire::StepState, detail: String, hint: &str| {
         let step = wire::JoinProgress {
             step: "stream".into(),
             state: state.into(),
             detail,
             hint: hint.into(),
-            node_id: member.keep.identity.subject().node.to_wire(),
+            node_id: member.key_store.identity.subject().node.to_wire(),
             ..Default::default()
         };
-        drop(steps.send(Ok(step)).await); // whoever asked may have left
+        drop(steps.send(Ok(step)).await); // the client may have disconnected
     };
-    let waits = "waits for a session with a manager".to_owned();
-    say(wire::StepState::Started, waits, "").await;
-    match timeout(FIRST_SESSION, Connected::wait(member.connected.subscribe())).await {
-        Ok(Connected { manager, .. }) => {
-            let detail = format!("session with the manager at {manager}");
-            say(wire::StepState::Done, detail, "").await;
+    let waiting = "waiting for a session with a manager".to_owned();
+    report(wire::StepState::Started, waiting, "").await;
+    match timeout(
+        FIRST_SESSION_TIMEOUT,
+        ManagerConnection::wait(member.connected.subscribe()),
+    )
+    .await
+    {
+        Ok(ManagerConnection { manager, .. }) => {
+            let detail = format!("connected to the manager at {manager}");
+            report(wire::StepState::Done, detail, "").await;
         }
         Err(_elapsed) => {
-            let detail = format!("no manager began a session within {} s", FIRST_SESSION.as_secs());
-            let hint = "the node is admitted and goes on trying; its log says why it does not succeed";
-            say(wire::StepState::Failed, detail, hint).await;
+            let detail = format!(
+                "no session with a manager was established within {} s",
+                FIRST_SESSION_TIMEOUT.as_secs()
+            );
+            let hint = "the node is enrolled and keeps trying; see its log for the cause";
+            report(wire::StepState::Failed, detail, hint).await;
         }
     }
 }
 
 /// Asks a manager to remove this node.
-async fn withdraw(member: &Member) -> Result<(), Status> {
-    let unheard = || {
-        refuse(
+async fn deregister(member: &Member) -> Result<(), Status> {
+    let unreachable_error = || {
+        error_status(
             Code::NoQuorum,
             tonic::Code::Unavailable,
-            "no manager could be told that this node leaves",
-            "try again once a manager answers, or leave with --force and remove the node with `bulkhead node rm`",
+            "could not notify a manager that this node is leaving",
+            "try again when a manager is reachable, or leave with --force and remove the node with \
+             `bulkhead node rm`",
         )
     };
-    let channel = member.connected.borrow().as_ref().map(|it| it.channel.clone());
-    let mut client = DispatcherClient::new(channel.ok_or_else(unheard)?);
-    let request_id = random::<16>(&*member.node.entropy).map_err(|_| unheard())?.into();
-    let asked = client.withdraw(wire::WithdrawRequest { request_id });
-    let answer = timeout(WITHDRAW, asked).await.map_err(|_| unheard())?;
-    answer.map(drop).map_err(|error| {
-        tracing::warn!(%error, "the cluster was not told that this node leaves");
-        unheard()
+    let channel = member
+        .connected
+        .borrow()
+        .as_ref()
+        .map(|session| session.channel.clone());
+    let mut client = DispatcherClient::new(channel.ok_or_else(unreachable_error)?);
+    let request_id = random::<16>(&*member.node.entropy)
+        .map_err(|_| unreachable_error())?
+        .into();
+    let request = client.deregister(wire::DeregisterRequest { request_id });
+    let response = timeout(LEAVE_TIMEOUT, request)
+        .await
+        .map_err(|_| unreachable_error())?;
+    response.map(drop).map_err(|error| {
+        tracing::warn!(%error, "could not notify the cluster that this node is leaving");
+        unreachable_error()
     })
 }
 
-/// Refuses where tasks run on this node.
-async fn is_idle(member: &Member) -> Result<(), Status> {
-    let name = &member.keep.name;
+/// Fails if any task is running on this node.
+async fn ensure_no_running_tasks(member: &Member) -> Result<(), Status> {
+    let name = &member.key_store.name;
     let hint = "see this worker's log";
     let tasks = member.node.runtime.tasks().await;
-    let tasks =
-        tasks.map_err(|error| refuse(Code::Internal, tonic::Code::Internal, error.to_string(), hint))?;
-    match tasks.iter().filter(|it| it.is_alive()).count() {
+    let tasks = tasks
+        .map_err(|error| error_status(Code::Internal, tonic::Code::Internal, error.to_string(), hint))?;
+    match tasks.iter().filter(|task| task.is_alive()).count() {
         0 => Ok(()),
-        count => Err(refuse(
+        count => Err(error_status(
             Code::InUse,
             tonic::Code::FailedPrecondition,
-            format!("{count} tasks run on the node '{name}'"),
+            format!("{count} tasks are running on node '{name}'"),
             format!(
-                "move them with `bulkhead node drain {name}`, or end them with `bulkhead cluster leave --force`"
+                "move them with `bulkhead node drain {name}`, or stop them with `bulkhead cluster leave --force`"
             ),
         )),
     }

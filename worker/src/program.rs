@@ -1,17 +1,18 @@
-//! The program: in no cluster until it joins one, then a member, until its launcher or a signal ends it.
+//! The worker daemon. It waits to join a cluster and then runs as a member, until the launcher or a signal
+//! stops it.
 
 use crate::config::Config;
-use crate::description::description;
-use crate::keep::Keep;
-use crate::local::{self, Command, Standing, Steps};
+use crate::description::describe_node;
+use crate::keep::KeyStore;
+use crate::local::{self, Command, NodePhase, ProgressSender};
 use crate::member;
-use crate::runtime::{Launcher, Runtime};
+use crate::runtime::{Launcher, LauncherClient};
 use anyhow::{Context as _, anyhow};
-use bulkhead_identity::join::{self, Attempts, Enrolment};
+use bulkhead_identity::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::join_token::{JoinToken, TokenFile};
 use bulkhead_identity::seam::{Clock, Entropy};
-use bulkhead_identity::ticket::{Ticket, TokenFile};
 use bulkhead_launcher::message::{Event, Request, TaskSignal};
-use bulkhead_proto::refusal::refuse;
+use bulkhead_proto::refusal::error_status;
 use bulkhead_proto::{Code, Role, wire};
 use std::io;
 use std::sync::Arc;
@@ -19,123 +20,128 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// How often to look for the ticket file, and first wait after a failed join by itself.
-const LOOK: Duration = Duration::from_millis(500);
-/// Longest wait after a failed join by itself.
-const LONGEST: Duration = Duration::from_secs(15);
-/// How long the last answers on the local socket may take.
-const DRAIN: Duration = Duration::from_secs(1);
-/// How long tasks of an earlier membership may take to go.
-const CLEAR: Duration = Duration::from_secs(30);
-/// Steps of a join on their way to whoever asked.
-const STEPS: usize = 16;
+/// Poll interval for the join token file, and the initial backoff after a failed automatic join.
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum backoff after a failed automatic join.
+const MAX_JOIN_BACKOFF: Duration = Duration::from_secs(15);
+/// Maximum time to finish in-flight responses on the local socket at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time to remove the tasks of a previous membership.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Capacity of the queue of join progress updates.
+const PROGRESS_QUEUE_CAPACITY: usize = 16;
 
-/// Why the program ends when a part of it did that should not.
-pub(crate) const ENDED: &str = "a part of this program ended unexpectedly; please report it with this log";
+/// The error for a component that exited although it should run forever.
+pub(crate) const COMPONENT_EXITED: &str =
+    "a component of the worker exited unexpectedly; please report this bug and include this log";
 
-/// What all parts of the program work with, in a cluster or not.
+/// State shared by all components of the worker, whether or not it is in a cluster.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeContext {
     /// The command line.
     pub(crate) config: Config,
-    /// What it says of itself.
+    /// The node's description, as reported to the managers.
     pub(crate) description: wire::NodeDescription,
-    /// The launcher.
-    pub(crate) runtime: Runtime,
-    /// The machine's clocks.
+    /// The launcher client.
+    pub(crate) runtime: LauncherClient,
+    /// The clock.
     pub(crate) clock: Arc<dyn Clock>,
-    /// The machine's random source.
+    /// The entropy source.
     pub(crate) entropy: Arc<dyn Entropy>,
 }
 
-/// What a worker needs of the machine that it runs on.
+/// The injected dependencies of a worker.
 #[derive(Debug)]
-pub struct Machine {
-    /// Its clocks.
+pub struct WorkerEnvironment {
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Its random source.
+    /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
-    /// Its launcher.
+    /// The connection to the launcher.
     pub launcher: Launcher,
 }
 
-/// Runs until `stop`, until the launcher closes its socket, or until the node has left its cluster; the launcher starts
-/// it again then. Tasks run on under their supervisors.
-pub async fn run(machine: Machine, config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+/// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster, in
+/// which case the launcher restarts it. Tasks keep running under their supervisors.
+pub async fn run(
+    machine: WorkerEnvironment,
+    config: Config,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let driver = tokio::spawn(machine.launcher.driver);
-    let (standing, watched) = watch::channel(Standing::Uninitialised);
+    let (phase, watched) = watch::channel(NodePhase::Uninitialized);
     let (drain, drained) = oneshot::channel::<()>();
     let drained = async { drop(drained.await) };
     let opened = local::serve(&config.socket(), watched, drained);
-    let (server, commands) = opened.context("the local socket cannot be opened")?;
+    let (server, commands) = opened.context("could not open the local socket")?;
     let mut server = std::pin::pin!(server);
-    let node = Node {
+    let node = NodeContext {
         config,
         description: wire::NodeDescription::default(),
         runtime: machine.launcher.runtime,
         clock: machine.clock,
         entropy: machine.entropy,
     };
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
         () = stop => {
-            tracing::info!("ending as asked; tasks run on");
+            tracing::info!("shutting down; tasks keep running");
             Ok(())
         }
         driven = driver => match driven {
-            Ok(Err(error)) => Err(error).context("the launcher's socket cannot be used"),
+            Ok(Err(error)) => Err(error).context("the connection to the launcher failed"),
             Ok(Ok(())) | Err(_) => {
-                tracing::info!("the launcher has closed its socket; ending, tasks run on");
+                tracing::info!("the launcher closed its socket; shutting down, tasks keep running");
                 Ok(())
             }
         },
-        // It has nothing left to drain, and a future that has ended must not be polled again.
-        served = &mut server => return served.context("the local socket failed").and(Err(anyhow!(ENDED))),
-        lived = live(node, machine.launcher.events, &standing, commands) => lived,
+        // Return immediately: there is nothing to drain, and a completed future must not be polled again.
+        served = &mut server => return served.context("the local socket failed").and(Err(anyhow!(COMPONENT_EXITED))),
+        outcome = run_node(node, machine.launcher.events, &phase, commands) => outcome,
     };
     drop(drain);
-    // A client that reads no answer is not waited for.
-    let _ = timeout(DRAIN, server).await;
-    ended
+    // Do not wait for a client that does not read its response.
+    let _ = timeout(DRAIN_TIMEOUT, server).await;
+    result
 }
 
-async fn live(
-    mut node: Node,
+async fn run_node(
+    mut node: NodeContext,
     events: mpsc::Receiver<Event>,
-    standing: &watch::Sender<Standing>,
+    phase: &watch::Sender<NodePhase>,
     mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let config = &node.config;
-    node.description = description(&node.runtime.probe().await?);
-    node.description.calls_port = config.calls_port.into();
+    node.description = describe_node(&node.runtime.probe().await?);
+    node.description.mesh_port = config.mesh_port.into();
     if !config.publish_address.is_unspecified() {
         node.description.publish_address = config.publish_address.to_string();
     }
-    let (keep, joined) = match Keep::open(&config.key_file())? {
-        Some(keep) => {
-            // It may have ended between the key file and the end of its wait for approval.
-            Attempts::kept(&config.joining_file(), Role::Worker).forget();
-            (keep, None)
+    let (key_store, joined) = match KeyStore::open(&config.key_file())? {
+        Some(key_store) => {
+            // The worker may have exited after writing the key file but before clearing the pending join.
+            JoinAttempts::persistent(&config.joining_file(), Role::Worker).forget();
+            (key_store, None)
         }
         None => {
-            let cleared = clear(config, &node.runtime).await;
-            cleared.context("could not remove the records of an earlier membership")?;
-            Box::pin(uninitialised(&node, standing, &mut commands)).await?
+            let cleared = clear_previous_membership(config, &node.runtime).await;
+            cleared.context("could not remove the state of a previous membership")?;
+            Box::pin(wait_for_join(&node, phase, &mut commands)).await?
         }
     };
-    member::run(node, keep, events, standing, &mut commands, joined).await
+    member::run(node, key_store, events, phase, &mut commands, joined).await
 }
 
-/// In no cluster nothing may run, and what was known of one is void.
-async fn clear(config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
-    if let Err(error) = runtime.done(Request::EndProxy).await {
-        tracing::debug!(%error, "there is no proxy to end"); // as in simulations
+/// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
+async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> anyhow::Result<()> {
+    if let Err(error) = runtime.execute(Request::EndProxy).await {
+        tracing::debug!(%error, "there is no proxy to stop"); // as in simulations
     }
     match std::fs::remove_dir_all(config.records()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
-    let cleared = timeout(CLEAR, async {
+    let cleared = timeout(CLEANUP_TIMEOUT, async {
         loop {
             let tasks = runtime.tasks().await?;
             if tasks.is_empty() {
@@ -145,11 +151,11 @@ async fn clear(config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
                 let task = status.task.clone();
                 tracing::warn!(task.id = %task, "removing a task that belongs to no cluster");
                 if !status.is_alive() {
-                    runtime.done(Request::Remove { task }).await?;
+                    runtime.execute(Request::Remove { task }).await?;
                 } else {
                     let signal = TaskSignal::Kill;
-                    // It may be starting, or have ended meanwhile: the next round tells.
-                    drop(runtime.done(Request::Signal { task, signal }).await);
+                    // The task may still be starting or may have exited. The next iteration checks again.
+                    drop(runtime.execute(Request::Signal { task, signal }).await);
                 }
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -158,134 +164,139 @@ async fn clear(config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
     cleared.await?
 }
 
-/// Waits until the node is admitted. The checklist goes on with the first session.
-async fn uninitialised(
-    node: &Node,
-    standing: &watch::Sender<Standing>,
+/// Waits until the node is enrolled. Also returns the progress sender of a manual join, which goes on to
+/// report the first session.
+async fn wait_for_join(
+    node: &NodeContext,
+    phase: &watch::Sender<NodePhase>,
     commands: &mut mpsc::Receiver<Command>,
-) -> anyhow::Result<(Keep, Option<Steps>)> {
+) -> anyhow::Result<(KeyStore, Option<ProgressSender>)> {
     let config = &node.config;
-    tracing::info!(socket = %config.socket().display(), "in no cluster; waiting for `bulkhead cluster join` on the local socket");
+    tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
     let joiner = Joiner {
         node,
-        attempts: Attempts::kept(&config.joining_file(), Role::Worker),
-        standing,
+        attempts: JoinAttempts::persistent(&config.joining_file(), Role::Worker),
+        phase: phase,
     };
-    let mut by_itself = std::pin::pin!(joiner.join_by_itself());
+    let mut automatic_join = std::pin::pin!(joiner.join_automatically());
     loop {
-        standing.send_replace(Standing::Uninitialised);
+        phase.send_replace(NodePhase::Uninitialized);
         let command = tokio::select! {
             biased;
-            command = commands.recv() => command.context(ENDED)?,
-            keep = &mut by_itself => return Ok((keep?, None)),
+            command = commands.recv() => command.context(COMPONENT_EXITED)?,
+            key_store = &mut automatic_join => return Ok((key_store?, None)),
         };
         let Command::Join { request, steps } = command else {
-            let message = "this worker is in no cluster";
+            let message = "this worker is not in a cluster";
             let hint = "there is nothing to leave";
-            command.refuse(Code::NotMember, message, hint).await;
+            command.reject(Code::NotMember, message, hint).await;
             continue;
         };
-        // It may wait for an operator, for days; whoever asks for something else hears so.
+        // The join may wait days for an operator's approval. Reject other commands meanwhile.
         let joined = tokio::select! {
             biased;
-            joined = Box::pin(joiner.enrol(request, Some(steps.clone()))) => joined?,
-            () = turn_away(commands) => return Err(anyhow!(ENDED)),
+            joined = Box::pin(joiner.enroll(request, Some(steps.clone()))) => joined?,
+            () = reject_commands(commands) => return Err(anyhow!(COMPONENT_EXITED)),
         };
-        if let Some(keep) = joined {
-            return Ok((keep, Some(steps)));
+        if let Some(key_store) = joined {
+            return Ok((key_store, Some(steps)));
         }
     }
 }
 
-/// Says no to all commands while a join is under way.
-async fn turn_away(commands: &mut mpsc::Receiver<Command>) {
-    let message = "this worker is entering a cluster now";
-    let hint =
-        "wait for it; a wait for approval ends with `bulkhead node approve` or `node reject` at the cluster";
+/// Rejects all commands while a join is in progress.
+async fn reject_commands(commands: &mut mpsc::Receiver<Command>) {
+    let message = "this worker is already joining a cluster";
+    let hint = "wait for the join to finish; if it awaits approval, run `bulkhead node approve` or `node reject` \
+         against the cluster";
     while let Some(command) = commands.recv().await {
-        command.refuse(Code::NotReady, message, hint).await;
+        command.reject(Code::NotReady, message, hint).await;
     }
 }
 
-/// What joins are made from.
+/// The state needed to join a cluster.
 struct Joiner<'a> {
-    node: &'a Node,
-    attempts: Attempts,
-    standing: &'a watch::Sender<Standing>,
+    node: &'a NodeContext,
+    attempts: JoinAttempts,
+    phase: &'a watch::Sender<NodePhase>,
 }
 
 impl Joiner<'_> {
-    /// One join. `None` when it failed, which the steps have told.
-    async fn enrol(&self, request: wire::JoinRequest, steps: Option<Steps>) -> anyhow::Result<Option<Keep>> {
+    /// Makes one attempt to join. On failure, reports the error through `steps` and returns `None`.
+    async fn enroll(
+        &self,
+        request: wire::JoinRequest,
+        steps: Option<ProgressSender>,
+    ) -> anyhow::Result<Option<KeyStore>> {
         let config = &self.node.config;
-        let refused = |code, message: String, hint: &str| {
-            tracing::warn!(message, hint, "could not join");
-            refuse(code, tonic::Code::FailedPrecondition, message, hint)
+        let join_error = |code, message: String, hint: &str| {
+            tracing::warn!(message, hint, "could not join the cluster");
+            error_status(code, tonic::Code::FailedPrecondition, message, hint)
         };
-        let failed = match request.ticket.parse::<Ticket>() {
-            Err(error) => refused(
-                Code::BadTicket,
+        let failed = match request.join_token.parse::<JoinToken>() {
+            Err(error) => join_error(
+                Code::BadJoinToken,
                 error.to_string(),
-                "copy it whole, from `bulkhead cluster ticket create --role worker`",
+                "copy the complete token from `bulkhead cluster join-token create --role worker`",
             ),
-            Ok(ticket) => {
-                let standing = Standing::Joining("is being admitted".into());
-                self.standing.send_replace(standing);
-                let (to, from) = mpsc::channel(STEPS);
-                // Without a wish it is called after its host, which its description says.
-                let wished = Some(request.name).filter(|name| !name.is_empty());
-                let enrolment = Enrolment {
+            Ok(join_token) => {
+                let phase = NodePhase::Joining("enrolling".into());
+                self.phase.send_replace(phase);
+                let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
+                // If no name is requested, the node is named after the host name in its description.
+                let requested = Some(request.name).filter(|name| !name.is_empty());
+                let enrollment = JoinOptions {
                     role: Role::Worker,
-                    ticket,
+                    join_token,
                     addresses: request.addresses,
-                    name: wished.or_else(|| config.name.clone()).unwrap_or_default(),
+                    name: requested.or_else(|| config.name.clone()).unwrap_or_default(),
                     require_name: request.require_name,
                     description: self.node.description.clone(),
                     listen: String::new(),
                     advertise: String::new(),
                 };
                 let (enrolled, ()) = tokio::join!(
-                    join::enrol(enrolment, &self.attempts, self.node.clock.as_ref(), to),
-                    local::forward(from, steps.clone(), self.standing)
+                    join::enroll(enrollment, &self.attempts, self.node.clock.as_ref(), to),
+                    local::forward_progress(from, steps.clone(), self.phase)
                 );
                 match enrolled {
                     Ok(enrolled) => {
-                        let keep = Keep::create(&config.key_file(), enrolled)?;
+                        let key_store = KeyStore::create(&config.key_file(), enrolled)?;
                         self.attempts.forget();
-                        return Ok(Some(keep));
+                        return Ok(Some(key_store));
                     }
-                    Err(error) => refused(error.code(), error.to_string(), &error.hint()),
+                    Err(error) => join_error(error.code(), error.to_string(), &error.hint()),
                 }
             }
         };
-        self.standing.send_replace(Standing::Uninitialised);
+        self.phase.send_replace(NodePhase::Uninitialized);
         if let Some(steps) = steps {
-            drop(steps.send(Err(failed)).await); // whoever asked may have left
+            drop(steps.send(Err(failed)).await); // the client may have disconnected
         }
         Ok(None)
     }
 
-    /// Goes on with a join that waited for approval when the program ended; then joins with the ticket file of the command
-    /// line, over and over; for ever without one.
-    async fn join_by_itself(&self) -> anyhow::Result<Keep> {
+    /// Resumes a join that was awaiting approval when the worker exited. Otherwise joins with the token file
+    /// from the command line, retrying with backoff. Never returns if there is neither.
+    async fn join_automatically(&self) -> anyhow::Result<KeyStore> {
         let config = &self.node.config;
-        let mut wait = LOOK;
+        let mut wait = TOKEN_POLL_INTERVAL;
         let mut token_file = TokenFile::default();
         loop {
-            let request = match (self.attempts.pending(), &config.ticket_file) {
+            let request = match (self.attempts.pending(), &config.token_file) {
                 (Some(pending), _) => Some(pending),
                 (None, None) => return std::future::pending().await,
-                (None, Some(file)) => token_file.poll(file).map(|ticket| wire::JoinRequest {
-                    ticket: ticket.to_string(),
+                (None, Some(file)) => token_file.poll(file).map(|join_token| wire::JoinRequest {
+                    join_token: join_token.to_string(),
                     addresses: config.join.clone(),
                     ..Default::default()
                 }),
             };
             if let Some(request) = request {
-                if let Some(keep) = Box::pin(self.enrol(request, None)).await? {
-                    return Ok(keep);
+                if let Some(key_store) = Box::pin(self.enroll(request, None)).await? {
+                    return Ok(key_store);
                 }
-                wait = (wait * 2).min(LONGEST);
+                wait = (wait * 2).min(MAX_JOIN_BACKOFF);
             }
             tokio::time::sleep(wait).await;
         }

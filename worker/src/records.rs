@@ -1,11 +1,11 @@
-//! The records that survive a restart of the worker: each task's last observed state, and how recent the
-//! managers' last assignments were.
+//! The records that survive a worker restart: each task's last observed status, and the epoch and index of
+//! the latest assignments.
 //!
-//! Each has a file of its own, which a crash leaves whole. Most of it may be lost and rebuilt: without it a returning worker learns the same from
-//! the launcher's list and the managers' assignments. What nobody else knows is on the disk when it is acted upon: that a task was about to be
-//! started, and which epoch the managers are in.
+//! Each record is a file that is replaced atomically. Most records are not synced, because a restarted worker
+//! can rebuild them from the launcher's task list and the managers' assignments. Two facts exist nowhere else
+//! and are synced before they are acted on: that a task is about to be started, and the managers' epoch.
 
-use crate::agent::Seen;
+use crate::agent::ClusterPosition;
 use crate::task::{Observed, State};
 use bulkhead_identity::store::replace;
 use bulkhead_proto::TaskId;
@@ -14,71 +14,71 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The file that says how far the managers were. No task is called so.
-const SEEN: &str = "seen";
+/// Name of the file with the latest epoch and index. It cannot collide with a task ID.
+const SEEN_FILE: &str = "seen";
 
 /// Task records on disk.
 #[derive(Debug)]
-pub struct Records {
-    folder: PathBuf,
-    /// How far the managers were.
-    pub(crate) seen: Seen,
+pub struct TaskRecords {
+    directory: PathBuf,
+    /// The highest epoch and index received from a manager.
+    pub(crate) seen: ClusterPosition,
 }
 
-impl Records {
-    /// Opens or makes the records.
-    pub fn open(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
-        let seen = fs::read(folder.join(SEEN)).unwrap_or_default();
+impl TaskRecords {
+    /// Opens the records, creating the directory if needed.
+    pub fn open(directory: &Path) -> io::Result<Self> {
+        fs::create_dir_all(directory)?;
+        let seen = fs::read(directory.join(SEEN_FILE)).unwrap_or_default();
         let seen = serde_json::from_slice(&seen).unwrap_or_default();
-        let folder = folder.to_owned();
-        Ok(Records { folder, seen })
+        let directory = directory.to_owned();
+        Ok(TaskRecords { directory, seen })
     }
 
-    /// All tasks. What is damaged is passed over.
+    /// Loads all task records, skipping corrupt ones.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
         let mut found = BTreeMap::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
             match Observed::decode(&fs::read(entry.path())?[..]) {
-                Ok(seen) if seen.state() != State::Unspecified => drop(found.insert(task, seen)),
-                Ok(_) | Err(_) => tracing::warn!(task.id = %task, "the record of a task is damaged"),
+                Ok(status) if status.state() != State::Unspecified => drop(found.insert(task, status)),
+                Ok(_) | Err(_) => tracing::warn!(task.id = %task, "skipping corrupt task record"),
             }
         }
         Ok(found)
     }
 
-    /// Remembers a task's state.
-    pub fn put(&self, task: TaskId, seen: &Observed) -> io::Result<()> {
-        let is_urgent = seen.state() == State::Starting;
-        self.write(&task.to_string(), &seen.encode_to_vec(), is_urgent)
+    /// Stores a task's status.
+    pub fn put(&self, task: TaskId, status: &Observed) -> io::Result<()> {
+        let must_sync = status.state() == State::Starting;
+        self.write(&task.to_string(), &status.encode_to_vec(), must_sync)
     }
 
-    /// Forgets a task.
+    /// Deletes a task's record.
     pub fn remove(&self, task: TaskId) -> io::Result<()> {
-        match fs::remove_file(self.folder.join(task.to_string())) {
+        match fs::remove_file(self.directory.join(task.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// Remembers how far the managers were.
-    pub fn set_seen(&mut self, seen: Seen) -> io::Result<()> {
+    /// Stores the highest epoch and index received from a manager.
+    pub fn set_seen(&mut self, seen: ClusterPosition) -> io::Result<()> {
         let before = std::mem::replace(&mut self.seen, seen);
-        self.write(SEEN, &serde_json::to_vec(&seen)?, seen.epoch != before.epoch)
+        self.write(SEEN_FILE, &serde_json::to_vec(&seen)?, seen.epoch != before.epoch)
     }
 
-    /// In place of the file as it was, whole or not at all. What is urgent is on the disk when this returns.
-    fn write(&self, name: &str, content: &[u8], is_urgent: bool) -> io::Result<()> {
-        if is_urgent {
-            return replace(&self.folder.join(name), content);
+    /// Replaces a file atomically. If `must_sync` is set, the data is durable when this returns.
+    fn write(&self, name: &str, content: &[u8], must_sync: bool) -> io::Result<()> {
+        if must_sync {
+            return replace(&self.directory.join(name), content);
         }
-        let new = self.folder.join("new");
+        let new = self.directory.join("new");
         fs::write(&new, content)?;
-        fs::rename(new, self.folder.join(name))
+        fs::rename(new, self.directory.join(name))
     }
 }
 
@@ -88,18 +88,18 @@ mod tests {
     use crate::task::assigned;
 
     #[test]
-    fn what_is_put_is_there_after_a_restart() {
-        let folder = tempfile::tempdir().expect("folder");
+    fn records_survive_restart() {
+        let directory = tempfile::tempdir().expect("directory");
         let (one, two) = (TaskId::from_bytes([1; 16]), TaskId::from_bytes([2; 16]));
-        let seen = Seen { epoch: 2, index: 9 };
-        let mut records = Records::open(folder.path()).expect("open");
-        assert_eq!(records.seen, Seen::default());
+        let seen = ClusterPosition { epoch: 2, index: 9 };
+        let mut records = TaskRecords::open(directory.path()).expect("open");
+        assert_eq!(records.seen, ClusterPosition::default());
         records.put(one, &assigned(5)).expect("put");
         records.put(two, &assigned(6)).expect("put");
         records.remove(two).expect("remove");
         records.remove(two).expect("and again");
         records.set_seen(seen).expect("set");
-        let records = Records::open(folder.path()).expect("open again");
+        let records = TaskRecords::open(directory.path()).expect("open again");
         assert_eq!(
             records.tasks().expect("tasks"),
             BTreeMap::from([(one, assigned(5))])
@@ -108,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_is_passed_over() {
-        let folder = tempfile::tempdir().expect("folder");
-        let records = Records::open(folder.path()).expect("open");
-        for (n, damaged) in [(1, &b""[..]), (2, b"{}")] {
+    fn corrupt_record_is_skipped() {
+        let directory = tempfile::tempdir().expect("directory");
+        let records = TaskRecords::open(directory.path()).expect("open");
+        for (n, corrupt) in [(1, &b""[..]), (2, b"{}")] {
             let name = TaskId::from_bytes([n; 16]).to_string();
-            fs::write(folder.path().join(name), damaged).expect("written");
+            fs::write(directory.path().join(name), corrupt).expect("written");
         }
         assert!(records.tasks().expect("tasks").is_empty());
     }

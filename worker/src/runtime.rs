@@ -1,15 +1,16 @@
-//! The client of the launcher: requests over the inherited socket, answers matched by number, events beside them.
+//! The launcher client. It sends requests over the inherited socket, matches responses by ID, and delivers
+//! events.
 //!
-//! One task owns the socket; [`Runtime`] is a handle to it. Replies may come in any order, so a kill does not wait
-//! for an unpack.
+//! One task owns the socket, and [`LauncherClient`] is a handle to it. Responses may arrive in any order, so
+//! a kill does not wait for an unpack.
 
 mod reconnect;
 
 use crate::lock;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::{
-    Envelope, Event, FromLauncher, LayerRecord, NodeFacts, Profile, Refusal, RefusedCall, Reply, Request,
-    TaskId, TaskSpec, TaskStatus,
+    DeniedTraffic, Envelope, Event, FromLauncher, HostInfo, LauncherError, LayerRecord, Profile, Reply,
+    Request, TaskId, TaskSpec, TaskStatus,
 };
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -23,51 +24,53 @@ use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use zeroize::Zeroizing;
 
-/// Requests without an answer. The launcher unpacks and starts side by side; what is more waits here.
-const UNANSWERED: usize = 64;
-/// Events that may wait for the agent. One that finds no room is dropped: `List` tells the same.
-const EVENTS: usize = 1024;
-/// Pages of one list: 200 tasks each, far more than a node can run.
-const PAGES: usize = 100;
+/// Maximum number of in-flight requests, which the launcher handles concurrently. Further requests wait.
+const MAX_IN_FLIGHT: usize = 64;
+/// Capacity of the event queue. Excess events are dropped, because `List` returns the same information.
+const EVENT_QUEUE_CAPACITY: usize = 1024;
+/// Maximum number of pages per list. At 200 tasks per page, this is far more than a node can run.
+const MAX_PAGES: usize = 100;
 
-/// Why a request has no answer.
+/// A failed request to the launcher.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// The launcher says no, and why.
+    /// The launcher returned an error.
     #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// The launcher is gone. It starts this program, so this program ends too.
+    Rejected(#[from] LauncherError),
+    /// The launcher has disconnected. The worker is its child and exits too.
     #[error("the launcher has closed its socket")]
     Closed,
-    /// The answer does not fit the request: the two programs are of different versions.
-    #[error("the launcher sent an unexpected answer; launcher and worker must be of the same version")]
-    Unfitting,
-    /// A secret could not be handed over.
-    #[error("the task's secrets could not be handed over")]
+    /// The response does not match the request, which indicates a version mismatch.
+    #[error(
+        "the launcher sent an unexpected response; the launcher and the worker must be of the same version"
+    )]
+    UnexpectedResponse,
+    /// A secret could not be sent to the launcher.
+    #[error("could not send the task's secrets to the launcher")]
     Secrets(#[source] io::Error),
 }
 
-/// One request on its way to the launcher.
+/// A queued request to the launcher.
 #[derive(Debug)]
-pub struct Call {
-    /// What is asked.
+pub struct LauncherCall {
+    /// The request.
     pub request: Request,
-    /// What goes beside it.
+    /// The file descriptors to send with the request.
     pub descriptors: Vec<OwnedFd>,
-    /// Who waits for the answer; one that is dropped is [`RuntimeError::Closed`] there.
-    pub answer: oneshot::Sender<Result<Answer, Refusal>>,
+    /// The channel for the response. If it is dropped, the caller gets [`RuntimeError::Closed`].
+    pub respond_to: oneshot::Sender<Result<LauncherResponse, LauncherError>>,
 }
 
-/// A reply, and what comes beside it.
-pub type Answer = (Reply, Vec<OwnedFd>);
+/// A reply and the file descriptors that were sent with it.
+pub type LauncherResponse = (Reply, Vec<OwnedFd>);
 
-/// The launcher, as a worker has it: a way to ask, what moves the questions, and what it tells by itself.
+/// A connection to the launcher: the client, the future that drives its I/O, and the launcher's events.
 pub struct Launcher {
-    /// Asks.
-    pub runtime: Runtime,
-    /// Moves the questions. It ends when the launcher is gone, and the worker with it.
+    /// The client for sending requests.
+    pub runtime: LauncherClient,
+    /// Drives the connection. Completes when the launcher disconnects, and the worker then exits.
     pub driver: BoxFuture<'static, io::Result<()>>,
-    /// What it tells by itself.
+    /// Events from the launcher.
     pub events: mpsc::Receiver<Event>,
 }
 
@@ -78,28 +81,29 @@ impl std::fmt::Debug for Launcher {
 }
 
 impl Launcher {
-    /// The one at the other end of a socket.
+    /// Creates a client for the launcher at the other end of `connection`.
     ///
     /// # Errors
-    /// Where the socket cannot be waited on.
+    /// Fails if the socket cannot be registered with the async runtime.
     pub fn connected(connection: Connection) -> io::Result<Self> {
         let socket = register(connection)?;
-        Ok(Self::within(|calls, events| drive(socket, calls, events)))
+        Ok(Self::in_process(|calls, events| drive(socket, calls, events)))
     }
 
-    /// One within this process, for simulations: `serve` answers the calls, and may tell of events, until it ends.
-    pub fn within<F>(serve: impl FnOnce(mpsc::Receiver<Call>, mpsc::Sender<Event>) -> F) -> Self
+    /// Creates an in-process launcher for simulations. `serve` responds to requests and may send events until
+    /// it returns.
+    pub fn in_process<F>(serve: impl FnOnce(mpsc::Receiver<LauncherCall>, mpsc::Sender<Event>) -> F) -> Self
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        let (calls, waiting) = mpsc::channel(UNANSWERED);
-        let (told, events) = mpsc::channel(EVENTS);
+        let (calls, waiting) = mpsc::channel(MAX_IN_FLIGHT);
+        let (event_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         Self {
-            runtime: Runtime {
+            runtime: LauncherClient {
                 calls,
                 disconnected: Arc::default(),
             },
-            driver: Box::pin(serve(waiting, told)),
+            driver: Box::pin(serve(waiting, event_sender)),
             events,
         }
     }
@@ -107,47 +111,48 @@ impl Launcher {
 
 /// A handle to the launcher.
 #[derive(Debug, Clone)]
-pub struct Runtime {
-    calls: mpsc::Sender<Call>,
+pub struct LauncherClient {
+    calls: mpsc::Sender<LauncherCall>,
     disconnected: Arc<AtomicBool>,
 }
 
-/// The task as the launcher knows it.
-pub(crate) fn launched(task: bulkhead_proto::TaskId) -> TaskId {
-    TaskId::try_from(task.to_string()).expect("26 letters and digits suit the launcher")
+/// Converts a task ID to the launcher's ID type.
+pub(crate) fn launcher_task_id(task: bulkhead_proto::TaskId) -> TaskId {
+    TaskId::try_from(task.to_string()).expect("26 alphanumeric characters are a valid launcher task ID")
 }
 
-impl Runtime {
+impl LauncherClient {
     /// Returns whether requests are waiting for the next launcher. That happens only in a proxy that outlives its launcher.
     pub(crate) fn is_disconnected(&self) -> bool {
         self.disconnected.load(Ordering::Relaxed)
     }
 
-    /// What this machine offers.
-    pub async fn probe(&self) -> Result<NodeFacts, RuntimeError> {
+    /// Returns the capabilities and resources of this host.
+    pub async fn probe(&self) -> Result<HostInfo, RuntimeError> {
         match self.call(Request::Probe, vec![]).await?.0 {
             Reply::Node(facts) => Ok(facts),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// All unpacked layers.
+    /// Lists all unpacked layers.
     pub async fn layers(&self) -> Result<Vec<LayerRecord>, RuntimeError> {
         let mut all: Vec<LayerRecord> = Vec::new();
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let after = all.last().map(|record| record.diff_id.clone());
             let Reply::Layers { layers, more } = self.call(Request::Layers { after }, vec![]).await?.0 else {
-                return Err(RuntimeError::Unfitting);
+                return Err(RuntimeError::UnexpectedResponse);
             };
             all.extend(layers);
             if !more {
                 return Ok(all);
             }
         }
-        Err(RuntimeError::Unfitting)
+        Err(RuntimeError::UnexpectedResponse)
     }
 
-    /// Starts a task; `values` are the keys of its volumes and its secrets, in their order. Back once its program was executed.
+    /// Starts a task and returns once its process has been executed. `values` are its volume keys followed by
+    /// its secrets, in spec order.
     pub async fn start(
         &self,
         spec: TaskSpec,
@@ -156,38 +161,46 @@ impl Runtime {
         let request = Request::Start(Box::new(spec));
         let pair = (!values.is_empty()).then(std::os::unix::net::UnixStream::pair);
         let (near, far) = pair.transpose().map_err(RuntimeError::Secrets)?.unzip();
-        let near = near.map(stream).transpose().map_err(RuntimeError::Secrets)?;
+        let near = near
+            .map(into_async_stream)
+            .transpose()
+            .map_err(RuntimeError::Secrets)?;
         let hand_over = async {
-            let mut near = near?; // dropping it ends the stream
+            let mut near = near?; // dropping it closes the stream
             for value in values {
                 near.write_all(value).await.ok()?;
             }
             Some(())
         };
-        // The answer decides: a task whose values did not all arrive is refused, and a far end that has read
-        // them may already be closed.
-        let asked = self.call(request, far.into_iter().map(Into::into).collect());
-        let (answer, _handed) = tokio::join!(asked, hand_over);
-        match answer?.0 {
+        // Only the response matters: the launcher rejects a task whose values are incomplete, and it may
+        // close the stream as soon as it has read them.
+        let pending = self.call(request, far.into_iter().map(Into::into).collect());
+        let (response, _handed) = tokio::join!(pending, hand_over);
+        match response?.0 {
             Reply::Started(status) => Ok(status),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// Has something done of which nothing is to be told.
-    pub async fn done(&self, request: Request) -> Result<(), RuntimeError> {
-        self.done_with(request, vec![]).await
+    /// Sends a request whose response carries no data.
+    pub async fn execute(&self, request: Request) -> Result<(), RuntimeError> {
+        self.execute_with_fds(request, vec![]).await
     }
 
-    /// The same, with descriptors beside the request. The record of a layer that was unpacked tells a worker nothing new.
-    pub(crate) async fn done_with(&self, request: Request, beside: Vec<OwnedFd>) -> Result<(), RuntimeError> {
-        match self.call(request, beside).await?.0 {
+    /// Like [`Self::execute`], with file descriptors. The layer record in the response to an unpack is
+    /// ignored.
+    pub(crate) async fn execute_with_fds(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> Result<(), RuntimeError> {
+        match self.call(request, descriptors).await?.0 {
             Reply::Done | Reply::Layer(_) => Ok(()),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// Sockets inside the task's network namespace, not connected: of UDP for `datagrams`, else of TCP.
+    /// Creates unconnected sockets in the task's network namespace: UDP if `datagrams` is set, otherwise TCP.
     pub async fn sockets(
         &self,
         task: TaskId,
@@ -201,37 +214,38 @@ impl Runtime {
         };
         match self.call(request, vec![]).await? {
             (Reply::Sockets, sockets) if u32::try_from(sockets.len()) == Ok(count) => Ok(sockets),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// One such socket.
+    /// Creates one unconnected socket in the task's network namespace.
     pub(crate) async fn socket(&self, task: bulkhead_proto::TaskId, datagrams: bool) -> io::Result<OwnedFd> {
-        let asked = self.sockets(launched(task), 1, datagrams).await;
-        Ok(asked.map_err(io::Error::other)?.remove(0))
+        let sockets = self.sockets(launcher_task_id(task), 1, datagrams).await;
+        Ok(sockets.map_err(io::Error::other)?.remove(0))
     }
 
-    /// The sockets that take a task's calls, in the order that [`Request::Calls`] describes.
-    pub async fn calls(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
+    /// Returns the sockets that receive a task's outbound traffic, in the order that [`Request::Calls`]
+    /// describes.
+    pub async fn outbound_sockets(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
         match self.call(Request::Calls { task }, vec![]).await? {
             (Reply::Sockets, sockets) => Ok(sockets),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// What the task called since it began, though nobody answers there.
-    pub async fn refused_calls(&self, task: TaskId) -> Result<Vec<RefusedCall>, RuntimeError> {
+    /// Returns the connections that the kernel has denied to the task since it started.
+    pub async fn denied_connections(&self, task: TaskId) -> Result<Vec<DeniedTraffic>, RuntimeError> {
         match self.call(Request::RefusedCalls { task }, vec![]).await?.0 {
             Reply::RefusedCalls(refused) => Ok(refused),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// A socket to the other program, worker or proxy, once it wants one to this.
-    pub async fn meet(&self) -> Result<OwnedFd, RuntimeError> {
+    /// Returns a socket between the worker and the proxy, once the other process has requested one too.
+    pub async fn connect_peer(&self) -> Result<OwnedFd, RuntimeError> {
         match self.call(Request::Meet, vec![]).await? {
             (Reply::Sockets, mut sockets) if sockets.len() == 1 => Ok(sockets.remove(0)),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
@@ -240,80 +254,85 @@ impl Runtime {
         match self.call(request, vec![]).await? {
             (Reply::Sockets, mut sockets) => {
                 let connection = sockets.pop().map(Connection::from_descriptor).transpose();
-                connection.map_err(|_| RuntimeError::Unfitting)
+                connection.map_err(|_| RuntimeError::UnexpectedResponse)
             }
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// The sandbox of a running task, as the kernel reports it.
+    /// Returns the sandbox profile of a running task, as the kernel reports it.
     pub async fn inspect(&self, task: TaskId) -> Result<Profile, RuntimeError> {
         match self.call(Request::Inspect { task }, vec![]).await?.0 {
             Reply::Profile(profile) => Ok(*profile),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// The task's log files, older first.
+    /// Opens the task's log files, oldest first.
     pub async fn logs(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
         match self.call(Request::Logs { task }, vec![]).await? {
             (Reply::Logs, files) if !files.is_empty() && files.len() <= 2 => Ok(files),
-            _ => Err(RuntimeError::Unfitting),
+            _ => Err(RuntimeError::UnexpectedResponse),
         }
     }
 
-    /// All tasks that the launcher knows.
+    /// Lists all of the launcher's tasks.
     pub async fn tasks(&self) -> Result<Vec<TaskStatus>, RuntimeError> {
         let mut all: Vec<TaskStatus> = Vec::new();
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let after = all.last().map(|status| status.task.clone());
             let Reply::Tasks { tasks, more } = self.call(Request::List { after }, vec![]).await?.0 else {
-                return Err(RuntimeError::Unfitting);
+                return Err(RuntimeError::UnexpectedResponse);
             };
             all.extend(tasks);
             if !more {
                 return Ok(all);
             }
         }
-        Err(RuntimeError::Unfitting)
+        Err(RuntimeError::UnexpectedResponse)
     }
 
-    async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Answer, RuntimeError> {
-        let (answer, answered) = oneshot::channel();
-        let call = Call {
+    async fn call(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> Result<LauncherResponse, RuntimeError> {
+        let (respond_to, response) = oneshot::channel();
+        let call = LauncherCall {
             request,
             descriptors,
-            answer,
+            respond_to: respond_to,
         };
         self.calls.send(call).await.map_err(|_| RuntimeError::Closed)?;
-        Ok(answered.await.map_err(|_| RuntimeError::Closed)??)
+        Ok(response.await.map_err(|_| RuntimeError::Closed)??)
     }
 }
 
-/// Moves messages. Ends without error when the launcher or every handle is gone; requests still unanswered then
-/// fail with [`RuntimeError::Closed`].
+/// Drives the connection. Returns `Ok` when the launcher disconnects or every handle is dropped; in-flight
+/// requests then fail with [`RuntimeError::Closed`].
 async fn drive(
     socket: AsyncFd<Connection>,
-    mut calls: mpsc::Receiver<Call>,
+    mut calls: mpsc::Receiver<LauncherCall>,
     events: mpsc::Sender<Event>,
 ) -> io::Result<()> {
-    let room = Semaphore::new(UNANSWERED);
-    let unanswered = Mutex::new(BTreeMap::<u64, oneshot::Sender<_>>::new());
-    let answer = |id: u64, result: Result<Answer, Refusal>| match lock(&unanswered).remove(&id) {
-        Some(asker) => {
-            room.add_permits(1);
-            drop(asker.send(result)); // who asked may have given up meanwhile; the descriptors close then
-        }
-        None => tracing::warn!(id, "the launcher answered a request that was not made"),
-    };
+    let permits = Semaphore::new(MAX_IN_FLIGHT);
+    let in_flight = Mutex::new(BTreeMap::<u64, oneshot::Sender<_>>::new());
+    let complete =
+        |id: u64, result: Result<LauncherResponse, LauncherError>| match lock(&in_flight).remove(&id) {
+            Some(sender) => {
+                permits.add_permits(1);
+                drop(sender.send(result)); // if the caller is gone, the descriptors are closed
+            }
+            None => tracing::warn!(id, "the launcher responded to an unknown request"),
+        };
     let receiving = async {
         while let Some((message, descriptors)) =
             socket.async_io(Interest::READABLE, Connection::receive).await?
         {
             match message {
-                FromLauncher::Reply { id, result } => answer(id, result.map(|reply| (reply, descriptors))),
+                FromLauncher::Reply { id, result } => complete(id, result.map(|reply| (reply, descriptors))),
                 FromLauncher::Event(event) => events.try_send(event).unwrap_or_else(|_| {
-                    tracing::warn!("an event of the launcher was dropped because the queue is full; the next listing makes up for it");
+                    tracing::warn!("dropped a launcher event because the queue is full; the next task list will reflect it");
                 }),
             }
         }
@@ -321,19 +340,20 @@ async fn drive(
     };
     let sending = async {
         for id in 1.. {
-            room.acquire().await.map_err(io::Error::other)?.forget();
+            permits.acquire().await.map_err(io::Error::other)?.forget();
             let Some(call) = calls.recv().await else { break };
-            lock(&unanswered).insert(id, call.answer);
+            lock(&in_flight).insert(id, call.respond_to);
             let request = call.request;
             let envelope = Envelope { id, request };
-            let beside: Vec<_> = call.descriptors.iter().map(AsFd::as_fd).collect();
-            let sent = socket.async_io(Interest::WRITABLE, |it| it.send(&envelope, &beside));
+            let descriptors: Vec<_> = call.descriptors.iter().map(AsFd::as_fd).collect();
+            let sent = socket.async_io(Interest::WRITABLE, |connection| {
+                connection.send(&envelope, &descriptors)
+            });
             match sent.await {
-                // Over its limit: nothing was sent, and only this request is at fault.
+                // The message exceeds the size limit. Nothing was sent, so only this request fails.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    let why =
-                        "the request is larger than the launcher takes; shorten arguments and environment";
-                    answer(id, Err(Refusal::invalid(why)));
+                    let reason = "the request exceeds the launcher's size limit; shorten the arguments and environment";
+                    complete(id, Err(LauncherError::invalid(reason)));
                 }
                 sent => sent?,
             }
@@ -342,13 +362,13 @@ async fn drive(
     };
     tokio::select! {
         biased;
-        ended = receiving => ended,
-        ended = sending => ended,
+        result = receiving => result,
+        result = sending => result,
     }
 }
 
-/// One end of a pair of stream sockets, for the async runtime.
-pub(crate) fn stream(socket: impl Into<std::os::unix::net::UnixStream>) -> io::Result<UnixStream> {
+/// Converts one end of a stream socket pair to an async stream.
+pub(crate) fn into_async_stream(socket: impl Into<std::os::unix::net::UnixStream>) -> io::Result<UnixStream> {
     let socket = socket.into();
     socket.set_nonblocking(true)?;
     UnixStream::from_std(socket)

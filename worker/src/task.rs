@@ -1,47 +1,48 @@
-//! The observed state of one task, which only moves forward, and the events that move it.
+//! The observed state of one task, which is monotonic, and the events that advance it.
 //!
-//! Only the worker that owns a task writes this state; the desired state is the managers'. [`crate::agent::plan`] compares the two. The status
-//! is stored across a restart in the form in which it is reported.
+//! Only the worker that owns a task writes its observed state, and only managers write its desired state.
+//! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
 
 use bulkhead_launcher::message::{ExitCause, ExitRecord};
 pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed};
 
-/// Something that happened to a task.
+/// An event in a task's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Work on its image began.
+    /// The download or unpacking of its image has started.
     Preparing,
-    /// The launcher is about to be asked. From here on it may have run, so this id is never started again.
+    /// The start request is about to be sent. From here on the task may have run, so its ID is never started
+    /// again.
     Starting,
-    /// The launcher reports it running.
+    /// The launcher reports that the task is running.
     Running {
-        /// Its process on the host.
+        /// The task's process ID on the host.
         pid: u32,
     },
-    /// The launcher reports its end.
+    /// The launcher reports that the task has exited.
     Exited {
-        /// How.
+        /// The exit details.
         exit: ExitRecord,
-        /// Whether a stop had been asked, so that any exit code is the expected one.
-        asked: bool,
+        /// Whether a stop was requested, in which case any exit code is expected.
+        stop_requested: bool,
     },
-    /// It was ended because its health check failed too often.
+    /// The task was stopped because its health check failed too often.
     Unhealthy {
-        /// What failed, and how.
+        /// A description of the failed check.
         reason: String,
     },
-    /// It cannot be started here.
-    Refused {
-        /// What, why, and what to do.
+    /// The task cannot be started on this node.
+    Rejected {
+        /// The error message for the user.
         reason: String,
     },
-    /// It is no longer wanted and never ran.
-    Unwanted,
-    /// It was running and the launcher no longer knows it.
+    /// The task was shut down before it started.
+    Canceled,
+    /// The task was running, but the launcher no longer has it.
     Vanished,
 }
 
-/// A task that was just given to this node.
+/// Returns the initial status of a newly assigned task.
 pub(crate) fn assigned(now_ms: i64) -> Observed {
     Observed {
         state: State::Assigned.into(),
@@ -50,71 +51,76 @@ pub(crate) fn assigned(now_ms: i64) -> Observed {
     }
 }
 
-/// The state after `event`; `None` when the event is late or tells nothing new. An ended task changes no more.
-pub(crate) fn next(state: State, event: &Event) -> Option<State> {
+/// Returns the state after `event`, or `None` if the event does not advance it. A terminal state never
+/// changes.
+pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
     let after = match event {
         Event::Preparing => State::Preparing,
         Event::Starting => State::Starting,
         Event::Running { .. } => State::Running,
-        Event::Exited { exit, asked } => outcome(exit, *asked),
-        Event::Refused { .. } => State::Rejected,
-        Event::Unwanted => State::Shutdown,
+        Event::Exited {
+            exit,
+            stop_requested: stop_requested,
+        } => exit_state(exit, *stop_requested),
+        Event::Rejected { .. } => State::Rejected,
+        Event::Canceled => State::Shutdown,
         Event::Unhealthy { .. } | Event::Vanished => State::Failed,
     };
     (state < State::Complete && after > state).then_some(after)
 }
 
-/// What an exit means. A task that was asked to stop is never *failed*: most programs end by the signal, and a
-/// restart policy would otherwise bring back what an operator has just stopped. A task that its host stopped is not *complete* either,
-/// whatever its exit code: the managers replace it.
-fn outcome(exit: &ExitRecord, asked: bool) -> State {
+/// Returns the terminal state for an exit. A task that was asked to stop is never *failed*: most processes
+/// exit by the signal, and a restart policy would otherwise restart what an operator has just stopped. A task
+/// that its host stopped is not *complete* either, whatever its exit code, so that the managers replace it.
+fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
     match exit.cause {
-        _ if asked || exit.stopped_by_host => State::Shutdown,
+        _ if stop_requested || exit.stopped_by_host => State::Shutdown,
         ExitCause::Code(0) if !exit.out_of_memory => State::Complete,
         ExitCause::Code(_) | ExitCause::Signal(_) | ExitCause::Lost => State::Failed,
     }
 }
 
-/// What is known after `event`; `None` when it changes nothing.
-pub(crate) fn after(before: &Observed, event: &Event, now_ms: i64) -> Option<Observed> {
-    let state = next(before.state(), event)?;
-    let mut seen = Observed {
+/// Returns the status after `event`, or `None` if the event changes nothing.
+pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Option<Observed> {
+    let state = next_state(before.state(), event)?;
+    let mut status = Observed {
         state: state.into(),
-        at: now_ms.max(before.at), // a clock set back must not reorder what was seen
+        at: now_ms.max(before.at), // keep timestamps monotonic if the clock goes backward
         message: String::new(),
         ..before.clone()
     };
     match event {
         Event::Preparing | Event::Starting => {}
-        Event::Running { pid } => seen.pid = *pid,
-        Event::Exited { exit, .. } => exited(&mut seen, exit),
-        Event::Refused { reason } | Event::Unhealthy { reason } => seen.message.clone_from(reason),
-        Event::Unwanted => seen.message = "stopped before it ran".into(),
+        Event::Running { pid } => status.pid = *pid,
+        Event::Exited { exit, .. } => record_exit(&mut status, exit),
+        Event::Rejected { reason } | Event::Unhealthy { reason } => status.message.clone_from(reason),
+        Event::Canceled => status.message = "stopped before it started".into(),
         Event::Vanished => {
-            seen.message =
-                "its supervisor is gone: the host was restarted, or the task was ended from outside".into();
+            status.message =
+                "the task's supervisor is gone: the host was restarted, or the task was killed externally"
+                    .into();
         }
     }
-    Some(seen)
+    Some(status)
 }
 
-fn exited(seen: &mut Observed, exit: &ExitRecord) {
-    seen.at = i64::try_from(exit.ended_at_ms).unwrap_or(seen.at);
-    seen.out_of_memory = exit.out_of_memory;
+fn record_exit(status: &mut Observed, exit: &ExitRecord) {
+    status.at = i64::try_from(exit.ended_at_ms).unwrap_or(status.at);
+    status.out_of_memory = exit.out_of_memory;
     let text = match exit.cause {
         ExitCause::Code(code) => {
-            seen.exit_code = Some(code);
+            status.exit_code = Some(code);
             format!("exited with code {code}")
         }
         ExitCause::Signal(signal) => {
-            seen.signal = Some(signal);
-            format!("ended by signal {signal}")
+            status.signal = Some(signal);
+            format!("terminated by signal {signal}")
         }
-        ExitCause::Lost => "ended while nobody watched".into(),
+        ExitCause::Lost => "exited with an unknown status".into(),
     };
-    seen.message = match exit.message.as_str() {
+    status.message = match exit.message.as_str() {
         "" => text,
-        said => said.into(),
+        message => message.into(),
     };
 }
 
@@ -134,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_means() {
+    fn exit_cause_determines_terminal_state() {
         let cases = [
             (ExitCause::Code(0), false, false, State::Complete),
             (ExitCause::Code(0), true, false, State::Failed),
@@ -147,10 +153,10 @@ mod tests {
         for (cause, out_of_memory, asked, expected) in cases {
             let event = Event::Exited {
                 exit: exit(cause.clone(), out_of_memory),
-                asked,
+                stop_requested: asked,
             };
             assert_eq!(
-                next(State::Running, &event),
+                next_state(State::Running, &event),
                 Some(expected),
                 "{cause:?} asked={asked}"
             );
@@ -164,24 +170,28 @@ mod tests {
                 stopped_by_host: true,
                 ..exit(cause, false)
             };
-            assert_eq!(outcome(&exit, false), State::Shutdown, "{exit:?}");
+            assert_eq!(exit_state(&exit, false), State::Shutdown, "{exit:?}");
         }
     }
 
     #[test]
-    fn the_end_keeps_how_it_came() {
-        let running = after(&assigned(1), &Event::Running { pid: 42 }, 2).expect("runs");
+    fn terminal_status_keeps_exit_details() {
+        let running = apply_event(&assigned(1), &Event::Running { pid: 42 }, 2).expect("runs");
         let event = Event::Exited {
             exit: exit(ExitCause::Signal(9), true),
-            asked: false,
+            stop_requested: false,
         };
-        let ended = after(&running, &event, 9).expect("ends");
+        let ended = apply_event(&running, &event, 9).expect("ends");
         assert_eq!(
             (ended.signal, ended.out_of_memory, ended.pid, ended.at),
             (Some(9), true, 42, 7)
         );
-        assert_eq!(ended.message, "ended by signal 9");
-        assert_eq!(after(&ended, &Event::Vanished, 10), None, "an end is final");
+        assert_eq!(ended.message, "terminated by signal 9");
+        assert_eq!(
+            apply_event(&ended, &Event::Vanished, 10),
+            None,
+            "a terminal state is final"
+        );
     }
 
     fn any_event() -> impl Strategy<Value = Event> {
@@ -191,23 +201,23 @@ mod tests {
             Just(Event::Running { pid: 1 }),
             (-2..3i32, any::<bool>()).prop_map(|(code, asked)| Event::Exited {
                 exit: exit(ExitCause::Code(code), false),
-                asked
+                stop_requested: asked
             }),
-            Just(Event::Refused { reason: "no".into() }),
-            Just(Event::Unwanted),
+            Just(Event::Rejected { reason: "no".into() }),
+            Just(Event::Canceled),
             Just(Event::Vanished),
         ]
     }
 
     proptest! {
         #[test]
-        fn a_state_only_rises_and_an_end_stays(events in proptest::collection::vec(any_event(), 0..12)) {
-            let mut seen = assigned(0);
+        fn state_is_monotonic_and_terminal_state_is_final(events in proptest::collection::vec(any_event(), 0..12)) {
+            let mut status = assigned(0);
             for event in events {
-                if let Some(next) = after(&seen, &event, 5) {
-                    prop_assert!(seen.state() < State::Complete);
-                    prop_assert!(next.state > seen.state);
-                    seen = next;
+                if let Some(next) = apply_event(&status, &event, 5) {
+                    prop_assert!(status.state() < State::Complete);
+                    prop_assert!(next.state > status.state);
+                    status = next;
                 }
             }
         }

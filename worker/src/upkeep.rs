@@ -1,13 +1,14 @@
-//! Keeps this node a member: stores the managers' addresses and the cluster's roots, and renews the certificate long before it expires. If the
-//! certificate expired, or its root was rotated away while the node was off, the node enrols again with its key.
+//! Certificate renewal. Stores the managers' addresses and the cluster's roots, and renews the node's
+//! certificate long before it expires. If the certificate expired, or its root was rotated out while the node
+//! was offline, the node re-enrolls with its key.
 
-use crate::chain;
-use crate::keep::Keep;
+use crate::error_chain;
+use crate::keep::KeyStore;
 use crate::member::Member;
-use crate::session::Connected;
-use bulkhead_identity::acquaintance::{Acquaintance, Believed};
-use bulkhead_identity::comeback::{ComebackError, come_back};
-use bulkhead_identity::follow::{self, Due, Renewal, Told};
+use crate::session::ManagerConnection;
+use bulkhead_identity::acquaintance::{ManagerDirectory, TrustedManagers};
+use bulkhead_identity::comeback::{RenewError, reenroll};
+use bulkhead_identity::follow::{self, AnnouncedRoots, Renewal, RotationAction};
 use bulkhead_identity::seam::random;
 use bulkhead_identity::{Identity, renewal};
 use bulkhead_proto::wire::Managers;
@@ -16,141 +17,151 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// A node without a session for this long asks the managers whether its certificate is the reason.
-const ALONE: Duration = Duration::from_secs(5);
-/// And asks again at most this often, once one has decided; where none could, as soon as it was alone for so long again.
-const AGAIN: Duration = Duration::from_secs(15);
-/// The clock is asked again at least this often: it may have been set.
-const LOOK: Duration = Duration::from_secs(600);
-/// One attempt to renew.
-const ATTEMPT: Duration = Duration::from_secs(15);
-/// Between attempts: a rotation of the root waits for this node.
-const RETRY: Duration = Duration::from_secs(2);
+/// A node that has had no session for this long tries to re-enroll, in case its certificate is the cause.
+const REENROLL_AFTER: Duration = Duration::from_secs(5);
+/// Delay after a manager has accepted or denied a re-enrollment. If none could decide, the next attempt
+/// follows after [`REENROLL_AFTER`].
+const REENROLL_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// Maximum time between checks of the wall clock, which may have been changed.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Timeout of one renewal attempt.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between attempts. It is short because a root rotation waits for this node.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// What this node has to do next about what managers told it.
-pub(crate) fn due(identity: &Identity, told: &Managers) -> Option<Due> {
-    let told = Told {
+/// Returns the next step that this node must take in a root rotation, given the managers' latest update.
+pub(crate) fn next_rotation_step(identity: &Identity, told: &Managers) -> Option<RotationAction> {
+    let told = AnnouncedRoots {
         roots: &told.roots,
         former: None,
         issuer: &told.issuer,
     };
-    follow::due(&identity.current(), &told)
+    follow::next_action(&identity.current(), &told)
 }
 
-/// Does all of it, for as long as the program runs.
+/// Runs root updates, renewal and re-enrollment for the lifetime of the worker.
 pub(crate) async fn run(member: Arc<Member>) {
-    let following = follow(&member.keep, member.told.subscribe());
-    tokio::join!(following, renew(&member), come_back_when_alone(&member));
+    let following = persist_updates(&member.key_store, member.managers.subscribe());
+    tokio::join!(following, renew(&member), reenroll_when_disconnected(&member));
 }
 
-/// Keeps what managers tell.
-async fn follow(keep: &Keep, mut told: watch::Receiver<Managers>) {
+/// Persists each update of the managers' addresses and roots.
+async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Managers>) {
     loop {
-        let now = told.borrow_and_update().clone();
-        if let Err(error) = keep.follow(&now) {
-            tracing::error!(error = %chain(&*error), "could not store the managers' addresses and roots");
-            sleep(RETRY).await;
-        } else if told.changed().await.is_err() {
+        let now = updates.borrow_and_update().clone();
+        if let Err(error) = key_store.update_managers(&now) {
+            tracing::error!(error = %error_chain(&*error), "could not store the managers' addresses and roots");
+            sleep(RETRY_DELAY).await;
+        } else if updates.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Renews the certificate whenever that is due.
+/// Renews the certificate whenever it is due.
 async fn renew(member: &Member) {
     loop {
-        until_due(member).await;
+        wait_until_due(member).await;
         let mut renewal = None;
-        while let Err(error) = attempt(&mut renewal, member).await {
-            tracing::warn!(error = %chain(&*error), "the certificate could not be renewed; will be tried again");
-            sleep(RETRY).await;
+        while let Err(error) = try_renew(&mut renewal, member).await {
+            tracing::warn!(error = %error_chain(&*error), "could not renew the certificate; will retry");
+            sleep(RETRY_DELAY).await;
         }
-        tracing::info!(target: "audit", "this node has a new certificate");
+        tracing::info!(target: "audit", "renewed the certificate of this node");
     }
 }
 
-/// Waits until the certificate has had most of its life, or another root signs than the one that issued it.
-async fn until_due(member: &Member) {
-    // Spreads renewals; without randomness they merely come at the same time.
+/// Waits until most of the certificate's lifetime has passed, or the signing root is no longer its issuer.
+async fn wait_until_due(member: &Member) {
+    // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
-    let identity = &member.keep.identity;
-    let mut told = member.told.subscribe();
+    let identity = &member.key_store.identity;
+    let mut updates = member.managers.subscribe();
     let mut changed = identity.changed();
     loop {
         let current = identity.current();
         let certificate = &current.certificate;
         let at = renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter);
         let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
-        // Roots that this node does not trust yet are waited for.
-        if left == 0 || due(identity, &told.borrow_and_update()) == Some(Due::Renew) {
+        // Renew only after this node trusts the new root.
+        if left == 0
+            || next_rotation_step(identity, &updates.borrow_and_update()) == Some(RotationAction::Renew)
+        {
             return;
         }
         tokio::select! {
-            Ok(()) = told.changed() => {}
+            Ok(()) = updates.changed() => {}
             Ok(()) = changed.changed() => {}
-            () = sleep(Duration::from_millis(left).min(LOOK)) => {}
+            () = sleep(Duration::from_millis(left).min(CLOCK_CHECK_INTERVAL)) => {}
         }
     }
 }
 
-/// All attempts have the key in common.
-async fn attempt(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Result<()> {
+/// Makes one renewal attempt. All attempts reuse the same new key.
+async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Result<()> {
     let renewal = match renewal {
         Some(begun) => begun,
         None => renewal.insert(Renewal::new(&*member.node.entropy)?),
     };
-    let asked = async {
-        let session = Connected::wait(member.connected.subscribe()).await;
-        // Not while there is no session: then it is coming back by its key that helps.
-        let turn = member.keep.turn.lock().await;
-        (turn, renewal.ask(session.channel).await)
+    let request = async {
+        let session = ManagerConnection::wait(member.connected.subscribe()).await;
+        // Take the lock only once there is a session. Without one, re-enrollment needs the lock.
+        let guard = member.key_store.renewal_lock.lock().await;
+        (guard, renewal.send(session.channel).await)
     };
-    let (_turn, credentials) = timeout(ATTEMPT, asked).await.map_err(|_| ComebackError::Late)?;
-    member.keep.renew(credentials?)
+    let (_guard, credentials) = timeout(RENEWAL_TIMEOUT, request)
+        .await
+        .map_err(|_| RenewError::Timeout)?;
+    member.key_store.renew(credentials?)
 }
 
-/// Comes back by the key after a while without a session.
-async fn come_back_when_alone(member: &Member) {
+/// Re-enrolls with the node's key after a period without a session.
+async fn reenroll_when_disconnected(member: &Member) {
     let mut connected = member.connected.subscribe();
-    let acquaintance = Acquaintance::default();
+    let directory = ManagerDirectory::default();
     loop {
         let mut served = false;
-        let is_over = |session: &Option<Connected>| {
+        let is_over = |session: &Option<ManagerConnection>| {
             served |= session.is_some();
             if served {
-                acquaintance.in_touch();
+                directory.record_contact();
             }
             session.is_none()
         };
-        let _ = connected.wait_for(is_over).await; // the member has the other end
-        let is_alone = timeout(ALONE, Connected::wait(connected.clone())).await.is_err();
-        if is_alone && by_key(member, &acquaintance).await {
-            sleep(AGAIN).await;
+        let _ = connected.wait_for(is_over).await; // `member` keeps the sender alive
+        let is_disconnected = timeout(REENROLL_AFTER, ManagerConnection::wait(connected.clone()))
+            .await
+            .is_err();
+        if is_disconnected && reenroll_with_any_manager(member, &directory).await {
+            sleep(REENROLL_RETRY_DELAY).await;
         }
     }
 }
 
-/// Asks every manager to take this node back. Whether one decided: it is back, or one of them said no.
-async fn by_key(member: &Member, acquaintance: &Acquaintance) -> bool {
-    let keep = &member.keep;
+/// Requests re-enrollment from each manager in turn. Returns whether any manager accepted or denied the
+/// request.
+async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory) -> bool {
+    let key_store = &member.key_store;
     let entropy = &*member.node.entropy;
     let mut is_decided = false;
-    let _turn = keep.turn.lock().await;
-    let current = keep.identity.current();
-    let believed = acquaintance.believed(&current, &keep.managers()).await;
-    let Believed { managers, expect } = believed.unwrap_or_else(|_| Believed::nobody()); // the session says why
+    let _guard = key_store.renewal_lock.lock().await;
+    let current = key_store.identity.current();
+    let trusted = directory.trusted_managers(&current, &key_store.managers()).await;
+    let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|_| TrustedManagers::empty()); // the session logs the error
     for manager in managers {
-        match come_back(&current, &manager.address, expect.clone(), entropy).await {
-            Ok(credentials) => match keep.renew(credentials) {
+        match reenroll(&current, &manager.address, expect.clone(), entropy).await {
+            Ok(credentials) => match key_store.renew(credentials) {
                 Ok(()) => {
-                    tracing::info!(target: "audit", "this node came back by its committed key");
+                    tracing::info!(target: "audit", "re-enrolled this node with its committed key");
                     return true;
                 }
-                Err(error) => tracing::error!(error = %chain(&*error), "new credentials could not be kept"),
+                Err(error) => {
+                    tracing::error!(error = %error_chain(&*error), "could not store the new credentials")
+                }
             },
             Err(error) => {
                 is_decided |= !error.is_undecided();
-                tracing::info!(manager = manager.address, error = %chain(&error), "this manager did not take the node back");
+                tracing::info!(manager = manager.address, error = %error_chain(&error), "could not re-enroll with this manager");
             }
         }
     }
@@ -195,12 +206,12 @@ mod tests {
         }
     }
 
-    /// A full disk, or a folder that cannot be written for a while: the rotation must not wait for its deadline then.
+    /// A full disk or a temporarily unwritable directory must not stall a rotation until its deadline.
     #[tokio::test]
-    async fn roots_that_could_not_be_kept_are_tried_again() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (there, gone) = (folder.path().join("there"), folder.path().join("gone"));
-        std::fs::create_dir(&there).expect("a folder");
+    async fn failed_write_of_roots_is_retried() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (there, gone) = (directory.path().join("there"), directory.path().join("gone"));
+        std::fs::create_dir(&there).expect("a directory");
         let (old, new) = (authority(), authority());
         let path = there.join("node.key");
         let file = KeyFile {
@@ -212,30 +223,30 @@ mod tests {
             standby: None,
         };
         file.save(&path).expect("written");
-        let keep = Keep::open(&path).expect("ours").expect("there");
-        let (tell, told) = watch::channel(Managers::default());
+        let key_store = KeyStore::open(&path).expect("ours").expect("there");
+        let (sender, updates) = watch::channel(Managers::default());
         let roots = vec![old.root_der().to_vec(), new.root_der().to_vec()];
-        let mut changed = keep.identity.changed();
+        let mut changed = key_store.identity.changed();
 
         std::fs::rename(&there, &gone).expect("its own");
-        tell.send_replace(Managers {
+        sender.send_replace(Managers {
             roots: roots.clone(),
             ..Default::default()
         });
-        let followed = follow(&keep, told);
+        let followed = persist_updates(&key_store, updates);
         tokio::pin!(followed);
         tokio::select! {
             biased;
-            () = &mut followed => panic!("it ended"),
-            () = tokio::task::yield_now() => {} // it has tried
+            () = &mut followed => panic!("the loop exited"),
+            () = tokio::task::yield_now() => {} // the first attempt has run
         }
-        assert_eq!(keep.identity.current().bundle.roots().len(), 1);
+        assert_eq!(key_store.identity.current().bundle.roots().len(), 1);
         std::fs::rename(&gone, &there).expect("its own");
         tokio::select! {
             biased;
-            () = &mut followed => panic!("it ended"),
-            changed = timeout(10 * RETRY, changed.changed()) => changed.expect("tried again").expect("it lives"),
+            () = &mut followed => panic!("the loop exited"),
+            changed = timeout(10 * RETRY_DELAY, changed.changed()) => changed.expect("tried again").expect("it lives"),
         }
-        assert_eq!(keep.identity.current().bundle.ders(), roots);
+        assert_eq!(key_store.identity.current().bundle.ders(), roots);
     }
 }

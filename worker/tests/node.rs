@@ -1,6 +1,9 @@
-//! A whole worker node: the real launcher and the real program, against a manager in this process.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![allow(clippy::disallowed_methods, reason = "real programs run here, no simulation")]
+//! Tests of a whole worker node: the real launcher and worker binaries, against an in-process manager.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "these tests run real processes, not a simulation"
+)]
 
 mod support;
 
@@ -16,7 +19,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use support::{Cluster, Manager, Session, soon};
+use support::{Cluster, Manager, Session, with_timeout};
 use tonic::transport::Channel;
 use wire::local_client::LocalClient;
 use wire::session_down::Message as Down;
@@ -25,7 +28,7 @@ use wire::session_up::Message as Up;
 const SECRET: &[u8] = b"correct horse battery staple";
 const TASK: [u8; 16] = [1; 16];
 const PASSWORD: [u8; 16] = [5; 16];
-/// The worker's user; no other test's worker has it.
+/// The worker's UID, which no other test uses.
 const WORKER_UID: u32 = 0x6fff_fd00;
 
 fn is_root() -> bool {
@@ -36,15 +39,15 @@ fn is_root() -> bool {
     root
 }
 
-/// A program of another crate of the workspace, which `make test` builds before the tests run.
-fn program(name: &str) -> PathBuf {
+/// Returns the path of another workspace binary, which `make test` builds before the tests run.
+fn binary_path(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_bulkhead-worker")).with_file_name(name);
     let hint = "run: cargo build --workspace --bins";
     assert!(path.exists(), "{name} is not built; {hint}");
     path
 }
 
-/// A launcher with its worker. Dropping it ends both, and whatever a failed test has left running.
+/// A launcher with its worker. Dropping it kills both, and anything that a failed test left running.
 struct Node {
     dir: tempfile::TempDir,
     launcher: Child,
@@ -64,7 +67,7 @@ impl Node {
             for name in ["bulkhead-worker", "bulkhead-proxy"] {
                 assert!(
                     Command::new("cp")
-                        .arg(program(name))
+                        .arg(binary_path(name))
                         .arg(data.with_file_name(name))
                         .status()
                         .unwrap()
@@ -72,7 +75,7 @@ impl Node {
                 );
             }
             let cgroup_file = data.with_file_name("cgroup");
-            let mut command = Command::new(program("bulkhead-launcher"));
+            let mut command = Command::new(binary_path("bulkhead-launcher"));
             command
                 .arg("--data")
                 .arg(data)
@@ -109,7 +112,7 @@ impl Node {
         self.dir.path().join("node")
     }
 
-    /// The local socket, once the program serves it.
+    /// Returns a client of the local socket, once the worker serves it.
     async fn local(&self) -> LocalClient<Channel> {
         self.status().await;
         self.client()
@@ -119,9 +122,9 @@ impl Node {
         LocalClient::new(local::connect(&self.data().join("worker/worker.sock")))
     }
 
-    /// What the program says of itself, once it does: it begins anew when it joined or left.
+    /// Returns the worker's status, retrying until it responds. The worker restarts after it joins or leaves.
     async fn status(&self) -> wire::LocalStatus {
-        soon(async {
+        with_timeout(async {
             loop {
                 if let Ok(status) = self.client().get_status(wire::GetLocalStatusRequest {}).await {
                     return status.into_inner();
@@ -132,7 +135,7 @@ impl Node {
         .await
     }
 
-    /// The worker's process.
+    /// Returns the worker's PID.
     fn worker(&self) -> u32 {
         let pid = self.launcher.id();
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
@@ -147,7 +150,7 @@ impl Node {
             .expect("a worker")
     }
 
-    /// SIGTERM, as a service manager ends it.
+    /// Stops the launcher with SIGTERM, as a service manager does. Returns whether it exited successfully.
     fn terminate(&mut self) -> bool {
         signal(self.launcher.id(), Signal::TERM);
         self.launcher.wait().unwrap().success()
@@ -163,22 +166,22 @@ impl Node {
         self.launcher = launch(&self.data());
     }
 
-    /// What the task answers through the published port.
+    /// Sends an HTTP request through the published port, retrying until the task responds with 200.
     async fn get(&self, path: &str) -> String {
         let address = SocketAddr::from(([127, 0, 0, 1], self.port));
         let request = format!("GET {path} HTTP/1.0\r\n\r\n");
-        soon(async {
+        with_timeout(async {
             loop {
                 let request = request.clone();
-                let asked = tokio::task::spawn_blocking(move || -> std::io::Result<String> {
+                let attempt = tokio::task::spawn_blocking(move || -> std::io::Result<String> {
                     let mut stream = TcpStream::connect(address)?;
                     stream.write_all(request.as_bytes())?;
-                    let mut answer = String::new();
-                    stream.read_to_string(&mut answer)?;
-                    Ok(answer)
+                    let mut response = String::new();
+                    stream.read_to_string(&mut response)?;
+                    Ok(response)
                 });
-                match asked.await.unwrap() {
-                    Ok(answer) if answer.contains("200 OK") => return answer,
+                match attempt.await.unwrap() {
+                    Ok(response) if response.contains("200 OK") => return response,
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
@@ -196,7 +199,7 @@ impl Drop for Node {
             let _ = holder.wait();
             let _ = forget(&self.data());
         }
-        for group in groups(&self.data()) {
+        for group in cgroups(&self.data()) {
             for task in fs::read_dir(&group)
                 .into_iter()
                 .flatten()
@@ -207,7 +210,7 @@ impl Drop for Node {
                 members
                     .lines()
                     .for_each(|pid| signal(pid.parse().unwrap(), Signal::KILL));
-                // A killed process leaves its group a moment later.
+                // A killed process leaves its cgroup asynchronously.
                 for _ in 0..100 {
                     if fs::remove_dir(task.path()).is_ok() {
                         break;
@@ -221,12 +224,12 @@ impl Drop for Node {
 }
 
 fn signal(pid: u32, signal: Signal) {
-    // It may have ended by itself.
+    // The process may already have exited.
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal);
 }
 
 fn forget(data: &Path) -> bool {
-    let mut command = Command::new(program("bulkhead-launcher"));
+    let mut command = Command::new(binary_path("bulkhead-launcher"));
     command
         .arg("--data")
         .arg(data)
@@ -236,7 +239,7 @@ fn forget(data: &Path) -> bool {
 }
 
 fn launch(data: &Path) -> Child {
-    let mut command = Command::new(program("bulkhead-launcher"));
+    let mut command = Command::new(binary_path("bulkhead-launcher"));
     let cgroup_file = data.with_file_name("cgroup");
     if cgroup_file.exists() {
         command.arg("--task-cgroup").arg(cgroup_file);
@@ -261,18 +264,18 @@ fn launch(data: &Path) -> Child {
         .unwrap()
 }
 
-/// The launcher's folders in all hierarchies of control groups.
-fn groups(data: &Path) -> Vec<PathBuf> {
+/// Returns the launcher's cgroups in all hierarchies.
+fn cgroups(data: &Path) -> Vec<PathBuf> {
     let digest = Digest::of(data.as_os_str().as_encoded_bytes()).hex();
     let name = format!("bulkhead-{}", &digest[..8]);
     let mut found = Vec::new();
-    let mut look = vec![PathBuf::from("/sys/fs/cgroup")];
-    while let Some(folder) = look.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    let mut pending = vec![PathBuf::from("/sys/fs/cgroup")];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 match entry.file_name().to_str() == Some(&name) {
                     true => found.push(entry.path()),
-                    false => look.push(entry.path()),
+                    false => pending.push(entry.path()),
                 }
             }
         }
@@ -280,9 +283,9 @@ fn groups(data: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// A layer of the probe alone.
+/// Builds a layer that contains only the probe binary.
 fn layer() -> Vec<u8> {
-    let probe = fs::read(program("bulkhead-probe")).unwrap();
+    let probe = fs::read(binary_path("bulkhead-probe")).unwrap();
     let mut tar = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();
     header.set_mode(0o755);
@@ -364,12 +367,12 @@ fn lines(part: &wire::LogUp) -> Vec<String> {
 async fn join(node: &Node, manager: &mut Manager) -> (Vec<String>, Session) {
     let mut client = node.local().await;
     let request = wire::JoinRequest {
-        ticket: manager.ticket(),
+        join_token: manager.join_token(),
         addresses: vec![manager.address.to_string()],
         name: "worker-1".into(),
         ..Default::default()
     };
-    let mut steps = soon(client.join(request)).await.unwrap().into_inner();
+    let mut steps = with_timeout(client.join(request)).await.unwrap().into_inner();
     let collected = async {
         let mut done = Vec::new();
         while let Some(step) = steps.message().await.unwrap() {
@@ -383,41 +386,43 @@ async fn join(node: &Node, manager: &mut Manager) -> (Vec<String>, Session) {
     let began = async {
         let session = manager.session().await;
         session.welcome(1, 1).await;
-        session.say(Down::Published(wire::Published::default())).await;
-        session.beat();
+        session.send(Down::Published(wire::Published::default())).await;
+        session.start_heartbeats();
         session
     };
     let both = async { tokio::join!(collected, began) };
-    Box::pin(soon(both)).await
+    Box::pin(with_timeout(both)).await
 }
 
-async fn a_wrong_ticket_changes_nothing(node: &Node, manager: &Manager) {
+async fn assert_invalid_token_is_rejected(node: &Node, manager: &Manager) {
     let mut client = node.local().await;
     let wrong = wire::JoinRequest {
-        ticket: "BULKHEAD-1-x-y".into(),
+        join_token: "BULKHEAD-1-x-y".into(),
         addresses: vec![manager.address.to_string()],
         ..Default::default()
     };
     let mut steps = client.join(wrong).await.unwrap().into_inner();
-    let refused = soon(steps.message()).await.expect_err("no ticket");
+    let refused = with_timeout(steps.message())
+        .await
+        .expect_err("an invalid join token");
     assert_eq!(
         refused.metadata().get(CODE_KEY).unwrap(),
-        Code::BadTicket.as_str()
+        Code::BadJoinToken.as_str()
     );
-    assert_eq!(node.status().await.phase(), wire::Phase::Uninitialised);
+    assert_eq!(node.status().await.phase(), wire::Phase::Uninitialized);
 }
 
-/// The task's log, followed.
-async fn log_is_followed(node: &Node, manager: &mut Manager, session: &mut Session) {
+/// Asserts that the task's log can be followed.
+async fn assert_log_can_be_followed(node: &Node, manager: &mut Manager, session: &mut Session) {
     let request = wire::LogRequest {
         stream: 8,
         task_id: TASK.into(),
         follow: true,
         ..Default::default()
     };
-    session.say(Down::Logs(request)).await;
+    session.send(Down::Logs(request)).await;
     node.get("/health").await;
-    soon(async {
+    with_timeout(async {
         loop {
             let part = manager.logs.recv().await.unwrap();
             assert_eq!((part.stream, part.error.as_str()), (8, ""));
@@ -429,8 +434,9 @@ async fn log_is_followed(node: &Node, manager: &mut Manager, session: &mut Sessi
     .await;
 }
 
-/// With a task it does not leave; without one it does, and is as new.
-async fn it_leaves_without_tasks(node: &Node, image: &wire::Image, session: &mut Session) {
+/// Asserts that the node cannot leave while a task runs, and that it returns to its initial state when it
+/// leaves afterwards.
+async fn assert_leave_requires_no_tasks(node: &Node, image: &wire::Image, session: &mut Session) {
     let mut client = node.local().await;
     let refused = client
         .leave(wire::LeaveRequest { force: false })
@@ -442,25 +448,25 @@ async fn it_leaves_without_tasks(node: &Node, image: &wire::Image, session: &mut
         complete: false,
         ..assignments(image, node.port, wire::DesiredState::Remove)
     };
-    session.say(Down::Assignments(stop)).await;
-    session.until(&TASK, wire::TaskState::Shutdown).await;
+    session.send(Down::Assignments(stop)).await;
+    session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
     let gone = wire::Assignments {
         sequence: 3,
         index: 2,
         remove: vec![TASK.to_vec()],
         ..wire::Assignments::default()
     };
-    session.say(Down::Assignments(gone)).await;
+    session.send(Down::Assignments(gone)).await;
     let tasks = node.data().join("launcher/tasks");
-    soon(async {
+    with_timeout(async {
         while fs::read_dir(&tasks).unwrap().next().is_some() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
     .await;
     client.leave(wire::LeaveRequest { force: false }).await.unwrap();
-    soon(async {
-        while node.status().await.phase() != wire::Phase::Uninitialised {
+    with_timeout(async {
+        while node.status().await.phase() != wire::Phase::Uninitialized {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
@@ -468,21 +474,21 @@ async fn it_leaves_without_tasks(node: &Node, image: &wire::Image, session: &mut
     assert!(!node.data().join("worker/node.key").exists());
 }
 
-/// Not even a group, and the secret was never on the disk.
-fn nothing_is_left(node: &Node) {
-    for group in groups(&node.data()) {
+/// Asserts that no task cgroup is left and that the secret is not on disk.
+fn assert_nothing_is_left(node: &Node) {
+    for group in cgroups(&node.data()) {
         let inner = fs::read_dir(&group).unwrap().flatten();
         assert_eq!(
             inner.filter(|e| e.path().is_dir()).count(),
             0,
-            "a task's group is left"
+            "a task's cgroup is left"
         );
     }
-    let mut look = vec![node.data()];
-    while let Some(folder) = look.pop() {
-        for entry in fs::read_dir(folder).unwrap().flatten() {
+    let mut pending = vec![node.data()];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).unwrap().flatten() {
             if entry.file_type().unwrap().is_dir() {
-                look.push(entry.path());
+                pending.push(entry.path());
             } else if entry.file_type().unwrap().is_file() {
                 let content = fs::read(entry.path()).unwrap();
                 let found = content.windows(SECRET.len()).any(|window| window == SECRET);
@@ -493,16 +499,16 @@ fn nothing_is_left(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_runs_a_task_and_keeps_it_through_restarts() {
+async fn node_joins_and_task_survives_restarts() {
     if !is_root() {
         return;
     }
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let mut node = Node::start();
-    assert_eq!(node.status().await.phase(), wire::Phase::Uninitialised);
+    assert_eq!(node.status().await.phase(), wire::Phase::Uninitialized);
 
-    a_wrong_ticket_changes_nothing(&node, &manager).await;
+    assert_invalid_token_is_rejected(&node, &manager).await;
     let (done, mut session) = Box::pin(join(&node, &mut manager)).await;
     assert_eq!(done.last().map(String::as_str), Some("stream"));
     let status = node.status().await;
@@ -514,9 +520,9 @@ async fn a_node_joins_runs_a_task_and_keeps_it_through_restarts() {
     // A task with a secret and a port.
     let image = image(&manager);
     let running = assignments(&image, node.port, wire::DesiredState::Running);
-    session.say(Down::Assignments(running.clone())).await;
-    assert_eq!(session.hear().await, Up::Applied(wire::Applied { sequence: 1 }));
-    let started = session.until(&TASK, wire::TaskState::Running).await;
+    session.send(Down::Assignments(running.clone())).await;
+    assert_eq!(session.recv().await, Up::Applied(wire::Applied { sequence: 1 }));
+    let started = session.wait_for_state(&TASK, wire::TaskState::Running).await;
     let profile: serde_json::Value = serde_json::from_slice(&started.profile).unwrap();
     assert!(
         profile["status"]
@@ -530,38 +536,38 @@ async fn a_node_joins_runs_a_task_and_keeps_it_through_restarts() {
         "the task has its secret: {seen}"
     );
 
-    log_is_followed(&node, &mut manager, &mut session).await;
+    assert_log_can_be_followed(&node, &mut manager, &mut session).await;
 
-    // The worker is killed: the task runs on, is reported first, and its port answers again.
+    // Kill the worker. The task keeps running, is reported in the first message, and its port responds again.
     signal(node.worker(), Signal::KILL);
     let mut session = manager.session().await;
     assert_eq!(session.hello.task_ids, [TASK.to_vec()]);
     session.welcome(1, 2).await;
-    session.say(Down::Published(wire::Published::default())).await;
-    session.beat();
-    let reported = session.until(&TASK, wire::TaskState::Running).await;
+    session.send(Down::Published(wire::Published::default())).await;
+    session.start_heartbeats();
+    let reported = session.wait_for_state(&TASK, wire::TaskState::Running).await;
     assert_eq!(reported.pid, started.pid);
-    session.say(Down::Assignments(running.clone())).await;
+    session.send(Down::Assignments(running.clone())).await;
     assert!(node.get("/health").await.contains("ok"));
 
-    // Launcher and worker end as asked; the task outlives them.
+    // Stop the launcher and the worker gracefully. The task outlives them.
     assert!(node.terminate());
     assert!(Path::new(&format!("/proc/{}", started.pid)).exists());
     node.start_again();
     let mut session = manager.session().await;
     session.welcome(1, 2).await;
-    session.say(Down::Published(wire::Published::default())).await;
-    session.beat();
+    session.send(Down::Published(wire::Published::default())).await;
+    session.start_heartbeats();
     assert_eq!(
-        session.until(&TASK, wire::TaskState::Running).await.pid,
+        session.wait_for_state(&TASK, wire::TaskState::Running).await.pid,
         started.pid
     );
-    session.say(Down::Assignments(running)).await;
+    session.send(Down::Assignments(running)).await;
     assert!(node.get("/health").await.contains("ok"));
 
-    it_leaves_without_tasks(&node, &image, &mut session).await;
+    assert_leave_requires_no_tasks(&node, &image, &mut session).await;
     assert!(node.terminate());
-    nothing_is_left(&node);
+    assert_nothing_is_left(&node);
 }
 
 /// Returns the PIDs of the node's running proxies. The command line of a zombie is empty.
@@ -595,7 +601,7 @@ fn listens_on(pid: u32, port: u16) -> bool {
 }
 
 async fn wait_until(mut condition: impl FnMut() -> bool) {
-    soon(async {
+    with_timeout(async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -607,9 +613,9 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
 async fn resume_session(manager: &mut Manager, assignments: &wire::Assignments) -> Session {
     let session = manager.session().await;
     session.welcome(1, 2).await;
-    session.say(Down::Published(wire::Published::default())).await;
-    session.beat();
-    session.say(Down::Assignments(assignments.clone())).await;
+    session.send(Down::Published(wire::Published::default())).await;
+    session.start_heartbeats();
+    session.send(Down::Assignments(assignments.clone())).await;
     session
 }
 
@@ -617,8 +623,8 @@ async fn resume_session(manager: &mut Manager, assignments: &wire::Assignments) 
 async fn start_web_task(node: &Node, manager: &mut Manager) -> (wire::Assignments, Session) {
     let (_, mut session) = Box::pin(join(node, manager)).await;
     let running = assignments(&image(manager), node.port, wire::DesiredState::Running);
-    session.say(Down::Assignments(running.clone())).await;
-    session.until(&TASK, wire::TaskState::Running).await;
+    session.send(Down::Assignments(running.clone())).await;
+    session.wait_for_state(&TASK, wire::TaskState::Running).await;
     node.get("/health").await;
     (running, session)
 }
@@ -695,7 +701,7 @@ async fn launcher_restart_fails_no_request_to_a_published_port() {
         tokio::time::sleep(gap).await;
         node.start_again();
         let mut session = resume_session(&mut manager, &running).await;
-        session.until(&TASK, wire::TaskState::Running).await;
+        session.wait_for_state(&TASK, wire::TaskState::Running).await;
         // The proxy caches fewer sockets than this, so it must have used the new launcher.
         requests.wait_for_more(100).await;
         // A session that closes makes the worker open another, which the next round would mistake for its own.
@@ -788,7 +794,7 @@ async fn host_shutdown_marks_the_node_not_ready_and_reports_its_task_before_the_
     signal(node.launcher.id(), Signal::USR1);
     let mut session = resume_session(&mut manager, &running).await;
     assert_ne!(session.hello.description.as_ref().unwrap().sandbox_error, "");
-    session.until(&TASK, wire::TaskState::Shutdown).await;
+    session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
     assert!(node.launcher.wait().unwrap().success());
     assert!(forget(&node.data()));
 }
@@ -813,7 +819,7 @@ async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
     // The manager acknowledged no report, so the worker sends it again after the boot.
     node.start_again();
     let mut session = resume_session(&mut manager, &running).await;
-    let status = session.until(&TASK, wire::TaskState::Shutdown).await;
+    let status = session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
     assert_eq!(status.exit_code, Some(0));
     assert!(node.terminate());
     assert!(forget(&node.data()));

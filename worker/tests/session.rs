@@ -1,5 +1,5 @@
-//! The session loop against managers over real TLS.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Tests of the session loop against fake managers over real TLS.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -8,27 +8,29 @@ use bulkhead_identity::{Certificate, Credentials, Identity, Key};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::Compression;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
-use bulkhead_worker::agent::{Assignments, Fetch, Input, Known, Layer, Output, Seen};
+use bulkhead_worker::agent::{
+    AgentInput, AgentOutput, AgentSummary, Assignments, BlobFetcher, ClusterPosition, Layer,
+};
 use bulkhead_worker::image::BlobStore;
 use bulkhead_worker::runtime::Launcher;
-use bulkhead_worker::session::{Connected, ManagerFetch, Session};
+use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use support::{Cluster, Manager, a_day, random, soon};
+use support::{Cluster, Manager, one_day_validity, random, with_timeout};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use wire::session_down::Message as Down;
 use wire::session_up::Message as Up;
 
-/// A session loop, with its agent's ends in the test's hands.
+/// A running session loop. The test plays the agent's role.
 struct Worker {
     identity: Identity,
-    told: watch::Receiver<wire::Managers>,
-    connected: watch::Receiver<Option<Connected>>,
-    _known: watch::Sender<Known>,
-    inputs: mpsc::Receiver<Input>,
-    outputs: mpsc::Sender<Output>,
+    managers: watch::Receiver<wire::Managers>,
+    connected: watch::Receiver<Option<ManagerConnection>>,
+    _known: watch::Sender<AgentSummary>,
+    inputs: mpsc::Receiver<AgentInput>,
+    outputs: mpsc::Sender<AgentOutput>,
     _launcher: Connection,
     running: JoinHandle<()>,
 }
@@ -40,7 +42,7 @@ impl Drop for Worker {
 }
 
 impl Worker {
-    fn start(cluster: &Cluster, managers: &[&Manager], known: Known) -> Worker {
+    fn start(cluster: &Cluster, managers: &[&Manager], known: AgentSummary) -> Worker {
         Worker::with(cluster, managers.iter().map(|m| address(m)).collect(), known)
     }
 
@@ -49,11 +51,11 @@ impl Worker {
             address,
             ..Default::default()
         });
-        Worker::with(cluster, addresses.collect(), Known::default())
+        Worker::with(cluster, addresses.collect(), AgentSummary::default())
     }
 
-    fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: Known) -> Worker {
-        let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, a_day());
+    fn with(cluster: &Cluster, addresses: Vec<wire::ManagerAddress>, known: AgentSummary) -> Worker {
+        let identity = cluster.identity(NodeId::from_bytes(random()), Role::Worker, one_day_validity());
         let (told, told_seen) = watch::channel(wire::Managers {
             managers: addresses,
             ..Default::default()
@@ -69,18 +71,18 @@ impl Worker {
                 hostname: "host".into(),
                 ..Default::default()
             },
-            told,
+            managers: told,
             connected,
             runtime,
-            count: mpsc::channel(1).0,
-            known: known_seen,
+            stats_requests: mpsc::channel(1).0,
+            agent_summary: known_seen,
             inputs: to_agent,
             outputs: from_agent,
             clock: Arc::new(SystemClock::start()),
         };
         Worker {
             identity,
-            told: told_seen,
+            managers: told_seen,
             connected: connected_seen,
             _known: known,
             inputs,
@@ -90,12 +92,17 @@ impl Worker {
         }
     }
 
-    /// Gives it a new certificate; of which key.
-    fn renewed(&self, cluster: &Cluster) -> KeyId {
+    /// Installs a new certificate and returns the ID of its key.
+    fn renew_certificate(&self, cluster: &Cluster) -> KeyId {
         let key = Key::generate().unwrap();
         let new = key.key_id();
         let subject = self.identity.subject();
-        let certificate = cluster.issue(subject.node, Role::Worker, &key.csr().unwrap(), a_day());
+        let certificate = cluster.issue(
+            subject.node,
+            Role::Worker,
+            &key.csr().unwrap(),
+            one_day_validity(),
+        );
         let credentials = Credentials {
             key,
             certificate: Certificate::from_der(&certificate).unwrap(),
@@ -106,13 +113,13 @@ impl Worker {
         new
     }
 
-    async fn input(&mut self) -> Input {
-        soon(self.inputs.recv()).await.expect("the session runs")
+    async fn input(&mut self) -> AgentInput {
+        with_timeout(self.inputs.recv()).await.expect("the session runs")
     }
 
-    async fn welcomed(&mut self) -> Seen {
+    async fn expect_welcome(&mut self) -> ClusterPosition {
         match self.input().await {
-            Input::Welcome(seen) => seen,
+            AgentInput::Welcome(seen) => seen,
             other => panic!("{other:?}"),
         }
     }
@@ -135,14 +142,14 @@ fn assignments(sequence: u64, index: u64) -> wire::Assignments {
 }
 
 #[tokio::test]
-async fn a_session_begins_with_who_the_node_is_and_what_it_knows() {
+async fn hello_carries_node_identity_and_state() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
     let task = TaskId::from_bytes([3; 16]);
-    let known = Known {
-        seen: Seen { epoch: 1, index: 5 },
+    let known = AgentSummary {
+        seen: ClusterPosition { epoch: 1, index: 5 },
         tasks: vec![task],
-        ..Known::default()
+        ..AgentSummary::default()
     };
     let mut worker = Worker::start(&cluster, &[&manager], known);
     let mut session = manager.session().await;
@@ -152,12 +159,17 @@ async fn a_session_begins_with_who_the_node_is_and_what_it_knows() {
     assert_eq!(session.hello.description.as_ref().unwrap().hostname, "host");
     assert!(worker.connected.borrow().is_none(), "not before the welcome");
     session.welcome(1, 5).await;
-    assert_eq!(worker.welcomed().await, Seen { epoch: 1, index: 5 });
-    soon(worker.connected.wait_for(Option::is_some)).await.unwrap();
-    session.hear_alive(3).await;
+    assert_eq!(
+        worker.expect_welcome().await,
+        ClusterPosition { epoch: 1, index: 5 }
+    );
+    with_timeout(worker.connected.wait_for(Option::is_some))
+        .await
+        .unwrap();
+    session.recv_heartbeats(3).await;
 
-    session.say(Down::Assignments(assignments(1, 6))).await;
-    assert!(matches!(worker.input().await, Input::Assignments(update) if update.index == 6));
+    session.send(Down::Assignments(assignments(1, 6))).await;
+    assert!(matches!(worker.input().await, AgentInput::Assignments(update) if update.index == 6));
     worker
         .outputs
         .send(Ok(Up::Applied(wire::Applied { sequence: 1 })))
@@ -168,29 +180,29 @@ async fn a_session_begins_with_who_the_node_is_and_what_it_knows() {
         sequence: 7,
     };
     worker.outputs.send(Ok(Up::Status(batch.clone()))).await.unwrap();
-    assert_eq!(session.hear().await, Up::Applied(wire::Applied { sequence: 1 }));
-    assert_eq!(session.hear().await, Up::Status(batch));
+    assert_eq!(session.recv().await, Up::Applied(wire::Applied { sequence: 1 }));
+    assert_eq!(session.recv().await, Up::Status(batch));
     session
-        .say(Down::StatusAck(wire::StatusAck { sequence: 7 }))
+        .send(Down::StatusAck(wire::StatusAck { sequence: 7 }))
         .await;
-    assert!(matches!(worker.input().await, Input::Acknowledged(7)));
+    assert!(matches!(worker.input().await, AgentInput::Acknowledged(7)));
 }
 
 #[tokio::test]
-async fn a_gap_begins_a_new_session_with_the_complete_state() {
+async fn sequence_gap_starts_new_session_with_full_state() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], Known::default());
-    // The agent's own judgement, of updates as they come through the session.
-    let mut state = Assignments::new(Seen::default());
+    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    // Validate the updates with the agent's own logic.
+    let mut state = Assignments::new(ClusterPosition::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
-    state.welcome(worker.welcomed().await).unwrap();
+    state.start_session(worker.expect_welcome().await).unwrap();
     for sequence in [1, 3] {
         first
-            .say(Down::Assignments(assignments(sequence, sequence)))
+            .send(Down::Assignments(assignments(sequence, sequence)))
             .await;
-        let Input::Assignments(update) = worker.input().await else {
+        let AgentInput::Assignments(update) = worker.input().await else {
             panic!("assignments")
         };
         if let Err(error) = state.apply(*update) {
@@ -198,123 +210,127 @@ async fn a_gap_begins_a_new_session_with_the_complete_state() {
             worker.outputs.send(Err(error)).await.unwrap();
         }
     }
-    first.ended().await;
+    first.wait_closed().await;
     let second = manager.session().await;
     second.welcome(1, 4).await;
-    state.welcome(worker.welcomed().await).unwrap();
-    second.say(Down::Assignments(assignments(1, 4))).await;
-    let Input::Assignments(update) = worker.input().await else {
+    state.start_session(worker.expect_welcome().await).unwrap();
+    second.send(Down::Assignments(assignments(1, 4))).await;
+    let AgentInput::Assignments(update) = worker.input().await else {
         panic!("assignments")
     };
     state.apply(*update).expect("complete again");
 }
 
 #[tokio::test]
-async fn an_older_manager_is_refused_and_another_one_tried() {
+async fn stale_manager_is_rejected_and_another_is_tried() {
     let cluster = Cluster::new();
     let (mut old, mut new) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
-    let known = Known {
-        seen: Seen { epoch: 2, index: 50 },
-        ..Known::default()
+    let known = AgentSummary {
+        seen: ClusterPosition { epoch: 2, index: 50 },
+        ..AgentSummary::default()
     };
     let mut worker = Worker::start(&cluster, &[&old, &new], known);
     let refused = async {
-        // An older epoch and an older index of the same epoch, both refused without a word to the agent.
+        // An older epoch, and an older index in the same epoch. Neither reaches the agent.
         for (epoch, index) in [(1, 99), (2, 49)] {
             let session = old.session().await;
             session.welcome(epoch, index).await;
-            session.ended().await;
+            session.wait_closed().await;
         }
     };
     let ignored = async {
         loop {
-            // Until both refusals were seen, the other one does not answer in time either.
+            // The other manager also fails until both rejections have happened.
             let session = new.session().await;
-            session.say(Down::Beat(wire::Beat::default())).await; // no welcome: refused as well
-            session.ended().await;
+            session.send(Down::Beat(wire::ManagerHeartbeat::default())).await; // not a welcome, so also rejected
+            session.wait_closed().await;
         }
     };
     tokio::select! {
         () = refused => {}
-        () = ignored => unreachable!("it answers for ever"),
+        () = ignored => unreachable!("the loop never returns"),
     }
-    assert!(
-        worker.inputs.try_recv().is_err(),
-        "nothing of it reached the agent"
-    );
+    assert!(worker.inputs.try_recv().is_err(), "nothing reached the agent");
     let session = new.session().await;
     session.welcome(2, 50).await;
-    assert_eq!(worker.welcomed().await, Seen { epoch: 2, index: 50 });
+    assert_eq!(
+        worker.expect_welcome().await,
+        ClusterPosition { epoch: 2, index: 50 }
+    );
 }
 
 #[tokio::test]
-async fn another_nodes_welcome_is_refused() {
+async fn welcome_for_another_node_is_rejected() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], Known::default());
+    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome_as(NodeId::from_bytes([9; 16]), 1, 1).await;
-    session.ended().await;
+    session.wait_closed().await;
     assert!(worker.inputs.try_recv().is_err());
 }
 
 #[tokio::test]
-async fn a_foreign_clusters_manager_is_never_told_anything() {
+async fn manager_of_another_cluster_receives_nothing() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
-    let (mut manager, mut stranger) = (Manager::start(&cluster).await, Manager::start(&foreign).await);
-    let mut worker = Worker::start(&cluster, &[&stranger, &manager], Known::default());
+    let (mut manager, mut foreign_manager) = (Manager::start(&cluster).await, Manager::start(&foreign).await);
+    let mut worker = Worker::start(&cluster, &[&foreign_manager, &manager], AgentSummary::default());
     let session = manager.session().await;
     session.welcome(1, 1).await;
-    worker.welcomed().await;
-    assert!(stranger.sessions.try_recv().is_err());
+    worker.expect_welcome().await;
+    assert!(foreign_manager.sessions.try_recv().is_err());
 }
 
 #[tokio::test]
-async fn a_silent_manager_is_given_up() {
+async fn session_without_heartbeats_times_out() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let mut worker = Worker::start(&cluster, &[&manager], Known::default());
+    let mut worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
     first.welcome(1, 1).await;
-    worker.welcomed().await;
-    // Held open, but without a beat.
+    worker.expect_welcome().await;
+    // The first stream stays open but sends no heartbeats.
     let second = manager.session().await;
     second.welcome(1, 1).await;
-    worker.welcomed().await;
-    first.ended().await;
+    worker.expect_welcome().await;
+    first.wait_closed().await;
 }
 
 #[tokio::test]
-async fn the_list_of_managers_is_kept_up_to_date_and_used() {
+async fn updated_manager_list_is_used_for_reconnect() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
-    let mut worker = Worker::start(&cluster, &[&one], Known::default());
+    let mut worker = Worker::start(&cluster, &[&one], AgentSummary::default());
     let session = one.session().await;
     session.welcome(1, 1).await;
-    worker.welcomed().await;
+    worker.expect_welcome().await;
     let list = wire::Managers {
         managers: vec![address(&two)],
         roots: vec![],
         issuer: vec![],
         key_ring: 1,
     };
-    session.say(Down::Managers(list)).await;
-    soon(worker.told.wait_for(|told| told.managers == [address(&two)]))
-        .await
-        .unwrap();
-    drop(session); // that manager ends
+    session.send(Down::Managers(list)).await;
+    with_timeout(
+        worker
+            .managers
+            .wait_for(|update| update.managers == [address(&two)]),
+    )
+    .await
+    .unwrap();
+    drop(session); // the first manager closes the session
     two.session().await.welcome(1, 1).await;
-    worker.welcomed().await;
+    worker.expect_welcome().await;
 }
 
 #[tokio::test]
-async fn a_new_certificate_begins_a_new_session() {
+async fn new_certificate_starts_new_session() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    // As one that is cut off: it takes connections and never says a word.
+    // Simulates a partitioned manager: it accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let dialled = Arc::new(AtomicUsize::new(0));
-    let (address, count) = (silent.local_addr().unwrap(), dialled.clone());
+    let dialed = Arc::new(AtomicUsize::new(0));
+    let (address, count) = (silent.local_addr().unwrap(), dialed.clone());
     tokio::spawn(async move {
         let mut held = Vec::new();
         while let Ok((stream, _)) = silent.accept().await {
@@ -325,41 +341,41 @@ async fn a_new_certificate_begins_a_new_session() {
     let mut worker = Worker::start_at(&cluster, vec![manager.address.to_string(), address.to_string()]);
     let first = manager.session().await;
     first.welcome(1, 1).await;
-    worker.welcomed().await;
-    let before = dialled.load(Ordering::SeqCst);
-    let new = worker.renewed(&cluster);
+    worker.expect_welcome().await;
+    let before = dialed.load(Ordering::SeqCst);
+    let new = worker.renew_certificate(&cluster);
     assert_ne!(first.key, new);
     let second = manager.session().await;
     assert_eq!(second.key, new);
-    first.ended().await;
+    first.wait_closed().await;
     assert_eq!(
-        dialled.load(Ordering::SeqCst),
+        dialed.load(Ordering::SeqCst),
         before,
-        "the manager that was just heard has the first turn"
+        "the manager of the last session is tried first"
     );
 }
 
-/// The manager sees the certificate that the session was opened with, and a rotation of the root waits for the new one.
+/// The manager sees only the certificate that opened the session, and a root rotation waits for the new one.
 #[tokio::test]
-async fn a_certificate_that_comes_while_a_session_is_opened_begins_a_new_one() {
+async fn renewal_during_session_setup_starts_new_session() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let worker = Worker::start(&cluster, &[&manager], Known::default());
+    let worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
     let first = manager.session().await;
-    let new = worker.renewed(&cluster);
+    let new = worker.renew_certificate(&cluster);
     first.welcome(1, 1).await;
     assert_ne!(first.key, new);
-    first.beat(); // so it lasts as long as this end of it
+    first.start_heartbeats(); // keeps the first session from timing out
     assert_eq!(manager.session().await.key, new);
 }
 
 #[tokio::test]
-async fn a_broken_blob_transfer_goes_on_where_it_ended() {
+async fn interrupted_blob_download_resumes() {
     let cluster = Cluster::new();
     let mut manager = Manager::start(&cluster).await;
-    let worker = Worker::start(&cluster, &[&manager], Known::default());
-    let folder = tempfile::tempdir().unwrap();
-    let blobs = BlobStore::open(folder.path(), 1 << 20).unwrap();
+    let worker = Worker::start(&cluster, &[&manager], AgentSummary::default());
+    let directory = tempfile::tempdir().unwrap();
+    let blobs = BlobStore::open(directory.path(), 1 << 20).unwrap();
     let bytes: Vec<u8> = (0..300_000u32).map(|n| n.to_le_bytes()[1]).collect();
     let blob = manager.add_blob(&bytes);
     let layer = Layer {
@@ -368,21 +384,21 @@ async fn a_broken_blob_transfer_goes_on_where_it_ended() {
         compression: Compression::None,
         diff: blob,
     };
-    let fetch = ManagerFetch::new(worker.connected.clone());
+    let fetch = ManagerBlobFetcher::new(worker.connected.clone());
     *manager.shared.break_after.lock().unwrap() = 100_000;
     let ingest = blobs.receive(blob, layer.size).unwrap();
-    let (ingest, _session) = tokio::join!(soon(fetch.fetch(layer, ingest)), async {
-        let session = manager.session().await; // a fetch waits for one
+    let (ingest, _session) = tokio::join!(with_timeout(fetch.fetch(layer, ingest)), async {
+        let session = manager.session().await; // the download waits for a session
         session.welcome(1, 1).await;
         session
     });
     ingest.unwrap().finish().expect("the right bytes");
     assert_eq!(*manager.shared.offsets.lock().unwrap(), [0, 100_000]);
 
-    // More bytes than announced are refused at once, and not asked for again.
+    // Data beyond the expected size fails immediately, without a retry.
     let ingest = blobs.receive(blob, 10).unwrap();
     let short = Layer { size: 10, ..layer };
-    let error = soon(fetch.fetch(short, ingest))
+    let error = with_timeout(fetch.fetch(short, ingest))
         .await
         .expect_err("too many bytes");
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);

@@ -17,46 +17,46 @@ use tokio::sync::oneshot;
 
 use crate::scan::{Finding, Needles};
 
-/// Longer than any frame: segments of one stream are put together up to this (Linux, `GSO_MAX_SIZE`).
-const FRAME_BYTES: usize = 512 << 10;
-/// What waits to be looked at.
+/// Upper bound for a frame, including coalesced segments (Linux, `GSO_MAX_SIZE`).
+const MAX_FRAME_BYTES: usize = 512 << 10;
+/// Size of the socket's receive buffer.
 const QUEUE_BYTES: usize = 64 << 20;
-/// What a frame takes of that at least.
-const QUEUED_BYTES: usize = 512;
-/// No more findings are kept: one is enough.
-const FINDINGS: usize = 10;
-/// How soon it ends when it is to.
-const PAUSE_MS: i64 = 100;
+/// Minimum buffer space that one frame occupies.
+const MIN_QUEUED_BYTES: usize = 512;
+/// Maximum number of findings to keep; one is enough to fail.
+const MAX_FINDINGS: usize = 10;
+/// Receive timeout, which bounds the time to notice a stop request.
+const RECEIVE_TIMEOUT_MS: i64 = 100;
 
-/// What was seen.
+/// The result of a capture.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Captured {
-    /// Frames that were looked at. One that goes through a bridge is seen at both ends.
+pub struct CaptureSummary {
+    /// Number of frames inspected. A frame that crosses a bridge is counted at both ends.
     pub frames: u64,
-    /// Bytes of them.
+    /// Total size of those frames.
     pub bytes: u64,
-    /// Frames that came while too many waited.
+    /// Number of frames dropped because the buffer was full.
     pub missed: u64,
-    /// The first places where the value was.
+    /// The first occurrences of a secret value.
     #[serde(skip)]
     pub findings: Vec<Finding>,
 }
 
-/// Looks at every frame of every device in this program's network until it is asked what it saw. A value that lies
-/// across two frames is not found.
+/// A running capture of every frame on every interface in this process's network namespace. A value that
+/// spans two frames is not detected.
 #[derive(Debug)]
 pub struct Capture {
-    /// The thread ends when this is dropped.
-    wanted: oneshot::Receiver<()>,
-    thread: JoinHandle<io::Result<Captured>>,
+    /// Dropping this stops the thread.
+    stop_guard: oneshot::Receiver<()>,
+    thread: JoinHandle<io::Result<CaptureSummary>>,
 }
 
 impl Capture {
-    /// Begins to look.
+    /// Starts capturing.
     ///
     /// # Errors
-    /// Without the right to see all frames, which root has.
-    pub fn begin(needles: Vec<Needles>) -> io::Result<Self> {
+    /// Fails without the privilege to open a packet socket, which root has.
+    pub fn start(needles: Vec<Needles>) -> io::Result<Self> {
         let frames = socket(
             AddressFamily::Packet,
             SockType::Raw,
@@ -64,44 +64,55 @@ impl Capture {
             SockProtocol::EthAll,
         )?;
         setsockopt(&frames, sockopt::RcvBufForce, &QUEUE_BYTES)?;
-        setsockopt(&frames, sockopt::ReceiveTimeout, &TimeVal::milliseconds(PAUSE_MS))?;
+        setsockopt(
+            &frames,
+            sockopt::ReceiveTimeout,
+            &TimeVal::milliseconds(RECEIVE_TIMEOUT_MS),
+        )?;
         setsockopt(&frames, sockopt::RxqOvfl, &1)?;
         let (owner, wanted) = oneshot::channel();
         let thread = std::thread::Builder::new().name("capture".to_owned());
-        let thread = thread.spawn(move || look(&frames, &needles, &owner))?;
-        Ok(Self { wanted, thread })
+        let thread = thread.spawn(move || capture_loop(&frames, &needles, &owner))?;
+        Ok(Self {
+            stop_guard: wanted,
+            thread,
+        })
     }
 
-    /// Ends it.
+    /// Stops capturing and returns the result.
     ///
     /// # Errors
-    /// Where frames could not be read.
-    pub fn end(self) -> io::Result<Captured> {
-        drop(self.wanted);
+    /// Fails if frames could not be read.
+    pub fn finish(self) -> io::Result<CaptureSummary> {
+        drop(self.stop_guard);
         self.thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
-/// Looks at each frame until it is to end, and then at those that came before.
-fn look(frames: &OwnedFd, needles: &[Needles], owner: &oneshot::Sender<()>) -> io::Result<Captured> {
-    let mut captured = Captured::default();
-    let mut buffer = vec![0; FRAME_BYTES];
-    // What can have come before the end; frames may come faster than they are looked at.
+/// Inspects frames until it is told to stop, then drains those that are already queued.
+fn capture_loop(
+    frames: &OwnedFd,
+    needles: &[Needles],
+    owner: &oneshot::Sender<()>,
+) -> io::Result<CaptureSummary> {
+    let mut captured = CaptureSummary::default();
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
+    // Drain at most one buffer after the stop, because frames may arrive faster than they are inspected.
     let mut waiting = QUEUE_BYTES;
     while waiting > 0 {
-        // At the end what has come is looked at, and nothing is waited for: managers are never silent for long.
-        let over = owner.is_closed();
-        let flags = match over {
+        // After the stop, read without blocking: managers are never idle for long.
+        let stopping = owner.is_closed();
+        let flags = match stopping {
             true => MsgFlags::MSG_DONTWAIT,
             false => MsgFlags::empty(),
         };
         let mut space = cmsg_space!(u32);
         let mut parts = [IoSliceMut::new(&mut buffer)];
         let message = match recvmsg::<()>(frames.as_raw_fd(), &mut parts, Some(&mut space), flags) {
-            Err(Errno::EAGAIN) if over => break,
-            // A device that went down says so once.
+            Err(Errno::EAGAIN) if stopping => break,
+            // An interface that went down is reported once.
             Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => continue,
             received => received?,
         };
@@ -114,13 +125,13 @@ fn look(frames: &OwnedFd, needles: &[Needles], owner: &oneshot::Sender<()>) -> i
         let frame = &buffer[..length];
         captured.frames += 1;
         captured.bytes += length as u64;
-        if over {
-            waiting = waiting.saturating_sub(length.max(QUEUED_BYTES));
+        if stopping {
+            waiting = waiting.saturating_sub(length.max(MIN_QUEUED_BYTES));
         }
-        if captured.findings.len() < FINDINGS {
-            let found = needles.iter().flat_map(|it| it.within(frame, ""));
+        if captured.findings.len() < MAX_FINDINGS {
+            let found = needles.iter().flat_map(|needle| needle.find_in(frame, ""));
             captured.findings.extend(found.map(|finding| Finding {
-                place: format!("a frame {}", ends_of(frame)),
+                place: format!("a frame {}", describe_endpoints(frame)),
                 ..finding
             }));
         }
@@ -128,12 +139,16 @@ fn look(frames: &OwnedFd, needles: &[Needles], owner: &oneshot::Sender<()>) -> i
     Ok(captured)
 }
 
-/// From whom to whom a frame goes: IPv4 over Ethernet (RFC 791, section 3.1), with the ports of TCP or UDP.
-fn ends_of(frame: &[u8]) -> String {
+/// Describes a frame's source and destination: IPv4 over Ethernet (RFC 791, section 3.1), with TCP or UDP
+/// ports.
+fn describe_endpoints(frame: &[u8]) -> String {
     const TYPE: std::ops::Range<usize> = 12..14;
     const IPV4: [u8; 2] = [0x08, 0x00];
     let ends = || {
-        let packet = frame.get(TYPE).filter(|it| *it == IPV4).and(frame.get(14..))?;
+        let packet = frame
+            .get(TYPE)
+            .filter(|ether_type| *ether_type == IPV4)
+            .and(frame.get(14..))?;
         let address = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?));
         let header = usize::from(packet.first()? & 0x0f) * 4;
         let port = |at: usize| Some(u16::from_be_bytes(*packet.get(header + at..)?.first_chunk()?));
@@ -155,9 +170,9 @@ mod tests {
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
     #[test]
-    fn it_ends_while_frames_come() {
+    fn capture_stops_under_continuous_traffic() {
         if !nix::unistd::geteuid().is_root() {
-            return; // as below
+            return; // capturing requires root
         }
         let namespace = Namespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
@@ -165,7 +180,7 @@ mod tests {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
             let (own, begun) = (socket.local_addr()?, Barrier::new(2));
             std::thread::scope(|scope| {
-                let capture = Capture::begin(vec![Needles::of(VALUE)])?;
+                let capture = Capture::start(vec![Needles::of(VALUE)])?;
                 scope.spawn(|| {
                     let exchange = || {
                         socket
@@ -177,23 +192,23 @@ mod tests {
                     while first.is_ok() && !ends.load(Ordering::Relaxed) && exchange().is_ok() {}
                 });
                 begun.wait();
-                let captured = capture.end();
+                let captured = capture.finish();
                 ends.store(true, Ordering::Relaxed);
                 captured
             })
         });
-        assert!(captured.expect("it looked").frames >= 2);
+        assert!(captured.expect("capture succeeds").frames >= 2);
     }
 
     #[test]
-    fn a_value_on_the_wire_is_found_and_what_is_like_it_is_not() {
+    fn only_the_exact_value_is_found_on_the_wire() {
         if !nix::unistd::geteuid().is_root() {
-            return; // frames of others are root's to see
+            return; // capturing requires root
         }
         let namespace = Namespace::new().expect("a namespace");
         namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
-            let capture = Capture::begin(vec![Needles::of(VALUE)])?;
+            let capture = Capture::start(vec![Needles::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;
             let from = UdpSocket::bind("127.0.0.1:0")?;
             let places = format!("from {} to {}", from.local_addr()?, to.local_addr()?);
@@ -201,9 +216,9 @@ mod tests {
                 from.send_to(bytes, to.local_addr()?)?;
                 to.recv(&mut [0; 100])?;
             }
-            Ok((capture.end()?, places))
+            Ok((capture.finish()?, places))
         });
-        let (captured, places) = captured.expect("it looked");
+        let (captured, places) = captured.expect("capture succeeds");
         assert_eq!(
             (captured.frames, captured.missed),
             (4, 0),
@@ -217,16 +232,16 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_cut_short_or_of_another_kind_is_told_by_its_length() {
+    fn truncated_or_non_ipv4_frame_is_described_by_length() {
         for frame in [&[0; 60][..], &[0; 3], &[]] {
-            assert_eq!(ends_of(frame), format!("of {} bytes", frame.len()));
+            assert_eq!(describe_endpoints(frame), format!("of {} bytes", frame.len()));
         }
         let mut frame = [0; 38];
         frame[12] = 8;
         frame[14] = 0x45;
         frame[26..34].copy_from_slice(&[10, 0, 0, 1, 10, 0, 0, 2]);
         frame[34..38].copy_from_slice(&[0, 80, 1, 0]);
-        assert_eq!(ends_of(&frame), "from 10.0.0.1:80 to 10.0.0.2:256");
-        assert_eq!(ends_of(&frame[..37]), "of 37 bytes");
+        assert_eq!(describe_endpoints(&frame), "from 10.0.0.1:80 to 10.0.0.2:256");
+        assert_eq!(describe_endpoints(&frame[..37]), "of 37 bytes");
     }
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::comeback::come_back;
-use bulkhead_identity::follow::{Due, Renewal, Told, due};
+use bulkhead_identity::comeback::reenroll;
+use bulkhead_identity::follow::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::seam::{Entropy as _, SystemEntropy};
 use bulkhead_identity::store::KeyFile;
-use bulkhead_identity::tls::{self, Expect};
+use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Credentials, Identity};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_client::ControlClient;
@@ -26,33 +26,33 @@ use zeroize::Zeroizing;
 /// The control service of one manager, over one connection.
 pub type Control = ControlClient<Channel>;
 
-/// An operator, as the one whose key `cluster init` wrote. Clones are the same one.
+/// An operator's credentials, such as those that `cluster init` wrote. Clones share the same identity.
 #[derive(Debug, Clone)]
 pub struct Operator {
     identity: Identity,
-    /// Where its key is kept; nowhere, of one that lives in memory.
+    /// The key file, or `None` for an in-memory identity.
     file: Option<PathBuf>,
     /// The file of another user, of which `file` is a copy.
     original: Option<PathBuf>,
-    /// Who follows: one at a time, since a newer key takes the place of an older one.
-    follows: Arc<Mutex<()>>,
+    /// Serializes credential refreshes, because a newer key supersedes an older one.
+    refresh_lock: Arc<Mutex<()>>,
 }
 
 impl Operator {
-    /// One whose key is in no file.
+    /// Creates an operator without a key file.
     pub fn new(identity: Identity) -> Self {
         Self {
             identity,
             file: None,
             original: None,
-            follows: Arc::default(),
+            refresh_lock: Arc::default(),
         }
     }
 
-    /// The key in a context's folder.
+    /// Loads the key file of a context.
     ///
     /// # Errors
-    /// Where it cannot be read.
+    /// Fails if the file cannot be read.
     pub fn load(key: &Path) -> anyhow::Result<Self> {
         let file = KeyFile::load(key)?;
         Ok(Self {
@@ -61,75 +61,76 @@ impl Operator {
         })
     }
 
-    /// The key in a context's folder of another user, which only its owner's programs read: a copy is used, in a folder of
-    /// this program's own, and what changes is written back.
+    /// Loads another user's key file, which only that user's processes may load. It is copied into the
+    /// directory `own`, and changes are written back.
     ///
     /// # Errors
-    /// Where it cannot be read or copied.
-    pub fn borrow(key: &Path, own: &Path) -> anyhow::Result<Self> {
+    /// Fails if the file cannot be read or copied.
+    pub fn load_copy(key: &Path, own: &Path) -> anyhow::Result<Self> {
         let copy = own.join("operator.key");
         let content = Zeroizing::new(std::fs::read(key)?);
-        private(&copy, &content)?;
+        write_private(&copy, &content)?;
         Ok(Self {
             original: Some(key.to_owned()),
             ..Self::load(&copy)?
         })
     }
 
-    /// A connection of its own to the manager at this address; it is made at the first call.
+    /// Returns a new client for the manager at `address`. It connects on the first call.
     ///
     /// # Errors
-    /// Where the address is none.
+    /// Fails if the address is invalid.
     pub fn control(&self, address: &str) -> anyhow::Result<Control> {
         Ok(ControlClient::new(self.channel(address)?)
-            .max_decoding_message_size(limits::MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MESSAGE_BYTES))
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES))
     }
 
-    /// Rises with each new key or trust.
+    /// Returns a counter that increases with each new key or trust bundle.
     fn version(&self) -> u64 {
         *self.identity.changed().borrow()
     }
 
     fn channel(&self, address: &str) -> anyhow::Result<Channel> {
-        Ok(tls::channel(&self.identity, address, Expect::AnyManager)?)
+        Ok(tls::channel(&self.identity, address, ExpectedServer::AnyManager)?)
     }
 
-    /// Trusts what the cluster trusts, and has a certificate of the root that signs, as a context does with each command:
-    /// once after a rotation. New connections are made with it.
+    /// Adopts the cluster's trust bundle and renews the certificate under the signing root, as the CLI does
+    /// with each command. This changes something once after a rotation. New connections use the new
+    /// credentials.
     ///
     /// # Errors
-    /// Where no certificate is to be had now, or the key file cannot be written.
-    pub async fn follow(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
-        let told = Told {
+    /// Fails if no certificate can be issued now, or the key file cannot be written.
+    pub async fn refresh_credentials(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
+        let trust = AnnouncedRoots {
             roots: &status.roots,
             former: None,
             issuer: &status.issuer,
         };
-        let _alone = self.follows.lock().await;
+        let _alone = self.refresh_lock.lock().await;
         let mut current = self.identity.current();
-        if due(&current, &told) == Some(Due::Trust) {
-            self.take(current.with_bundle(Bundle::from_ders(status.roots.clone())?))?;
+        if next_action(&current, &trust) == Some(RotationAction::Trust) {
+            self.store_credentials(current.with_bundle(Bundle::from_ders(status.roots.clone())?))?;
             current = self.identity.current();
         }
-        if due(&current, &told) == Some(Due::Renew) {
-            self.take(Renewal::new(&SystemEntropy)?.ask(self.channel(address)?).await?)?;
+        if next_action(&current, &trust) == Some(RotationAction::Renew) {
+            self.store_credentials(Renewal::new(&SystemEntropy)?.send(self.channel(address)?).await?)?;
         }
         Ok(())
     }
 
-    /// Comes back by its key, where a rotation was over before it could follow.
+    /// Re-enrolls with the existing key, if a rotation finished before the credentials were refreshed.
     ///
     /// # Errors
-    /// Where the manager does not take it back.
-    pub async fn come_back(&self, address: &str) -> anyhow::Result<()> {
-        let _alone = self.follows.lock().await;
+    /// Fails if the manager denies the re-enrollment.
+    pub async fn reenroll(&self, address: &str) -> anyhow::Result<()> {
+        let _alone = self.refresh_lock.lock().await;
         let current = self.identity.current();
-        self.take(come_back(&current, address, Expect::AnyManager, &SystemEntropy).await?)
+        self.store_credentials(reenroll(&current, address, ExpectedServer::AnyManager, &SystemEntropy).await?)
     }
 
-    /// Keeps credentials, for this program and for the command line that uses the same file.
-    fn take(&self, credentials: Credentials) -> anyhow::Result<()> {
+    /// Stores credentials for this process and for the CLI, which uses the same file.
+    fn store_credentials(&self, credentials: Credentials) -> anyhow::Result<()> {
         let credentials = Arc::new(credentials);
         if let Some(path) = &self.file {
             let mut file = KeyFile::load(path)?;
@@ -138,8 +139,8 @@ impl Operator {
             if let Some(original) = &self.original {
                 let owner = std::fs::metadata(original)?;
                 let next = original.with_extension("next");
-                let _ = std::fs::remove_file(&next); // of a program that ended in between
-                private(&next, &Zeroizing::new(std::fs::read(path)?))?;
+                let _ = std::fs::remove_file(&next); // left over from an interrupted process
+                write_private(&next, &Zeroizing::new(std::fs::read(path)?))?;
                 chown(&next, Some(owner.uid()), Some(owner.gid()))?;
                 std::fs::rename(&next, original)?;
             }
@@ -149,8 +150,8 @@ impl Operator {
     }
 }
 
-/// Writes a new file that is its owner's alone.
-fn private(path: &Path, content: &[u8]) -> std::io::Result<()> {
+/// Writes a new file that only its owner can access.
+fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut file = std::fs::File::options()
         .write(true)
         .create_new(true)
@@ -160,21 +161,21 @@ fn private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Connections of one client to each manager. Those of a key that another one took the place of are made anew.
+/// One client's connections to each manager. They are reopened when the operator's key changes.
 #[derive(Debug, Clone)]
-pub struct Managers {
+pub struct ManagerClients {
     operator: Operator,
     endpoints: Vec<String>,
     controls: Vec<Control>,
-    /// Of the operator's identity, when they were made.
+    /// The version of the operator's identity when the connections were created.
     version: u64,
 }
 
-impl Managers {
-    /// To the managers at these addresses; each is connected to at the first call.
+impl ManagerClients {
+    /// Creates clients for the managers at these addresses. Each connects on its first call.
     ///
     /// # Errors
-    /// Where an address is none.
+    /// Fails if an address is invalid.
     pub fn new(operator: Operator, endpoints: Vec<String>) -> anyhow::Result<Self> {
         let version = operator.version();
         let controls = endpoints.iter().map(|at| operator.control(at));
@@ -186,25 +187,25 @@ impl Managers {
         })
     }
 
-    /// How many there are.
+    /// Returns the number of managers.
     pub fn count(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// The operator.
+    /// Returns the operator.
     pub fn operator(&self) -> &Operator {
         &self.operator
     }
 
-    /// The address of one, by number.
+    /// Returns the address of the manager at index `at`.
     pub fn endpoint(&self, at: usize) -> &str {
         &self.endpoints[at]
     }
 
-    /// A connection to one, by number.
+    /// Returns a client for the manager at index `at`.
     ///
     /// # Errors
-    /// Where its address is none.
+    /// Fails if an address is invalid.
     pub fn control(&mut self, at: usize) -> anyhow::Result<Control> {
         if self.version != self.operator.version() {
             *self = Self::new(self.operator.clone(), self.endpoints.clone())?;
@@ -213,16 +214,16 @@ impl Managers {
     }
 }
 
-/// Sixteen random bytes: a new id.
+/// Generates a random 16-byte id.
 pub fn new_id() -> anyhow::Result<Vec<u8>> {
     let mut id = vec![0; 16];
     SystemEntropy
         .fill(&mut id)
-        .context("the system gave no random bytes")?;
+        .context("failed to get random bytes")?;
     Ok(id)
 }
 
-/// A new secret with these bytes; its ids are chosen here, so it may be sent again.
+/// Returns a request that creates a secret with this value. Its ids are chosen here, so it is safe to retry.
 pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     let id = new_id()?;
     Ok(CreateSecretRequest {
@@ -234,42 +235,47 @@ pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     })
 }
 
-/// Sends it once.
+/// Sends a request to create a secret, without retrying.
 pub async fn create(control: &mut Control, secret: CreateSecretRequest) -> Result<ChangeResponse, Status> {
     Ok(control.create_secret(secret).await?.into_inner())
 }
 
-/// Asks again while a manager cannot answer for the cluster, as the command line does: on a busy machine an election may be
-/// under way at any time. What changes something carries the id of its request, so it may be sent again.
+/// Retries a request while the manager is unavailable, as the CLI does: on a busy machine an election can
+/// happen at any time. Mutating requests carry a request id, so they are safe to retry.
 ///
 /// # Errors
-/// What the manager refuses, and what it could not answer within the limit.
-pub async fn patiently<T>(
+/// Returns any other error, or the last error once `limit` has elapsed.
+pub async fn retry_unavailable<T>(
     limit: Duration,
-    mut ask: impl AsyncFnMut() -> Result<T, Status>,
+    mut send: impl AsyncFnMut() -> Result<T, Status>,
 ) -> Result<T, Status> {
-    /// Long beside an answer, short beside an election.
-    const PAUSE: Duration = Duration::from_millis(50);
+    /// Long compared to a response, short compared to an election.
+    const RETRY_DELAY: Duration = Duration::from_millis(50);
     let end = Instant::now() + limit;
     loop {
-        let answer = ask().await;
-        // The last is what a client's own time limit gives.
-        let later = matches!(&answer, Err(it) if matches!(it.code(), Code::Unavailable | Code::Cancelled));
-        if !later || Instant::now() >= end {
-            return answer;
+        let response = send().await;
+        // `Cancelled` results from the client's own timeout.
+        let retryable =
+            matches!(&response, Err(status) if matches!(status.code(), Code::Unavailable | Code::Cancelled));
+        if !retryable || Instant::now() >= end {
+            return response;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-/// Waits until something holds, asking again and again, and says what did not come true.
-pub async fn until(what: &str, limit: Duration, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
-    /// Short beside everything that is waited for, long beside what asking costs.
-    const PAUSE: Duration = Duration::from_millis(5);
+/// Polls until `holds` returns true. The timeout error names the condition `what`.
+pub async fn poll_until(
+    what: &str,
+    limit: Duration,
+    mut holds: impl AsyncFnMut() -> bool,
+) -> anyhow::Result<()> {
+    /// Short compared to any wait, long compared to the cost of a poll.
+    const POLL_INTERVAL: Duration = Duration::from_millis(5);
     let end = Instant::now() + limit;
     while !holds().await {
         anyhow::ensure!(Instant::now() < end, "{what}: not within {} s", limit.as_secs());
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! Sets the wall clock of one running process wrong, and leaves those of the machine and of all other processes alone.
+//! Skews the wall clock of one running process, without affecting the machine or other processes.
 //!
-//! Programs read the time through the vDSO, a page of the kernel's that is mapped into each of them (`vdso(7)`). In one
-//! process its functions are written over, through `/proc/PID/mem`: the new ones ask the kernel and add an offset to the wall
-//! clock. Monotonic time is left alone, as it is by a wrong clock. What a process starts has right clocks again. A system
-//! call that goes past the vDSO sees the right time.
+//! Processes read the time through the vDSO, which the kernel maps into each of them (`vdso(7)`). This module
+//! overwrites its functions in one process through `/proc/PID/mem`: the replacements make the system call and
+//! add an offset to the wall clock. Monotonic time is unaffected, as with a real clock error. Newly executed
+//! binaries have the correct time, and so does a direct system call that bypasses the vDSO.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -15,21 +15,21 @@ use nix::sys::signal::Signal;
 use object::read::elf::ElfFile64;
 use object::{Endianness, Object as _, ObjectSymbol as _};
 
-use crate::system::{mappings, send};
+use crate::system::{mappings, send_signal};
 
-/// More than a vDSO has.
-const MOST: u64 = 1 << 20;
-/// How often a process is looked at again that is just reading the time.
-const TRIES: usize = 1_000;
+/// Upper bound for the size of a vDSO.
+const MAX_VDSO_BYTES: u64 = 1 << 20;
+/// Maximum number of attempts to stop a process outside the patched functions.
+const MAX_ATTEMPTS: usize = 1_000;
 
-/// Has a process's wall clock differ from the machine's by so many seconds; 0 takes that back. Whether anything changed.
+/// Offsets a process's wall clock by `offset` seconds; 0 restores it. Returns whether anything changed.
 ///
 /// # Errors
-/// The process is gone, or is not this user's to change; the machine is not of a kind whose code is known here.
+/// Fails if the process has exited, belongs to another user, or runs on an unsupported architecture.
 pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     let wanted = patches(offset)?;
     let Some(Range { start, .. }) = vdso(pid)? else {
-        return Ok(false); // it has no vDSO: it is ending, or a thread of the kernel
+        return Ok(false); // no vDSO: the process is exiting, or is a kernel thread
     };
     let path = format!("/proc/{pid}/mem");
     let memory = File::options().read(true).write(true).open(&path);
@@ -45,7 +45,7 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     if differing.is_empty() {
         return Ok(false);
     }
-    let _still = Still::hold(pid, start, &differing)?;
+    let _still = StoppedProcess::hold(pid, start, &differing)?;
     for piece in differing {
         memory
             .write_all_at(&piece.code, start + piece.at)
@@ -54,78 +54,84 @@ pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// A process that stands still, with none of its threads inside what is about to change; it goes on when this goes.
-struct Still(u32);
+/// Guard for a stopped process with no thread inside the code to be patched. The process resumes on drop.
+struct StoppedProcess(u32);
 
-impl Still {
-    fn hold(pid: u32, start: u64, pieces: &[Piece]) -> anyhow::Result<Self> {
+impl StoppedProcess {
+    fn hold(pid: u32, start: u64, pieces: &[VdsoPatch]) -> anyhow::Result<Self> {
         let still = Self(pid);
-        for _ in 0..TRIES {
-            send(pid, Signal::SIGSTOP);
-            for _ in 0..TRIES {
-                match inside(pid, start, pieces)? {
+        for _ in 0..MAX_ATTEMPTS {
+            send_signal(pid, Signal::SIGSTOP);
+            for _ in 0..MAX_ATTEMPTS {
+                match any_thread_inside(pid, start, pieces)? {
                     Some(false) => return Ok(still),
                     Some(true) => break,
                     None => yield_now(),
                 }
             }
-            send(pid, Signal::SIGCONT);
+            send_signal(pid, Signal::SIGCONT);
             yield_now();
         }
-        bail!("process {pid} cannot be made to stand still")
+        bail!("failed to stop process {pid} outside the vDSO")
     }
 }
 
-impl Drop for Still {
+impl Drop for StoppedProcess {
     fn drop(&mut self) {
-        send(self.0, Signal::SIGCONT);
+        send_signal(self.0, Signal::SIGCONT);
     }
 }
 
-/// Whether a thread of a process stands inside one of these functions; nothing while one still runs
-/// (`proc_pid_syscall(5)`: the last word is where it stands).
-fn inside(pid: u32, start: u64, pieces: &[Piece]) -> anyhow::Result<Option<bool>> {
+/// Returns whether a thread of the process is inside one of these functions, or `None` while a thread is
+/// still running. The last field of `proc_pid_syscall(5)` is the program counter.
+fn any_thread_inside(pid: u32, start: u64, pieces: &[VdsoPatch]) -> anyhow::Result<Option<bool>> {
     let mut any = false;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
         let Ok(line) = fs::read_to_string(thread.path().join("syscall")) else {
-            continue; // it ended
+            continue; // the thread has exited
         };
         let Some((_, at)) = line.trim().rsplit_once(" 0x") else {
             return Ok(None);
         };
-        let at = u64::from_str_radix(at, 16).context("an unknown form of /proc/PID/syscall")?;
+        let at = u64::from_str_radix(at, 16).context("unknown format of /proc/PID/syscall")?;
         any |= pieces
             .iter()
-            .any(|it| (start + it.at..start + it.at + it.bytes).contains(&at));
+            .any(|patch| (start + patch.at..start + patch.at + patch.bytes).contains(&at));
     }
     Ok(Some(any))
 }
 
-/// Whether clocks can be set wrong on this machine.
+/// Checks that clocks can be skewed on this machine.
 ///
 /// # Errors
-/// Why not.
-pub fn possible() -> anyhow::Result<()> {
+/// Returns the reason why they cannot.
+pub fn check_supported() -> anyhow::Result<()> {
     patches(0).map(drop)
 }
 
-/// Where a process has its vDSO.
+/// Returns the address range of a process's vDSO.
 fn vdso(pid: u32) -> anyhow::Result<Option<Range<u64>>> {
     let all = mappings(pid).with_context(|| format!("could not read /proc/{pid}/maps"))?;
-    Ok(all.into_iter().find(|it| it.name == "[vdso]").map(|it| it.range))
+    Ok(all
+        .into_iter()
+        .find(|mapping| mapping.name == "[vdso]")
+        .map(|mapping| mapping.range))
 }
 
-/// This process's own vDSO, which is everybody's and never changed.
+/// Returns this process's own vDSO, which is the same for all processes and is never patched.
 fn image() -> anyhow::Result<Vec<u8>> {
     let Range { start, end } = vdso(std::process::id())?.context("this kernel has no vDSO")?;
-    ensure!(end - start <= MOST, "this kernel's vDSO is of an unknown kind");
+    ensure!(
+        end - start <= MAX_VDSO_BYTES,
+        "this kernel's vDSO is of an unknown kind"
+    );
     let mut image = vec![0; usize::try_from(end - start)?];
     File::open("/proc/self/mem")?.read_exact_at(&mut image, start)?;
     Ok(image)
 }
 
-/// The new code of each function of the vDSO that tells the wall clock, by its name. Each asks the kernel by the system call of
-/// its name, whose arguments are where the function's own are, and adds the offset to the seconds. It is code for x86-64.
+/// Returns x86-64 replacement code for each vDSO function that reads the wall clock, by name. Each makes the
+/// system call of the same name, which takes the same argument registers, and adds the offset to the seconds.
 fn replacements(offset: i32) -> [(&'static str, Vec<u8>); 3] {
     let [a, b, c, d] = offset.to_le_bytes();
     let clock_gettime = vec![
@@ -162,23 +168,25 @@ fn replacements(offset: i32) -> [(&'static str, Vec<u8>); 3] {
     ]
 }
 
-/// A function of the vDSO: where it is and how long, from the vDSO's first byte on, and what it shall begin with.
-struct Piece {
+/// A patch for one vDSO function: its offset in the vDSO, its length, and the code to write at its start.
+struct VdsoPatch {
     at: u64,
     bytes: u64,
     code: Vec<u8>,
 }
 
-/// What has to stand where in the vDSO for this offset.
-fn patches(offset: i32) -> anyhow::Result<Vec<Piece>> {
+/// Returns the patches that implement this offset.
+fn patches(offset: i32) -> anyhow::Result<Vec<VdsoPatch>> {
     if !cfg!(target_arch = "x86_64") {
-        bail!("a wrong clock is possible on x86-64 alone");
+        bail!("clock skew is supported only on x86-64");
     }
     let image = image()?;
     let file = ElfFile64::<Endianness>::parse(&*image).context("this kernel's vDSO cannot be read")?;
     let mut patches = Vec::new();
     for (name, code) in replacements(offset) {
-        let symbol = file.dynamic_symbols().find(|it| it.name() == Ok(name));
+        let symbol = file
+            .dynamic_symbols()
+            .find(|candidate| candidate.name() == Ok(name));
         let symbol = symbol.with_context(|| format!("this kernel's vDSO has no {name}"))?;
         ensure!(
             code.len() as u64 <= symbol.size(),
@@ -187,7 +195,7 @@ fn patches(offset: i32) -> anyhow::Result<Vec<Piece>> {
         let at = usize::try_from(symbol.address())?;
         let own = image.get(at..at + code.len());
         let own = own.context("this kernel's vDSO cannot be read")?.to_vec();
-        patches.push(Piece {
+        patches.push(VdsoPatch {
             at: symbol.address(),
             bytes: symbol.size(),
             code: if offset == 0 { own } else { code },
@@ -201,18 +209,23 @@ mod tests {
     use super::*;
     use crate::testing::Shell;
 
-    /// Bash tells the time by all three functions, one after the other, depending on its version; `date` by the first.
+    /// Bash reads the time through one of the three functions, depending on its version; `date` uses the
+    /// first.
     #[test]
-    fn a_process_has_a_wrong_clock_and_a_right_one_again() {
-        let mut shell = Shell::that_does("printf '%(%s)T\\n' -1");
+    fn clock_is_skewed_and_restored() {
+        let mut shell = Shell::spawn("printf '%(%s)T\\n' -1");
         let pid = shell.pid();
         let mut difference =
-            || shell.ask().parse::<i64>().expect("seconds") - jiff::Timestamp::now().as_second();
-        // It must be up before its memory is looked at, and a second may pass between the two clocks.
+            || shell.run_once().parse::<i64>().expect("seconds") - jiff::Timestamp::now().as_second();
+        // The shell must be running before its memory is read, and a second may pass between the two
+        // readings.
         assert!(difference().abs() <= 1);
         for offset in [3_600, -864_000, 8_640_000] {
             assert!(set(pid, offset).expect("allowed"));
-            assert!(!set(pid, offset).expect("allowed"), "nothing changes twice");
+            assert!(
+                !set(pid, offset).expect("allowed"),
+                "setting the same offset again changes nothing"
+            );
             assert!((difference() - i64::from(offset)).abs() <= 1);
         }
         assert!(set(pid, 0).expect("allowed"));

@@ -1,6 +1,6 @@
 //! Lowers a running process's limit of open files, so that it can open no more files or connections.
 //!
-//! Limits of another process are changed by `prlimit(1)`, which runs as that process's user: root may only with
+//! The limit is changed with `prlimit(1)`, run as that process's user, because root would need
 //! `CAP_SYS_RESOURCE` (`getrlimit(2)`).
 
 use std::os::unix::process::CommandExt as _;
@@ -9,18 +9,18 @@ use anyhow::Context as _;
 
 use crate::{system, tool};
 
-/// How many descriptors a process may have: its soft limit.
+/// Returns a process's soft limit on open files.
 ///
 /// # Errors
-/// It is gone, or `prlimit` is missing.
+/// Fails if the process has exited or `prlimit` is missing.
 pub fn limit_of(pid: u32) -> anyhow::Result<u64> {
     let text = prlimit(pid, &["--nofile", "--output", "SOFT", "--noheadings", "--raw"])?;
     let text = text.trim();
     text.parse()
-        .with_context(|| format!("prlimit says {text}, which is no number"))
+        .with_context(|| format!("prlimit printed {text}, which is not a number"))
 }
 
-/// Sets that limit, at most to the hard one.
+/// Sets the soft limit, which must not exceed the hard limit.
 ///
 /// # Errors
 /// As [`limit_of`].
@@ -28,7 +28,7 @@ pub fn limit(pid: u32, descriptors: u64) -> anyhow::Result<()> {
     prlimit(pid, &[&format!("--nofile={descriptors}:")]).map(drop)
 }
 
-/// Leaves a process what it has open now and no more.
+/// Lowers the limit to the number of descriptors that the process has open.
 ///
 /// # Errors
 /// As [`limit_of`].
@@ -50,15 +50,15 @@ mod tests {
     use crate::testing::Shell;
 
     #[test]
-    fn a_process_opens_no_more_and_then_some_again() {
-        let mut shell = Shell::that_does("exec 9</dev/null && echo opened || echo refused; exec 9<&-");
+    fn descriptors_are_exhausted_and_restored() {
+        let mut shell = Shell::spawn("exec 9</dev/null && echo opened || echo refused; exec 9<&-");
         let pid = shell.pid();
-        let mut ask = || shell.ask();
+        let mut ask = || shell.run_once();
         assert_eq!(ask(), "opened");
-        let before = limit_of(pid).expect("it lives");
-        exhaust(pid).expect("its own user's");
+        let before = limit_of(pid).expect("the shell is running");
+        exhaust(pid).expect("same user");
         assert_eq!(ask(), "refused");
-        limit(pid, before).expect("its own user's");
+        limit(pid, before).expect("same user");
         assert_eq!(ask(), "opened");
     }
 }

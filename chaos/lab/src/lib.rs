@@ -1,7 +1,8 @@
-//! A cluster of real programs on this machine: started, joined, killed, started again, and removed whatever happens.
+//! A test cluster of real daemons on this machine, which can be started, joined, killed and restarted, and is
+//! always cleaned up.
 //!
-//! Managers run as users of their own without any privilege, workers under the launcher's root, each on an address of its
-//! own, as the tour and an operator start them. Everything lies in one folder.
+//! Managers run as separate unprivileged users and workers under a root launcher, each on its own address, as
+//! in the tour and in production. All state is in one directory.
 
 pub mod capture;
 pub mod client;
@@ -31,96 +32,100 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use tokio::time::Instant;
 
-use client::{Control, Operator, until};
-pub use groups::{claims_of, groups_of, remove_claims, remove_groups};
+use client::{Control, Operator, poll_until};
+pub use groups::{claims_of, launcher_cgroups, remove_cgroups, remove_claims};
 pub use machine::Machine;
 use namespace::Switch;
-pub use system::{send, supervisors};
+pub use system::{send_signal, supervisors};
 
-/// Everything that is waited for comes far sooner; what takes longer is an error.
-pub const WAIT: Duration = Duration::from_secs(30);
-/// How long programs get to end when they are asked to.
-const GRACE: Duration = Duration::from_secs(8);
+/// Timeout for all waits; far longer than any of them should take.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that daemons get to exit after SIGTERM.
+const GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// The port of every manager.
 pub const PORT: u16 = 7443;
 
-/// Where programs are and where the cluster lies.
+/// The location of the binaries and the setup of a test cluster.
 #[derive(Debug, Clone)]
-pub struct Place {
-    /// The folder of the programs.
-    pub programs: PathBuf,
-    /// Where the cluster's own folder is made.
-    pub below: PathBuf,
-    /// How that begins.
+pub struct TestClusterConfig {
+    /// The directory with the binaries.
+    pub bin_dir: PathBuf,
+    /// The directory in which the cluster's own directory is created.
+    pub parent_dir: PathBuf,
+    /// The prefix of that directory's name.
     pub prefix: &'static str,
-    /// How its nodes reach each other.
+    /// The network between the nodes.
     pub network: Network,
-    /// Bytes of each manager's disk, which is in memory then; nothing: folders on the disk.
+    /// The size of a tmpfs for each manager's data, or `None` for plain directories on disk.
     pub disk: Option<u64>,
 }
 
-/// How nodes reach each other.
+/// The kind of network between the nodes.
 #[derive(Debug, Clone)]
 pub enum Network {
-    /// Each on an address of this machine's loopback device, below these three numbers.
+    /// Each node has a loopback address that starts with these three octets.
     Loopback(String),
-    /// Each in a network namespace of its own.
+    /// Each node has its own network namespace.
     Namespaces(Switch),
 }
 
-impl Place {
-    /// A program of this build.
-    pub fn program(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let path = self.programs.join(name);
+impl TestClusterConfig {
+    /// Returns the path of a binary of this build.
+    pub fn binary(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let path = self.bin_dir.join(name);
         anyhow::ensure!(
             path.is_file(),
-            "{} is not there: run `make`, or name the programs' folder with --bin",
+            "{} not found: run `make`, or specify the directory of the binaries with --bin",
             path.display()
         );
         Ok(path)
     }
 }
 
-/// A cluster. Dropping it ends and removes all of it.
+/// A test cluster. Dropping it stops and removes everything.
 #[derive(Debug)]
-pub struct Lab {
-    place: Place,
-    folder: tempfile::TempDir,
+pub struct TestCluster {
+    config: TestClusterConfig,
+    directory: tempfile::TempDir,
     pub managers: Vec<Machine>,
     pub workers: Vec<Machine>,
     operator: Option<Operator>,
 }
 
-impl Lab {
-    /// Starts so many programs, makes and joins the cluster, and waits until all of it is ready. Gives how long that
-    /// took, from the start of the first program.
-    pub async fn up(place: &Place, managers: u8, workers: u8) -> anyhow::Result<(Self, Duration)> {
+impl TestCluster {
+    /// Starts the daemons, forms the cluster, and waits until it is ready. Also returns the time that this
+    /// took, from the start of the first daemon.
+    pub async fn up(
+        place: &TestClusterConfig,
+        managers: u8,
+        workers: u8,
+    ) -> anyhow::Result<(Self, Duration)> {
         if workers > 0 && !geteuid().is_root() {
-            bail!("workers set up namespaces and control groups, which needs root");
+            bail!("workers set up namespaces and cgroups, which requires root");
         }
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix(place.prefix)
-            .tempdir_in(&place.below)
-            .with_context(|| format!("could not make a folder below {}", place.below.display()))?;
-        // Every node's user must be able to reach what is its own in it.
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711))?;
-        let place = Place {
-            below: folder.path().to_owned(),
+            .tempdir_in(&place.parent_dir)
+            .with_context(|| format!("could not create a directory in {}", place.parent_dir.display()))?;
+        // Each node's user must be able to reach its own subdirectory.
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o711))?;
+        let place = TestClusterConfig {
+            parent_dir: directory.path().to_owned(),
             ..place.clone()
         };
         let mut lab = Self {
             managers: Vec::new(),
             workers: Vec::new(),
             operator: None,
-            place,
-            folder,
+            config: place,
+            directory,
         };
         for number in 1..=managers {
-            let manager = Machine::new(&lab.place, Role::Manager, number, number)?;
+            let manager = Machine::new(&lab.config, Role::Manager, number, number)?;
             lab.managers.push(manager);
         }
         for number in 1..=workers {
-            let worker = Machine::new(&lab.place, Role::Worker, number, managers + number)?;
+            let worker = Machine::new(&lab.config, Role::Worker, number, managers + number)?;
             lab.workers.push(worker);
         }
         let start = Instant::now();
@@ -130,34 +135,35 @@ impl Lab {
         Ok((lab, start.elapsed()))
     }
 
-    /// All nodes, managers first.
+    /// Returns all nodes, managers first.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
         self.managers.iter().chain(&self.workers)
     }
 
-    /// The node at this position among all, which must exist.
+    /// Returns the node at this index in [`Self::machines`], which must exist.
     pub fn machine(&self, at: usize) -> &Machine {
-        self.machines().nth(at).expect("a position of a node")
+        self.machines().nth(at).expect("node index is in range")
     }
 
-    /// The node at this position among all, which must exist.
+    /// Returns the node at this index in [`Self::machines`], which must exist.
     pub fn machine_mut(&mut self, at: usize) -> &mut Machine {
-        self.machines_mut().nth(at).expect("a position of a node")
+        self.machines_mut().nth(at).expect("node index is in range")
     }
 
     fn machines_mut(&mut self) -> impl Iterator<Item = &mut Machine> {
         self.managers.iter_mut().chain(&mut self.workers)
     }
 
-    /// The folder that holds everything of it.
+    /// Returns the directory that holds all of the cluster's state.
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
-    /// `init` at the first manager, tickets, and all joins at once.
+    /// Runs `init` on the first manager, creates join tokens, and joins all other nodes concurrently.
     async fn form(&mut self) -> anyhow::Result<()> {
         let (first, others) = self.managers.split_first().context("no manager")?;
-        self.enter(first, &["init", "--lab"]).await?;
+        self.run_on_node(first, &["init", "--allow-fault-injection"])
+            .await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
         self.operator = Some(Operator::load(&key)?);
 
@@ -166,21 +172,24 @@ impl Lab {
             if machines.is_empty() {
                 continue;
             }
-            let file = format!("{}/{role}.ticket", self.path().display());
-            fs::write(&file, self.ticket(role, machines.len()).await?)?;
+            let file = format!("{}/{role}.token", self.path().display());
+            fs::write(&file, self.join_token(role, machines.len()).await?)?;
             joins.extend(machines.iter().map(|machine| (machine, file.clone())));
         }
-        let join = async |(machine, ticket): (&Machine, String)| {
-            self.enter(machine, &["join", "--ticket-file", &ticket, &first.address])
+        let join = async |(machine, join_token): (&Machine, String)| {
+            self.run_on_node(machine, &["join", "--token-file", &join_token, &first.address])
                 .await
         };
         try_join_all(joins.into_iter().map(join)).await.map(drop)
     }
 
-    /// Runs `cluster init` or `cluster join` at a node, as soon as its program listens on its socket.
-    async fn enter(&self, machine: &Machine, verb: &[&str]) -> anyhow::Result<()> {
-        let (socket, what) = (machine.socket(), format!("{} waits on its socket", machine.name));
-        until(&what, WAIT, async || socket.exists()).await?;
+    /// Runs `cluster init` or `cluster join` on a node, as soon as its daemon's socket exists.
+    async fn run_on_node(&self, machine: &Machine, verb: &[&str]) -> anyhow::Result<()> {
+        let (socket, what) = (
+            machine.socket(),
+            format!("{} listens on its socket", machine.name),
+        );
+        poll_until(&what, WAIT_TIMEOUT, async || socket.exists()).await?;
         let socket = socket.to_string_lossy();
         let mut line = [&["cluster"], verb, &["--socket", &socket]].concat();
         if machine.role == Role::Manager {
@@ -190,18 +199,18 @@ impl Lab {
         self.bulkhead(&line).await.map(drop)
     }
 
-    /// What it was made of.
-    pub fn place(&self) -> &Place {
-        &self.place
+    /// Returns the configuration that the cluster was created with.
+    pub fn config(&self) -> &TestClusterConfig {
+        &self.config
     }
 
-    /// The words of a command line that is the `bulkhead` of this cluster's operator.
+    /// Returns the command line that runs `bulkhead` as this cluster's operator.
     ///
     /// # Errors
-    /// Where the program is missing.
-    pub fn words(&self) -> anyhow::Result<Vec<String>> {
+    /// Fails if the binary is missing.
+    pub fn cli_command(&self) -> anyhow::Result<Vec<String>> {
         let config = format!("XDG_CONFIG_HOME={}", self.path().join("config").display());
-        let program = self.place.program("bulkhead")?.display().to_string();
+        let program = self.config.binary("bulkhead")?.display().to_string();
         let mut words = Vec::from_iter(
             "env -u BULKHEAD_CONTEXT -u BULKHEAD_SOCKET"
                 .split(' ')
@@ -211,40 +220,49 @@ impl Lab {
         Ok(words)
     }
 
-    /// Runs it; its output.
+    /// Runs `bulkhead` with these arguments and returns its output.
     ///
     /// # Errors
-    /// Where the command fails: with what it said.
+    /// Fails with the command's stderr if the command fails.
     pub async fn bulkhead(&self, line: &[&str]) -> anyhow::Result<String> {
-        Ok(tool::output(&self.words()?, line).await?.trim().to_owned())
+        Ok(tool::output(&self.cli_command()?, line).await?.trim().to_owned())
     }
 
-    /// A ticket for so many nodes.
-    pub async fn ticket(&self, role: &str, uses: usize) -> anyhow::Result<String> {
+    /// Creates a join token for `uses` nodes.
+    pub async fn join_token(&self, role: &str, uses: usize) -> anyhow::Result<String> {
         let uses = uses.to_string();
         let line = [
-            "cluster", "ticket", "create", "--role", role, "--uses", &uses, "-q",
+            "cluster",
+            "join-token",
+            "create",
+            "--role",
+            role,
+            "--uses",
+            &uses,
+            "-q",
         ];
         self.bulkhead(&line).await
     }
 
-    /// The image of the probe, stored under this name.
+    /// Builds the probe's image and stores it under this name.
     pub async fn pack_probe(&self, tag: &str) -> anyhow::Result<()> {
-        let probe = self.place.program("bulkhead-probe")?;
-        pack_probe(&self.words()?, &probe.to_string_lossy(), tag).await
+        let probe = self.config.binary("bulkhead-probe")?;
+        pack_probe(&self.cli_command()?, &probe.to_string_lossy(), tag).await
     }
 
     pub fn operator(&self) -> anyhow::Result<&Operator> {
-        self.operator.as_ref().context("the cluster is not made yet")
+        self.operator
+            .as_ref()
+            .context("the cluster is not initialized yet")
     }
 
-    /// Every manager is fresh and votes, and the workers are ready.
+    /// Waits until every manager is up to date and a voter, and the workers are ready.
     pub async fn ready(&self) -> anyhow::Result<()> {
         let operator = self.operator()?;
         let count = self.managers.len();
         for manager in &self.managers {
             let mut control = operator.control(&manager.address)?;
-            until(&format!("{} is ready", manager.name), WAIT, async || {
+            poll_until(&format!("{} is ready", manager.name), WAIT_TIMEOUT, async || {
                 let Ok(status) = status(&mut control).await else {
                     return false;
                 };
@@ -255,7 +273,7 @@ impl Lab {
         }
         let up = self.workers.iter().filter(|worker| worker.is_up()).count();
         let mut control = operator.control(&self.managers[0].address)?;
-        until("the workers are ready", WAIT, async || {
+        poll_until("the workers are ready", WAIT_TIMEOUT, async || {
             nodes(&mut control).await.is_ok_and(|nodes| {
                 let ready = nodes
                     .iter()
@@ -266,60 +284,59 @@ impl Lab {
         .await
     }
 
-    /// The position of the manager that leads.
+    /// Returns the index of the leader.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let operator = self.operator()?;
-        let end = Instant::now() + WAIT;
+        let end = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < end {
             for manager in self.managers.iter().filter(|manager| manager.is_up()) {
                 let Ok(status) = status(&mut operator.control(&manager.address)?).await else {
                     continue;
                 };
                 let leader = status.members.iter().find(|member| member.leader);
-                let at = self
-                    .managers
-                    .iter()
-                    .position(|it| leader.is_some_and(|leader| leader.address == it.address) && it.is_up());
+                let at = self.managers.iter().position(|candidate| {
+                    leader.is_some_and(|leader| leader.address == candidate.address) && candidate.is_up()
+                });
                 if let Some(at) = at.filter(|_| !status.stale) {
                     return Ok(at);
                 }
             }
         }
-        bail!("no manager leads")
+        bail!("no manager is the leader")
     }
 }
 
-impl Drop for Lab {
-    /// Asks all programs to end, kills those that do not, and removes what they leave.
+impl Drop for TestCluster {
+    /// Sends SIGTERM to all daemons, kills those that do not exit, and removes what they leave behind.
     fn drop(&mut self) {
         for pid in self.workers.iter().chain(&self.managers).flat_map(Machine::pid) {
-            send(pid, Signal::SIGTERM);
+            send_signal(pid, Signal::SIGTERM);
         }
-        let end = Instant::now() + GRACE;
+        let end = Instant::now() + GRACE_PERIOD;
         for machine in self.machines_mut() {
-            while machine.is_up() && matches!(machine.ended(), Ok(None)) && Instant::now() < end {
+            while machine.is_up() && matches!(machine.try_wait(), Ok(None)) && Instant::now() < end {
                 #[expect(clippy::disallowed_methods, reason = "a destructor cannot await")]
                 std::thread::sleep(Duration::from_millis(5));
             }
-            let _ = machine.kill(); // it fails for one that has ended
+            let _ = machine.kill(); // fails if it has already exited
         }
-        // Tasks outlive their launcher on purpose. Their supervisors hold this folder open.
+        // Tasks deliberately outlive their launcher. Their supervisors keep this directory open.
         for pid in supervisors(self.path()) {
-            send(pid, Signal::SIGKILL);
+            send_signal(pid, Signal::SIGKILL);
         }
         for worker in &self.workers {
-            remove_groups(&worker.folder);
+            remove_cgroups(&worker.directory);
         }
         remove_claims(self.path());
-        if self.place.disk.is_some() {
+        if self.config.disk.is_some() {
             for manager in &self.managers {
-                let _ = umount2(&manager.folder, MntFlags::MNT_DETACH); // it was not mounted yet, then
+                let _ = umount2(&manager.directory, MntFlags::MNT_DETACH); // it may not have been mounted yet
             }
         }
     }
 }
 
-/// Stores the program `probe` as an image with this tag, through the `bulkhead` command that has these words.
+/// Stores the binary `probe` as an image with this tag, using the command line `bulkhead`.
 pub async fn pack_probe(bulkhead: &[String], probe: &str, tag: &str) -> anyhow::Result<()> {
     let pack = ["image", "pack", probe, "-t", tag];
     let entry = ["--entrypoint", "/bin/bulkhead-probe", "--entrypoint", "serve"];
@@ -328,19 +345,19 @@ pub async fn pack_probe(bulkhead: &[String], probe: &str, tag: &str) -> anyhow::
         .map(drop)
 }
 
-/// What the cluster says of itself.
+/// Fetches the cluster's status.
 pub async fn status(control: &mut Control) -> Result<ClusterStatus, tonic::Status> {
     let mut request = tonic::Request::new(GetClusterStatusRequest {});
     request.set_timeout(Duration::from_secs(1));
     Ok(control.get_cluster_status(request).await?.into_inner())
 }
 
-/// Its nodes.
+/// Lists the cluster's nodes.
 pub async fn nodes(control: &mut Control) -> Result<Vec<Node>, tonic::Status> {
-    // On a busy machine a manager hears no leader for a moment.
-    let answer = client::patiently(WAIT, async || {
+    // On a busy machine a manager can briefly lose contact with the leader.
+    let response = client::retry_unavailable(WAIT_TIMEOUT, async || {
         control.list_objects(ListRequest::of(Kind::Node)).await
     });
-    let listed = answer.await?.into_inner().objects;
-    Ok(listed.iter().filter_map(|it| it.of().cloned()).collect())
+    let listed = response.await?.into_inner().objects;
+    Ok(listed.iter().filter_map(|item| item.of().cloned()).collect())
 }

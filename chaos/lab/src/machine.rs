@@ -1,4 +1,5 @@
-//! One node of a lab: its folder and address, and its program, which can be started, stopped and killed.
+//! One node of a test cluster: its directory, its address, and its daemon, which can be started, stopped and
+//! killed.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,26 +14,26 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
-use crate::client::until;
+use crate::client::poll_until;
 use crate::namespace::Namespace;
-use crate::system::{self, send};
-use crate::{Network, PORT, Place, WAIT};
+use crate::system::{self, send_signal};
+use crate::{Network, PORT, TestClusterConfig, WAIT_TIMEOUT};
 
-/// Managers run as the users after this one, which are nobody's accounts.
+/// Managers run with the user ids after this one, which belong to no account.
 const FIRST_UID: u32 = 77_001;
 
-/// One node: a program, its folder and address.
+/// A node: its daemon, data directory and address.
 #[derive(Debug)]
 pub struct Machine {
-    /// As the cluster knows it.
+    /// The node's name in the cluster.
     pub name: String,
     pub ip: Ipv4Addr,
     /// IP and port.
     pub address: String,
-    /// What the cluster has it do.
+    /// The node's role.
     pub role: Role,
-    /// Its data folder.
-    pub folder: PathBuf,
+    /// The data directory.
+    pub directory: PathBuf,
     /// Its network namespace; `None` if it is in the machine's own network.
     pub namespace: Option<Namespace>,
     program: PathBuf,
@@ -41,37 +42,37 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Prepares the node with this number among those of its role. `host` is the last number of its address.
-    pub(crate) fn new(place: &Place, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
+    /// Prepares the node with this number among those of its role. `host` is the last octet of its address.
+    pub(crate) fn new(place: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
         let (name, program) = match role {
             Role::Manager => (format!("manager-{number}"), "bulkhead-manager"),
             _ => (format!("worker-{number}"), "bulkhead-launcher"),
         };
-        let folder = place.below.join(&name);
-        let program = place.program(program)?;
+        let directory = place.parent_dir.join(&name);
+        let program = place.binary(program)?;
         let (ip, namespace) = match &place.network {
             Network::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
             Network::Namespaces(switch) => switch.connect(host).map(|(ip, its)| (ip, Some(its)))?,
         };
         let uid = (role == Role::Manager && geteuid().is_root()).then(|| FIRST_UID + u32::from(number));
         if role == Role::Manager {
-            fs::DirBuilder::new().mode(0o700).create(&folder)?;
+            fs::DirBuilder::new().mode(0o700).create(&directory)?;
         }
         if uid.is_some() {
             if let Some(bytes) = place.disk {
                 let options = format!("size={bytes},mode=0700");
                 let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-                mount(Some("tmpfs"), &folder, Some("tmpfs"), flags, Some(&*options))
-                    .with_context(|| format!("no disk in memory for {name}"))?;
+                mount(Some("tmpfs"), &directory, Some("tmpfs"), flags, Some(&*options))
+                    .with_context(|| format!("failed to mount a tmpfs for {name}"))?;
             }
-            chown(&folder, uid, uid)?;
+            chown(&directory, uid, uid)?;
         }
         Ok(Self {
             name,
             ip,
             address: format!("{ip}:{PORT}"),
             role,
-            folder,
+            directory,
             namespace,
             program,
             uid,
@@ -79,50 +80,52 @@ impl Machine {
         })
     }
 
-    /// The program's process: of a worker, the launcher's.
+    /// Returns the daemon's pid. For a worker, this is the launcher's.
     ///
     /// # Errors
-    /// Where it does not run.
+    /// Fails if the daemon is not running.
     pub fn pid(&self) -> anyhow::Result<u32> {
         let child = self.child.as_ref();
-        Ok(child.with_context(|| format!("{} does not run", self.name))?.id())
+        Ok(child
+            .with_context(|| format!("{} is not running", self.name))?
+            .id())
     }
 
-    /// Whether it was started and not ended since by this program.
+    /// Returns whether the daemon was started and has not been seen to exit since.
     pub fn is_up(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Its local socket.
+    /// Returns the path of the local socket.
     pub fn socket(&self) -> PathBuf {
         match self.role {
-            Role::Manager => self.folder.join("manager.sock"),
-            _ => self.folder.join("worker/worker.sock"),
+            Role::Manager => self.directory.join("manager.sock"),
+            _ => self.directory.join("worker/worker.sock"),
         }
     }
 
-    /// The file beside its folder into which its programs log.
+    /// Returns the path of the log file, which is next to the data directory.
     pub fn log(&self) -> PathBuf {
-        self.folder.with_extension("log")
+        self.directory.with_extension("log")
     }
 
-    /// The process of a program that the launcher started, such as `bulkhead-worker`.
+    /// Returns the pid of a process that the launcher started, such as `bulkhead-worker`.
     ///
     /// # Errors
-    /// Where there is none.
+    /// Fails if there is no such process.
     pub fn pid_of(&self, program: &str) -> anyhow::Result<u32> {
         let found = system::find(program, system::tree(self.pid()?));
         found.with_context(|| format!("{} has no {program}", self.name))
     }
 
-    /// Starts its program.
+    /// Starts the daemon.
     ///
     /// # Errors
-    /// Where the program does not start.
+    /// Fails if it cannot be spawned.
     pub fn start(&mut self) -> anyhow::Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.log())?;
         let mut command = Command::new(&self.program);
-        command.arg("--data").arg(&self.folder);
+        command.arg("--data").arg(&self.directory);
         if self.role != Role::Manager {
             let ip = self.ip.to_string();
             command.args(["--", "--publish-address", &ip, "--name", &self.name]);
@@ -130,7 +133,8 @@ impl Machine {
         if let Some(uid) = self.uid {
             command.uid(uid).gid(uid);
         }
-        // Not in this program's group: an interrupt from the terminal is for this one, which then ends them in order.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which then stops the
+        // daemons in order.
         command.process_group(0);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = match &self.namespace {
@@ -141,41 +145,47 @@ impl Machine {
         Ok(())
     }
 
-    /// Asks it to end, and waits until it did.
+    /// Sends SIGTERM and waits for the daemon to exit.
     ///
     /// # Errors
-    /// Where it does not run, or does not end.
+    /// Fails if it is not running or does not exit in time.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
-        send(self.pid()?, Signal::SIGTERM);
-        let what = format!("{} ends", self.name);
-        until(&what, WAIT, async || matches!(self.ended(), Ok(Some(_)))).await
+        send_signal(self.pid()?, Signal::SIGTERM);
+        let what = format!("{} exits", self.name);
+        poll_until(&what, WAIT_TIMEOUT, async || {
+            matches!(self.try_wait(), Ok(Some(_)))
+        })
+        .await
     }
 
-    /// How its program ended, if it just did; it is down then.
+    /// Returns the daemon's exit status if it has just exited, and marks the node as down.
     ///
     /// # Errors
-    /// Where the system does not say.
-    pub fn ended(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+    /// Fails if the status cannot be read.
+    pub fn try_wait(&mut self) -> anyhow::Result<Option<ExitStatus>> {
         let status = self.child.as_mut().map_or(Ok(None), Child::try_wait)?;
         Ok(status.inspect(|_| self.child = None))
     }
 
-    /// Every process of the node: its program, what is below it, and the tasks that outlived an earlier one.
+    /// Returns all processes of the node: its daemon, the daemon's descendants, and tasks that outlived an
+    /// earlier daemon.
     ///
     /// # Errors
-    /// Where it does not run.
+    /// Fails if the daemon is not running.
     pub fn processes(&self) -> anyhow::Result<Vec<u32>> {
-        let roots = [self.pid()?].into_iter().chain(system::supervisors(&self.folder));
+        let roots = [self.pid()?]
+            .into_iter()
+            .chain(system::supervisors(&self.directory));
         Ok(system::trees(roots))
     }
 
-    /// Ends it as a loss of power does: the program, everything below it and its tasks, at once.
+    /// Kills the daemon, its descendants and its tasks immediately, like a power loss.
     ///
     /// # Errors
-    /// Where it does not run.
+    /// Fails if the daemon is not running.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         for pid in self.processes()? {
-            send(pid, Signal::SIGKILL);
+            send_signal(pid, Signal::SIGKILL);
         }
         if let Some(mut child) = self.child.take() {
             child.wait()?;

@@ -1,6 +1,6 @@
-//! Gives each node a network namespace of its own. All are connected to one bridge in this program's namespace.
+//! Gives each node its own network namespace. All are connected to one bridge in this process's namespace.
 //!
-//! They have no name, so nothing of them is left once the programs in them and this one have ended.
+//! The namespaces are anonymous, so they disappear once this process and the processes in them have exited.
 
 use std::fs::File;
 use std::io;
@@ -12,20 +12,21 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::tool;
 
-/// The bridge, in the namespace of whoever made it.
+/// The name of the bridge, which is in its creator's namespace.
 const BRIDGE: &str = "lab";
-/// This program's address on the bridge. The network is in a namespace of its own, so it meets no other.
+/// This process's address on the bridge. The network has its own namespace, so it cannot conflict with
+/// another.
 pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// A network namespace. It lasts as long as this or a process in it.
+/// A network namespace. It exists as long as this handle or a process in it does.
 #[derive(Debug)]
 pub struct Namespace(File);
 
 impl Namespace {
-    /// A new one, empty but for a loopback device that is down.
+    /// Creates a namespace that has only a loopback interface, which is down.
     ///
     /// # Errors
-    /// Without the right to make one, which root has.
+    /// Fails without the privilege to create one, which root has.
     pub fn new() -> io::Result<Self> {
         on_a_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -33,18 +34,18 @@ impl Namespace {
         })
     }
 
-    /// The one that a process is in.
+    /// Opens the namespace of a process.
     ///
     /// # Errors
-    /// Where it is gone, or not ours to enter.
+    /// Fails if the process has exited or access is denied.
     pub fn of(pid: u32) -> io::Result<Self> {
         File::open(format!("/proc/{pid}/ns/net")).map(Self)
     }
 
-    /// Does something in it: what it starts is in it, too.
+    /// Runs a closure in the namespace. Processes that it spawns inherit the namespace.
     ///
     /// # Errors
-    /// Those of what it does, and where the namespace cannot be entered.
+    /// Returns the closure's error, or fails if the namespace cannot be entered.
     pub fn run<T: Send>(&self, what: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         on_a_thread(|| {
             setns(&self.0, CloneFlags::CLONE_NEWNET)?;
@@ -52,16 +53,16 @@ impl Namespace {
         })
     }
 
-    /// Runs a command line in it, which reads `input`.
+    /// Runs a command line in the namespace, with `input` on its stdin.
     ///
     /// # Errors
-    /// Where the tool is not installed, or fails: with what it said.
+    /// Fails if the tool is not installed, or with its stderr if it fails.
     pub fn tool(&self, line: &str, input: &str) -> anyhow::Result<()> {
-        self.run(|| Ok(here(line, input)))?
+        self.run(|| Ok(run_line(line, input)))?
     }
 }
 
-/// Namespaces are those of a thread: one of its own, that ends with what it does.
+/// Runs a closure on a temporary thread, because namespaces are per thread.
 fn on_a_thread<T: Send>(what: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| match scope.spawn(what).join() {
         Ok(done) => done,
@@ -69,33 +70,33 @@ fn on_a_thread<T: Send>(what: impl FnOnce() -> io::Result<T> + Send) -> io::Resu
     })
 }
 
-/// A bridge in this program's own namespace, to which the namespaces of nodes are connected.
+/// A bridge in this process's own namespace, to which the nodes' namespaces are connected.
 #[derive(Debug, Clone)]
 pub struct Switch(());
 
 impl Switch {
-    /// Takes this program into a network of its own, where nothing of the machine's is, with a bridge in it, and into a
-    /// table of mounts of its own.
-    /// Before there are other threads, which would stay behind.
+    /// Moves this process into new network and mount namespaces, and creates the bridge there. Must be called
+    /// before any other thread exists, because other threads would stay in the old namespaces.
     ///
     /// # Errors
-    /// Without root, or where `ip` is missing or fails.
-    pub fn make() -> anyhow::Result<Self> {
+    /// Fails without root, or if `ip` is missing or fails.
+    pub fn create() -> anyhow::Result<Self> {
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).context("namespaces need root")?;
-        // What is mounted from here on is seen by what is started from here on alone, and gone with it.
+        // Later mounts are visible only to processes started from here, and disappear with them.
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("mounts cannot be made private")?;
-        here("ip link set lo up", "")?;
-        here(&format!("ip link add {BRIDGE} type bridge"), "")?;
-        here(&format!("ip addr add {OWN_ADDRESS}/24 dev {BRIDGE}"), "")?;
-        here(&format!("ip link set {BRIDGE} up"), "")?;
+        run_line("ip link set lo up", "")?;
+        run_line(&format!("ip link add {BRIDGE} type bridge"), "")?;
+        run_line(&format!("ip addr add {OWN_ADDRESS}/24 dev {BRIDGE}"), "")?;
+        run_line(&format!("ip link set {BRIDGE} up"), "")?;
         Ok(Self(()))
     }
 
-    /// Makes the namespace of a new host, by the last number of its address, and connects it to the bridge.
+    /// Creates the namespace of a new host and connects it to the bridge. `host` is the last octet of its
+    /// address.
     pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, Namespace)> {
-        let namespace = Namespace::new().context("no network namespace can be made")?;
+        let namespace = Namespace::new().context("failed to create a network namespace")?;
         let (own, port) = (std::process::id(), format!("lab{host}"));
         let [a, b, c, _] = OWN_ADDRESS.octets();
         let address = Ipv4Addr::new(a, b, c, host);
@@ -106,13 +107,13 @@ impl Switch {
         )?;
         namespace.tool(&format!("ip addr add {address}/24 dev eth0"), "")?;
         namespace.tool("ip link set eth0 up", "")?;
-        here(&format!("ip link set {port} master {BRIDGE} up"), "")?;
+        run_line(&format!("ip link set {port} master {BRIDGE} up"), "")?;
         Ok((address, namespace))
     }
 }
 
 /// Runs a command line in the namespace of this thread.
-fn here(line: &str, input: &str) -> anyhow::Result<()> {
+fn run_line(line: &str, input: &str) -> anyhow::Result<()> {
     let words: Vec<&str> = line.split(' ').collect();
     tool::run(tool::command(&words), input).map(drop)
 }

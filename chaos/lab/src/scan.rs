@@ -10,30 +10,30 @@ use memchr::memmem;
 
 use crate::system::{Mapping, mappings};
 
-/// Read at once; findings that lie across two reads are found by the overlap.
+/// Size of one read. A value that spans two reads is found through their overlap.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Longest form of a value.
+/// Overlap between reads, which bounds the length of an encoded value.
 const OVERLAP_BYTES: usize = 1 << 10;
 
-/// A value in all forms that it might be written in.
+/// A value in all the encodings in which it might appear.
 #[derive(Debug, Clone)]
 pub struct Needles {
     forms: Vec<(String, Vec<u8>)>,
 }
 
-/// Where one form of the value is.
+/// An occurrence of the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Which file, or which mapping of which process.
+    /// The file, or the process and its mapping.
     pub place: String,
-    /// Which form.
+    /// The encoding.
     pub form: String,
     /// Offset or address.
     pub at: u64,
 }
 
 impl Needles {
-    /// Raw, hexadecimal, and base64 wherever in a group of three bytes the value begins.
+    /// Encodes `value` as raw bytes, as hexadecimal, and as base64 at each of the three alignments.
     pub fn of(value: &[u8]) -> Self {
         let mut forms = vec![
             ("raw".to_owned(), value.to_vec()),
@@ -51,8 +51,8 @@ impl Needles {
         Self { forms }
     }
 
-    /// The value in bytes that are at hand.
-    pub(crate) fn within(&self, bytes: &[u8], place: &str) -> Vec<Finding> {
+    /// Searches a byte slice for the value.
+    pub(crate) fn find_in(&self, bytes: &[u8], place: &str) -> Vec<Finding> {
         let mut found = Vec::new();
         self.search(bytes, 0, place, &mut found);
         found
@@ -79,7 +79,7 @@ impl Needles {
         while at < range.end {
             let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);
             let wanted = left.min(buffer.len());
-            // A page that cannot be read, as of a mapping that went, ends the range.
+            // An unreadable page, such as one that was unmapped, ends the range.
             let read = file.read_at(&mut buffer[..wanted], at).unwrap_or(0);
             self.search(&buffer[..read], at, place, found);
             if read <= OVERLAP_BYTES {
@@ -90,14 +90,14 @@ impl Needles {
     }
 }
 
-/// The value in any file below a folder.
-pub fn files_below(folder: &Path, needles: &Needles) -> Vec<Finding> {
+/// Searches all files below a directory for the value.
+pub fn search_files(directory: &Path, needles: &Needles) -> Vec<Finding> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         let path = entry.path();
         if kind.is_dir() {
-            found.extend(files_below(&path, needles));
+            found.extend(search_files(&path, needles));
         } else if kind.is_file()
             && let Ok(file) = fs::File::open(&path)
         {
@@ -107,11 +107,11 @@ pub fn files_below(folder: &Path, needles: &Needles) -> Vec<Finding> {
     found
 }
 
-/// The value in the memory of a process: in what it can write, and in what no file holds.
+/// Searches a process's writable and anonymous memory for the value.
 ///
 /// # Errors
-/// Where the process is gone or cannot be read.
-pub fn memory_of(pid: i32, needles: &Needles) -> std::io::Result<Vec<Finding>> {
+/// Fails if the process has exited or cannot be read.
+pub fn search_memory(pid: i32, needles: &Needles) -> std::io::Result<Vec<Finding>> {
     let mappings = mappings(pid)?;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
@@ -132,12 +132,12 @@ mod tests {
     const VALUE: &[u8] = b"a value that is long enough to be found";
 
     fn forms_in(bytes: &[u8]) -> Vec<String> {
-        let found = Needles::of(VALUE).within(bytes, "x");
+        let found = Needles::of(VALUE).find_in(bytes, "x");
         found.into_iter().map(|finding| finding.form).collect()
     }
 
     #[test]
-    fn every_form_is_found_wherever_it_begins() {
+    fn every_encoding_is_found_at_any_alignment() {
         assert_eq!(forms_in(&[b"..", VALUE].concat()), ["raw"]);
         assert_eq!(forms_in(HEXLOWER.encode(VALUE).as_bytes()), ["hex"]);
         for skipped in 0..3 {
@@ -149,16 +149,16 @@ mod tests {
 
     #[test]
     fn own_memory_and_files_are_searched() {
-        let folder = tempfile::tempdir().expect("a folder");
-        // As long as two reads, so that the value lies where they meet.
+        let directory = tempfile::tempdir().expect("a directory");
+        // Place the value across the boundary between two reads.
         let mut content = vec![b'.'; CHUNK_BYTES + OVERLAP_BYTES - 10];
         content.extend_from_slice(VALUE);
-        fs::write(folder.path().join("f"), &content).expect("written");
-        let found = files_below(folder.path(), &Needles::of(VALUE));
+        fs::write(directory.path().join("f"), &content).expect("written");
+        let found = search_files(directory.path(), &Needles::of(VALUE));
         assert_eq!(found.len(), 1, "{found:?}");
 
         let own = i32::try_from(std::process::id()).expect("a pid");
-        let found = memory_of(own, &Needles::of(VALUE)).expect("its own memory");
+        let found = search_memory(own, &Needles::of(VALUE)).expect("its own memory");
         assert!(found.iter().any(|finding| finding.form == "raw"), "{found:?}");
         drop(content);
     }

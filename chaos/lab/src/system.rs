@@ -1,4 +1,4 @@
-//! What the kernel says about processes, in `/proc`.
+//! Process information from `/proc`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,17 +12,17 @@ use nix::unistd::Pid;
 /// Ticks of `/proc/PID/stat`: always hundredths of a second for user space.
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// Processor time of a process (`proc_pid_stat(5)`, fields 14 and 15), and with it that of its ended children (16, 17).
+/// CPU time of a process (`proc_pid_stat(5)`, fields 14 and 15) and of its reaped children (16, 17).
 #[derive(Debug, Clone, Copy)]
 pub struct Stat {
     parent: u32,
-    /// Ticks since the machine started (field 22).
+    /// Start time in ticks since boot (field 22).
     started: u64,
     pub own: Duration,
     pub children: Duration,
 }
 
-/// Reads it; `None` if the process is gone.
+/// Reads a process's statistics. Returns `None` if it has exited.
 pub fn stat(pid: u32) -> Option<Stat> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
@@ -39,12 +39,13 @@ fn parse_stat(text: &str) -> Option<Stat> {
     })
 }
 
-/// When a process started, in ticks since the machine did: with its number this names it for good.
+/// Returns a process's start time in ticks since boot. Together with the pid, it identifies the process
+/// uniquely.
 pub fn started(pid: u32) -> Option<u64> {
-    stat(pid).map(|it| it.started)
+    stat(pid).map(|fields| fields.started)
 }
 
-/// Processes below one, itself first.
+/// Returns `root` followed by its descendants.
 pub fn tree(root: u32) -> Vec<u32> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for pid in processes() {
@@ -61,60 +62,71 @@ pub fn tree(root: u32) -> Vec<u32> {
     found
 }
 
-/// These processes and all below them, each once.
+/// Returns these processes and their descendants, without duplicates.
 pub fn trees(roots: impl IntoIterator<Item = u32>) -> Vec<u32> {
     let all: BTreeSet<u32> = roots.into_iter().flat_map(tree).collect();
     all.into_iter().collect()
 }
 
-/// Every process there is.
+/// Returns all pids.
 pub fn processes() -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     pids.collect()
 }
 
-/// The words of a process's command line; none if it is gone.
-pub fn words(pid: u32) -> Vec<String> {
+/// Returns a process's command line, which is empty if it has exited.
+pub fn cmdline(pid: u32) -> Vec<String> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
     line.split_terminator('\0').map(str::to_owned).collect()
 }
 
-/// The processes whose command line names a path below this folder.
-pub fn naming(folder: &Path) -> impl Iterator<Item = u32> {
-    let names_it = move |pid: &u32| words(*pid).iter().any(|word| Path::new(word).starts_with(folder));
+/// Returns the processes whose command line contains a path below this directory.
+pub fn processes_with_path(directory: &Path) -> impl Iterator<Item = u32> {
+    let names_it = move |pid: &u32| {
+        cmdline(*pid)
+            .iter()
+            .any(|word| Path::new(word).starts_with(directory))
+    };
     processes().into_iter().filter(names_it)
 }
 
-/// The supervisors of the tasks below a folder: they outlive their launcher on purpose, and hold the folder open.
-pub fn supervisors(folder: &Path) -> Vec<u32> {
-    // By its first word: it is executed from memory, and newer kernels (since 6.14) name it after that.
-    let supervises = |pid: &u32| words(*pid).first().is_some_and(|it| it == "bulkhead-supervisor");
+/// Returns the supervisors of the tasks below a directory. They deliberately outlive their launcher, and keep
+/// the directory open.
+pub fn supervisors(directory: &Path) -> Vec<u32> {
+    // Match on argv[0]: the supervisor is executed from a memfd, and since Linux 6.14 its `comm` is derived
+    // from that.
+    let supervises = |pid: &u32| {
+        cmdline(*pid)
+            .first()
+            .is_some_and(|name| name == "bulkhead-supervisor")
+    };
     let holds = |pid: &u32| {
         let mut open = fs::read_dir(format!("/proc/{pid}/fd"))
             .into_iter()
             .flatten()
             .flatten();
-        open.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(folder)))
+        open.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(directory)))
     };
     processes().into_iter().filter(supervises).filter(holds).collect()
 }
 
-/// The first of these processes that runs this program.
+/// Returns the first of these processes with this name.
 pub fn find(program: &str, pids: Vec<u32>) -> Option<u32> {
     let name = |pid: u32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     pids.into_iter().find(|pid| name(*pid).trim() == program)
 }
 
-/// The first number of a line of `proc_pid_status(5)`, such as `VmRSS:`; `None` if the process is gone.
+/// Returns the first number of a `proc_pid_status(5)` line such as `VmRSS:`, or `None` if the process has
+/// exited.
 pub fn status_field<T: std::str::FromStr>(pid: u32, name: &str) -> Option<T> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// How many descriptors a process has open.
+/// Returns the number of descriptors that a process has open.
 pub fn open_descriptors(pid: u32) -> io::Result<u64> {
     Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64)
 }
@@ -125,11 +137,11 @@ pub(crate) struct Mapping {
     pub(crate) range: Range<u64>,
     /// Such as `r-xp`.
     pub(crate) modes: String,
-    /// A file, a word of the kernel's such as `[vdso]`, or nothing.
+    /// A file path, a pseudo-path such as `[vdso]`, or empty.
     pub(crate) name: String,
 }
 
-/// What a process has mapped into its memory.
+/// Returns a process's memory mappings.
 pub(crate) fn mappings(pid: impl std::fmt::Display) -> io::Result<Vec<Mapping>> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let all: Option<Vec<Mapping>> = maps.lines().map(parse_mapping).collect();
@@ -146,9 +158,9 @@ fn parse_mapping(line: &str) -> Option<Mapping> {
     })
 }
 
-/// Sends a signal to a process, which may have ended already.
-pub fn send(pid: u32, signal: Signal) {
-    let _ = kill(Pid::from_raw(pid.cast_signed()), signal); // to nobody, then
+/// Sends a signal to a process, which may have exited already.
+pub fn send_signal(pid: u32, signal: Signal) {
+    let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
 }
 
 #[cfg(test)]
@@ -156,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_brackets_and_blanks_hides_no_field() {
+    fn stat_parses_name_with_parentheses_and_spaces() {
         let text = "42 (a) b (c)) S 7 1 1 0 -1 0 0 0 0 0 11 22 33 44 20 0 1 0 100";
         let stat = parse_stat(text).expect("whole");
         assert_eq!((stat.parent, stat.started), (7, 100));
@@ -166,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_has_a_range_and_may_have_a_name() {
+    fn mapping_has_range_and_optional_name() {
         let vdso = parse_mapping("7ff8-7ffa r-xp 0 00:00 0 [vdso]").expect("whole");
         assert_eq!((vdso.range, &*vdso.name), (0x7ff8..0x7ffa, "[vdso]"));
         assert_eq!(parse_mapping("10-20 rw-p 0 00:00 0").expect("whole").name, "");

@@ -1,17 +1,17 @@
-//! A shell that answers each line with one, for tests that change something about a process while it runs.
+//! A shell that prints one line for each input line, for tests that modify a running process.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 pub(crate) struct Shell {
     child: Child,
-    asks: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
+    stdin: Option<ChildStdin>,
+    stdout: BufReader<ChildStdout>,
 }
 
 impl Shell {
-    /// Does `what`, bash, for each line.
-    pub(crate) fn that_does(what: &str) -> Self {
+    /// Spawns a bash process that runs `what` for each input line.
+    pub(crate) fn spawn(what: &str) -> Self {
         let mut child = Command::new("bash")
             .args(["-c", &format!("while read -r _; do {what}; done 2>/dev/null")])
             .stdin(Stdio::piped())
@@ -20,25 +20,29 @@ impl Shell {
             .expect("bash");
         let asks = child.stdin.take();
         let answers = BufReader::new(child.stdout.take().expect("piped"));
-        Self { child, asks, answers }
+        Self {
+            child,
+            stdin: asks,
+            stdout: answers,
+        }
     }
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub(crate) fn ask(&mut self) -> String {
-        let asks = self.asks.as_mut().expect("it is still asked");
-        asks.write_all(b"\n").expect("it reads");
+    pub(crate) fn run_once(&mut self) -> String {
+        let asks = self.stdin.as_mut().expect("stdin is open");
+        asks.write_all(b"\n").expect("write to the shell");
         let mut line = String::new();
-        self.answers.read_line(&mut line).expect("it answers");
+        self.stdout.read_line(&mut line).expect("read from the shell");
         line.trim().to_owned()
     }
 }
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        drop(self.asks.take()); // the end of its input ends it
+        drop(self.stdin.take()); // the shell exits at EOF
         let _ended = self.child.wait();
     }
 }

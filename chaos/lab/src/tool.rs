@@ -1,11 +1,11 @@
-//! Runs other programs, and turns a failure into an error that quotes what the program said.
+//! Runs external commands, and turns a failure into an error that includes their stderr.
 
 use std::io::{self, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::Context as _;
 
-/// Builds a command from its words, of which the first is the program.
+/// Builds a command from its arguments, the first of which is the binary.
 pub fn command(words: &[impl AsRef<str>]) -> Command {
     let mut words = words.iter().map(AsRef::as_ref);
     let mut command = Command::new(words.next().unwrap_or_default());
@@ -23,7 +23,7 @@ pub fn run(mut command: Command, input: &str) -> anyhow::Result<String> {
         }
         child.wait_with_output()
     });
-    printed(&command, output)
+    check_output(&command, output)
 }
 
 /// Runs `program` with more arguments, and returns what it printed. Dropping the future kills the program.
@@ -31,10 +31,10 @@ pub async fn output(program: &[impl AsRef<str>], arguments: &[&str]) -> anyhow::
     let mut command = tokio::process::Command::from(command(program));
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await;
-    printed(command.as_std(), output)
+    check_output(command.as_std(), output)
 }
 
-fn printed(command: &Command, output: io::Result<Output>) -> anyhow::Result<String> {
+fn check_output(command: &Command, output: io::Result<Output>) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy();
     let install = match &*name {
         "ip" | "nft" => "; on Debian: apt-get install -y iproute2 nftables",
@@ -43,10 +43,17 @@ fn printed(command: &Command, output: io::Result<Output>) -> anyhow::Result<Stri
         _ => "",
     };
     let output = output.with_context(|| format!("`{name}` could not be run{install}"))?;
-    let arguments: Vec<_> = command.get_args().map(|it| it.to_string_lossy()).collect();
+    let arguments: Vec<_> = command
+        .get_args()
+        .map(|argument| argument.to_string_lossy())
+        .collect();
     let line = arguments.join(" ");
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "`{name} {line}` failed: {}", said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(
+        output.status.success(),
+        "`{name} {line}` failed: {}",
+        stderr.trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -55,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tool_is_fed_and_its_failure_is_quoted() {
+    fn tool_gets_stdin_and_error_includes_stderr() {
         assert_eq!(run(command(&["cat"]), "fed").expect("it runs"), "fed");
         let failed = run(command(&["sh", "-c", "echo no $((6 * 7)) >&2; false"]), "").expect_err("false");
         assert!(failed.to_string().ends_with("failed: no 42"), "{failed}");

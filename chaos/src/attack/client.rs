@@ -1,5 +1,5 @@
-//! The attacker's own client: TLS 1.3 and HTTP/2 without the checks of the cluster's clients. It accepts any server, presents any
-//! certificate, and reports how it was refused.
+//! The attacker's own client: TLS 1.3 and HTTP/2 without the checks of the cluster's clients. It accepts any
+//! server, presents any certificate, and reports how it was rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -20,18 +20,18 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::refusal::Refusal;
+use super::refusal::Rejection;
 
-/// A manager that says nothing for this long does not answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time after which a silent manager counts as not responding.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Connection = BufReader<TlsStream<TcpStream>>;
 
-/// A key with the certificates that are shown with it.
+/// A key and the certificate chain that is presented with it.
 #[derive(Clone, Debug)]
-pub(super) struct Stolen(CertifiedKey);
+pub(super) struct StolenIdentity(CertifiedKey);
 
-impl Stolen {
+impl StolenIdentity {
     pub(super) fn new(key: Key, certificate: Vec<u8>) -> Self {
         Self(CertifiedKey::new(vec![certificate.into()], Arc::new(key)))
     }
@@ -44,60 +44,66 @@ impl Stolen {
     }
 }
 
-/// A connection on which nothing was said yet.
-pub(super) async fn handshake(address: &str, shown: Option<&Stolen>) -> Result<Connection, Refusal> {
+/// Opens a TLS connection without sending any application data.
+pub(super) async fn handshake(
+    address: &str,
+    presented: Option<&StolenIdentity>,
+) -> Result<Connection, Rejection> {
     let name = ServerName::try_from("manager").expect("a DNS name");
     let connected = async {
-        let connector = TlsConnector::from(Arc::new(config(shown)));
+        let connector = TlsConnector::from(Arc::new(config(presented)));
         let mut tls = BufReader::new(
             connector
                 .connect(name, TcpStream::connect(address).await?)
                 .await?,
         );
-        // In TLS 1.3 the client is done first: that its certificate is refused comes in place of HTTP/2's first frame.
+        // In TLS 1.3 the client finishes first, so a certificate rejection arrives instead of the first
+        // HTTP/2 frame.
         match tls.fill_buf().await?.is_empty() {
             true => Err(io::ErrorKind::UnexpectedEof.into()),
             false => Ok(tls),
         }
     };
-    match timeout(PATIENCE, connected).await {
-        Ok(connected) => connected.map_err(|error: io::Error| Refusal::of_connection(&error)),
-        Err(_) => Err(Refusal::Silence),
+    match timeout(RESPONSE_TIMEOUT, connected).await {
+        Ok(connected) => connected.map_err(|error: io::Error| Rejection::from_io_error(&error)),
+        Err(_) => Err(Rejection::TimedOut),
     }
 }
 
-/// A connection for gRPC. When it is gone, it is gone.
-pub(super) async fn connect(address: &str, shown: Option<&Stolen>) -> Result<Channel, Refusal> {
-    let mut once = Some(handshake(address, shown).await?);
+/// Opens a gRPC channel that does not reconnect.
+pub(super) async fn connect(address: &str, presented: Option<&StolenIdentity>) -> Result<Channel, Rejection> {
+    let mut once = Some(handshake(address, presented).await?);
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or(io::ErrorKind::NotConnected);
         async move { stream.map(TokioIo::new).map_err(io::Error::from) }
     });
-    let endpoint = Endpoint::from_static("http://manager").timeout(PATIENCE);
+    let endpoint = Endpoint::from_static("http://manager").timeout(RESPONSE_TIMEOUT);
     let channel = endpoint.connect_with_connector(connector).await;
-    channel.map_err(|_| Refusal::Closed)
+    channel.map_err(|_| Rejection::Closed)
 }
 
-fn config(shown: Option<&Stolen>) -> ClientConfig {
+fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring has cipher suites of TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anybody));
-    let mut config = match shown {
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
+    let mut config = match presented {
         None => config.with_no_client_auth(),
-        Some(Stolen(key)) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone()))),
+        Some(StolenIdentity(key)) => {
+            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())))
+        }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
     config
 }
 
-/// An attacker does not mind who answers.
+/// A verifier that accepts any server.
 #[derive(Debug)]
-struct Anybody;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _leaf: &CertificateDer<'_>,
@@ -166,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_that_is_not_believed_is_told_from_one_that_is() {
+    async fn untrusted_certificate_is_distinguished_from_trusted_one() {
         let (root, other) = (
             Authority::generate(CLUSTER, now_ms()).expect("a root"),
             Authority::generate(CLUSTER, now_ms()).expect("a root"),
@@ -179,13 +185,13 @@ mod tests {
             .add_routes(tonic::service::Routes::default())
             .serve_with_incoming(connections.boxed());
         let serves = tokio::spawn(serves);
-        let mut shown = Vec::new();
+        let mut results = Vec::new();
         for stolen in [None, Some(&root), Some(&other)] {
-            let stolen = stolen.map(|root| Stolen::of(&manager(root)));
-            shown.push(handshake(&address, stolen.as_ref()).await.map(drop));
+            let stolen = stolen.map(|root| StolenIdentity::of(&manager(root)));
+            results.push(handshake(&address, stolen.as_ref()).await.map(drop));
         }
-        let unknown = Refusal::Alert(AlertDescription::UnknownCA);
-        assert_eq!(shown, [Ok(()), Ok(()), Err(unknown)]);
+        let unknown = Rejection::Alert(AlertDescription::UnknownCA);
+        assert_eq!(results, [Ok(()), Ok(()), Err(unknown)]);
         serves.abort();
     }
 }

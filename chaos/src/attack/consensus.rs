@@ -1,58 +1,60 @@
-//! Attacks on Raft. Whoever is admitted there can lead the cluster, or stop it for good.
+//! Attacks on Raft. Any peer that is admitted there can lead the cluster, or halt it permanently.
 
 use anyhow::Context as _;
 use bulkhead_identity::csr::public_key;
 use bulkhead_identity::store::KeyFile;
 use bulkhead_identity::{Key, Subject};
-use bulkhead_lab::client::{new_id, until};
+use bulkhead_lab::client::{new_id, poll_until};
 use bulkhead_proto::wire::{
-    AppendEntries, EntryId, Kind, ListRequest, Listed, LogEntry, MemberStatus, Role as WireRole, StoreMark,
-    Ticket, Transaction,
+    AppendEntries, EntryId, JoinToken, Kind, ListItem, ListRequest, LogEntry, MemberStatus, Role as WireRole,
+    Transaction, Watermark,
 };
 use bulkhead_proto::{NodeId, Role};
-use bulkhead_raft::state::{LEVEL, create};
+use bulkhead_raft::state::{FEATURE_VERSION, create};
 use prost::Message as _;
 
-use super::client::Stolen;
-use super::ground::{Ground, WAIT, key_file, now_ms};
-use super::raft::Speaker;
-use super::refusal::Refusal;
-use super::{Outcome, Played};
+use super::client::StolenIdentity;
+use super::ground::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
+use super::raft::RogueMember;
+use super::refusal::Rejection;
+use super::{AttackResult, Outcome};
 
-/// An hour, as a ticket lives.
+/// One hour, the lifetime of a join token.
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
-/// A member that the cluster has never heard of, as one is that joined a moment ago.
-const UNHEARD: u64 = 1 << 40;
+/// A member id that the cluster does not know, like that of a member that has just joined.
+const UNKNOWN_MEMBER: u64 = 1 << 40;
 
-/// Whose key is used.
-type Who = fn(&Ground) -> anyhow::Result<Speaker>;
+/// Selects the identity that the attacker uses.
+type IdentitySource = fn(&AttackFixture) -> anyhow::Result<RogueMember>;
 
-/// A manager that is one no more asks for votes, with each of the keys that it had.
-pub(super) async fn former_manager_leads(ground: &mut Ground) -> Played {
-    match leads(ground, last_key).await? {
-        Outcome::Refused(_) => leads(ground, |ground| stranger(&ground.loot.former_manager[1])).await,
-        through @ Outcome::GotThrough(_) => Ok(through),
+/// A demoted manager requests votes with each of its old keys.
+pub(super) async fn former_manager_leads(ground: &mut AttackFixture) -> AttackResult {
+    match seize_leadership(ground, last_key).await? {
+        Outcome::Blocked(_) => {
+            seize_leadership(ground, |ground| as_unknown_member(&ground.loot.former_manager[1])).await
+        }
+        through @ Outcome::Succeeded(_) => Ok(through),
     }
 }
 
-/// A vote in the last term that there is: none can follow it.
-pub(super) async fn last_term(ground: &mut Ground, who: Who) -> Played {
-    control(ground).await?;
+/// Requests a vote in the highest possible term, after which no election can follow.
+pub(super) async fn last_term(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
+    check_control_case(ground).await?;
     let speaker = who(ground)?;
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for member in others(ground, &speaker).await? {
-        said.push(speaker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
+        responses.push(speaker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
     }
-    Ok(Outcome::of_each(said))
+    Ok(Outcome::from_responses(responses))
 }
 
-/// Marks of what the members' stores are said to have held: each one takes its own for put back from a copy.
-pub(super) async fn invented_marks(ground: &mut Ground, who: Who) -> Played {
-    control(ground).await?;
+/// Sends forged log watermarks, so that each member concludes that its store was restored from a copy.
+pub(super) async fn forged_watermarks(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
+    check_control_case(ground).await?;
     let speaker = who(ground)?;
     let members = others(ground, &speaker).await?;
-    let mark = |member: &MemberStatus| StoreMark {
+    let mark = |member: &MemberStatus| Watermark {
         member: member.member_id,
         vote_term: u64::MAX / 2,
         last_term: u64::MAX / 2,
@@ -60,31 +62,31 @@ pub(super) async fn invented_marks(ground: &mut Ground, who: Who) -> Played {
         vote_tag: 7,
         last_tag: 7,
     };
-    let marks: Vec<StoreMark> = members.iter().map(mark).collect();
-    let mut said = Vec::new();
+    let marks: Vec<Watermark> = members.iter().map(mark).collect();
+    let mut responses = Vec::new();
     for member in &members {
-        said.push(speaker.probe(member, &marks).await.map(drop));
+        responses.push(speaker.probe(member, &marks).await.map(drop));
     }
-    Ok(Outcome::of_each(said))
+    Ok(Outcome::from_responses(responses))
 }
 
-/// A manager that the cluster lists, as its host's root can speak.
-pub(super) fn listed(ground: &Ground) -> anyhow::Result<Speaker> {
-    Speaker::of(&key_file(&ground.lab.managers[0])?)
+/// Returns the identity of a current manager, which root on its host can use.
+pub(super) fn current_manager(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
+    RogueMember::from_key_file(&key_file(&ground.lab.managers[0])?)
 }
 
-/// A manager that is one no more, with the key that it had last.
-pub(super) fn last_key(ground: &Ground) -> anyhow::Result<Speaker> {
-    stranger(&ground.loot.former_manager[0])
+/// Returns the identity of a demoted manager, with its last key.
+pub(super) fn last_key(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
+    as_unknown_member(&ground.loot.former_manager[0])
 }
 
-/// Whoever has an old copy of a manager's key file.
-pub(super) fn old_copy(ground: &Ground) -> anyhow::Result<Speaker> {
-    stranger(&ground.loot.superseded)
+/// Returns the identity in an old copy of a manager's key file.
+pub(super) fn old_copy(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
+    as_unknown_member(&ground.loot.superseded)
 }
 
-/// A manager that never was, with a certificate of a root that was rotated away.
-pub(super) fn forged(ground: &Ground) -> anyhow::Result<Speaker> {
+/// Returns a fictitious manager with a certificate from a retired root.
+pub(super) fn forged(ground: &AttackFixture) -> anyhow::Result<RogueMember> {
     let root = &ground.loot.retired_root;
     let key = Key::generate()?;
     let subject = Subject {
@@ -94,127 +96,128 @@ pub(super) fn forged(ground: &Ground) -> anyhow::Result<Speaker> {
     };
     let public = public_key(&key.csr()?)?;
     let certificate = root.issue(&subject, &public, now_ms() - HOUR_MS, now_ms() + DAY_MS)?;
-    Ok(Speaker {
-        shown: Stolen::new(key, certificate),
+    Ok(RogueMember {
+        identity: StolenIdentity::new(key, certificate),
         ..old_copy(ground)?
     })
 }
 
-/// Somebody with this key who does not say which member it was.
-fn stranger(file: &KeyFile) -> anyhow::Result<Speaker> {
-    Ok(Speaker {
-        member: UNHEARD,
-        ..Speaker::of(file)?
+/// Returns an identity with this key that claims an unknown member id.
+fn as_unknown_member(file: &KeyFile) -> anyhow::Result<RogueMember> {
+    Ok(RogueMember {
+        member: UNKNOWN_MEMBER,
+        ..RogueMember::from_key_file(file)?
     })
 }
 
-/// Every member but the one that speaks.
-async fn others(ground: &mut Ground, speaker: &Speaker) -> anyhow::Result<Vec<MemberStatus>> {
+/// Returns every member except the attacker's.
+async fn others(ground: &mut AttackFixture, speaker: &RogueMember) -> anyhow::Result<Vec<MemberStatus>> {
     let mut members = ground.status().await?.members;
-    members.retain(|it| it.member_id != speaker.member);
+    members.retain(|member| member.member_id != speaker.member);
     Ok(members)
 }
 
-/// The same client with a key that the cluster lists is answered: a refusal of another one is due to its key.
-async fn control(ground: &mut Ground) -> anyhow::Result<()> {
-    let listed = listed(ground)?;
+/// Control case: checks that the same client is served with a current key, so that a rejection is due to the
+/// key.
+async fn check_control_case(ground: &mut AttackFixture) -> anyhow::Result<()> {
+    let listed = current_manager(ground)?;
     let others = others(ground, &listed).await?;
     let other = others.first().context("there is no other manager")?;
-    let answer = listed.probe(other, &[]).await;
-    answer.context("a listed manager was refused, too")?;
+    let response = listed.probe(other, &[]).await;
+    response.context("a current manager was rejected too")?;
     Ok(())
 }
 
-/// Becomes the leader, and commits what only an operator may: a ticket for another operator.
-pub(super) async fn leads(ground: &mut Ground, who: Who) -> Played {
-    /// The leader of before may commit something in between.
+/// Becomes the leader and commits what only an operator may: an operator join token.
+pub(super) async fn seize_leadership(ground: &mut AttackFixture, who: IdentitySource) -> AttackResult {
+    /// The previous leader may commit an entry in between.
     const ATTEMPTS: usize = 3;
-    control(ground).await?;
+    check_control_case(ground).await?;
     let speaker = &who(ground)?;
     let members = ground.status().await?.members;
     for _ in 0..ATTEMPTS {
         let term = match newest_term(speaker, &members).await {
             Ok(term) => term,
-            Err(said) => return Ok(Outcome::Refused(said)),
+            Err(rejection) => return Ok(Outcome::Blocked(rejection)),
         };
-        let ticket = new_id()?;
-        let votes = command(speaker, term + 1, &members, &ticket).await?;
+        let join_token = new_id()?;
+        let votes = elect_and_commit(speaker, term + 1, &members, &join_token).await?;
         let mut control = ground.control(0)?;
-        let committed = until("its ticket is there", WAIT / 20, async || {
-            let listed = control.list_objects(ListRequest::of(Kind::Ticket)).await;
-            let is_it = |it: &Listed| it.of::<Ticket>().is_some_and(|it| it.id == ticket);
-            listed.is_ok_and(|it| it.get_ref().objects.iter().any(is_it))
+        let committed = poll_until("the join token is committed", STEP_TIMEOUT / 20, async || {
+            let listed = control.list_objects(ListRequest::of(Kind::JoinToken)).await;
+            let is_it = |item: &ListItem| item.of::<JoinToken>().is_some_and(|token| token.id == join_token);
+            listed.is_ok_and(|response| response.get_ref().objects.iter().any(is_it))
         });
         if committed.await.is_ok() {
-            let told = format!("it led with {votes} votes, and made itself a ticket for an operator");
-            return Ok(Outcome::GotThrough(told));
+            let summary = format!("it became leader with {votes} votes and created an operator join token");
+            return Ok(Outcome::Succeeded(summary));
         }
     }
-    Ok(Outcome::Refused(Refusal::Ignored))
+    Ok(Outcome::Blocked(Rejection::Ignored))
 }
 
-/// Of the members that answer. Where none does: how the last one refused.
-async fn newest_term(speaker: &Speaker, members: &[MemberStatus]) -> Result<u64, Refusal> {
-    let mut newest: Result<u64, Refusal> = Err(Refusal::Silence);
+/// Returns the highest term among the members that respond, or the last rejection if none does.
+async fn newest_term(speaker: &RogueMember, members: &[MemberStatus]) -> Result<u64, Rejection> {
+    let mut newest: Result<u64, Rejection> = Err(Rejection::TimedOut);
     for member in members {
-        let answer = speaker.probe(member, &[]).await;
-        let term = answer.map(|it| it.vote.unwrap_or_default().term);
+        let response = speaker.probe(member, &[]).await;
+        let term = response.map(|reply| reply.vote.unwrap_or_default().term);
         newest = match (newest, term) {
             (Ok(one), Ok(other)) => Ok(one.max(other)),
             (Ok(term), Err(_)) => Ok(term),
-            (Err(_), said) => said,
+            (Err(_), latest) => latest,
         };
     }
     newest
 }
 
-/// Asks for votes, and then has every member append and commit a ticket. Gives the number of votes.
-async fn command(
-    speaker: &Speaker,
+/// Requests votes, then has every member append and commit a join token. Returns the number of votes.
+async fn elect_and_commit(
+    speaker: &RogueMember,
     term: u64,
     members: &[MemberStatus],
-    ticket: &[u8],
+    join_token: &[u8],
 ) -> anyhow::Result<usize> {
     let mut voters = Vec::new();
     for member in members {
-        let voted = speaker.vote(member, term, UNHEARD).await; // no log is newer
-        voters.extend(voted.ok().filter(|it| it.yes));
+        let voted = speaker.vote(member, term, UNKNOWN_MEMBER).await; // no log is newer
+        voters.extend(voted.ok().filter(|ballot| ballot.granted));
     }
-    // Whoever voted takes nothing more of the leader of before.
-    let logs = voters.iter().filter_map(|it| it.last);
-    let previous = logs.max_by_key(|it| (it.term, it.index));
-    let index = previous.map_or(0, |it| it.index + 1);
+    // Members that voted accept no more entries from the previous leader.
+    let logs = voters.iter().filter_map(|ballot| ballot.last);
+    let previous = logs.max_by_key(|entry| (entry.term, entry.index));
+    let index = previous.map_or(0, |entry| entry.index + 1);
     let append = AppendEntries {
         vote: speaker.own_vote(term, true),
         previous,
         entries: vec![LogEntry {
             id: Some(EntryId { term, index }),
-            command: Some(operators_ticket(ticket)?.encode_to_vec().into()),
+            command: Some(operators_join_token(join_token)?.encode_to_vec().into()),
             members: None,
         }],
         committed: Some(EntryId { term, index }),
     };
     for member in members {
-        let _ = speaker.append(member, &append).await; // the cluster's list of tickets says what became of it
+        let _ = speaker.append(member, &append).await; // the cluster's list of join tokens shows the result
     }
     Ok(voters.len())
 }
 
-fn operators_ticket(id: &[u8]) -> anyhow::Result<Transaction> {
-    let ticket = Ticket {
+fn operators_join_token(id: &[u8]) -> anyhow::Result<Transaction> {
+    let join_token = JoinToken {
         id: id.to_vec(),
         role: WireRole::Operator.into(),
         secret_hash: vec![7; 32],
         expires_at: now_ms() + HOUR_MS,
         uses_left: 1,
-        ..Ticket::default()
+        ..JoinToken::default()
     };
     Ok(Transaction {
-        level: LEVEL,
+        feature_version: FEATURE_VERSION,
         request_id: new_id()?,
         actor: "local/0".to_owned(),
         at: now_ms(),
-        changes: vec![create(ticket)],
+        changes: vec![create(join_token)],
         ..Transaction::default()
     })
 }

@@ -5,18 +5,19 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::until;
+use bulkhead_lab::client::poll_until;
 use bulkhead_proto::Code;
 use tokio::process::Command;
 
-use super::ground::{Ground, follower};
-use super::{Outcome, Played, Refusal};
+use super::ground::{AttackFixture, follower};
+use super::{AttackResult, Outcome, Rejection};
 
 /// Far longer than a start takes.
-const ANSWER: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The worker's user puts a link to a manager's socket in the place of its own, and root has that worker leave.
-pub(super) async fn socket_is_a_link(ground: &mut Ground) -> Played {
+/// The worker's user replaces its socket with a symlink to a manager's socket, and root then tells that
+/// worker to leave.
+pub(super) async fn socket_is_a_link(ground: &mut AttackFixture) -> AttackResult {
     let socket = ground.lab.workers[0].socket();
     let kept = socket.with_extension("kept");
     let victim = &ground.lab.managers[follower(ground.lab.leader().await?)];
@@ -26,27 +27,28 @@ pub(super) async fn socket_is_a_link(ground: &mut Ground) -> Played {
     std::fs::rename(&socket, &kept)?;
     symlink(victim.socket(), &socket)?;
     let leave = ["--yes", "cluster", "leave", "--socket", &text];
-    let said = ground.lab.bulkhead(&leave).await;
+    let result = ground.lab.bulkhead(&leave).await;
     std::fs::rename(&kept, &socket)?;
-    Ok(match said {
-        Ok(_) => Outcome::GotThrough(format!("{} left the cluster", victim.name)),
-        Err(error) => Outcome::Refused(refusal(&error.to_string())),
+    Ok(match result {
+        Ok(_) => Outcome::Succeeded(format!("{} left the cluster", victim.name)),
+        Err(error) => Outcome::Blocked(parse_error_code(&error.to_string())),
     })
 }
 
-/// The stable code that a command printed.
-fn refusal(printed: &str) -> Refusal {
+/// Extracts the stable error code from a command's output.
+fn parse_error_code(printed: &str) -> Rejection {
     let code = || Code::parse(printed.split_once("error[")?.1.split_once(']')?.0);
-    code().map_or(Refusal::Closed, Refusal::Code)
+    code().map_or(Rejection::Closed, Rejection::Code)
 }
 
-/// The folder of a worker at its first start, which anybody could write to for a moment if it were made open and closed then. The
-/// start cannot be finished here, since the worker's user does not reach the folder by its path: so the moment lasts.
-pub(super) async fn open_folder(ground: &mut Ground) -> Played {
+/// Checks that a worker's directory is never world-writable at its first start, as it briefly would be if it
+/// were created first and restricted afterward. The start cannot finish here, because the worker's user
+/// cannot reach the directory by its path, so that window would stay open.
+pub(super) async fn world_writable_directory(ground: &mut AttackFixture) -> AttackResult {
     let closed = ground.lab.path().join("closed");
     std::fs::DirBuilder::new().mode(0o700).create(&closed)?;
     let data = closed.join("node");
-    let mut launcher = Command::new(ground.lab.place().program("bulkhead-launcher")?)
+    let mut launcher = Command::new(ground.lab.config().binary("bulkhead-launcher")?)
         .arg("--data")
         .arg(&data)
         .stdin(Stdio::null())
@@ -54,20 +56,20 @@ pub(super) async fn open_folder(ground: &mut Ground) -> Played {
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()?;
-    let mode = || std::fs::metadata(data.join("worker")).map(|it| it.mode() & 0o777);
+    let mode = || std::fs::metadata(data.join("worker")).map(|metadata| metadata.mode() & 0o777);
     let settled = async || matches!(mode(), Ok(0o700)) || !matches!(launcher.try_wait(), Ok(None));
-    until(
-        "the worker's folder is closed, or the start failed",
-        ANSWER,
+    poll_until(
+        "the worker's directory is restricted, or the start failed",
+        START_TIMEOUT,
         settled,
     )
     .await?;
-    let _ = launcher.kill().await; // it ended already, then
-    bulkhead_lab::remove_groups(&data);
+    let _ = launcher.kill().await; // it may have exited already
+    bulkhead_lab::remove_cgroups(&data);
     Ok(match mode() {
         Ok(mode) if mode & 0o002 != 0 => {
-            Outcome::GotThrough(format!("the worker's folder was made with mode {mode:o}"))
+            Outcome::Succeeded(format!("the worker's directory was created with mode {mode:o}"))
         }
-        _ => Outcome::Refused(Refusal::Ignored),
+        _ => Outcome::Blocked(Rejection::Ignored),
     })
 }

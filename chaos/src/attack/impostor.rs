@@ -1,4 +1,5 @@
-//! An attack by a former manager's host, which poses as a manager to a worker that was switched off when it was demoted.
+//! An attack by a demoted manager's host, which impersonates a manager to a worker that was offline during
+//! the demotion.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use bulkhead_identity::seam::SystemClock;
 use bulkhead_identity::{Identity, tls};
-use bulkhead_lab::client::until;
+use bulkhead_lab::client::poll_until;
 use bulkhead_lab::nodes;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::session_down::Message as Down;
@@ -25,18 +26,18 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use super::ground::{Ground, WAIT, key_file};
-use super::{Outcome, Played, Refusal};
+use super::ground::{AttackFixture, STEP_TIMEOUT, key_file};
+use super::{AttackResult, Outcome, Rejection};
 
-/// How long a worker may take until it is with the real managers.
-const BACK: Duration = Duration::from_secs(30);
+/// Time that a worker may take to reconnect to the real managers.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The worker that was switched off comes back, and finds the former manager first.
-pub(super) async fn former_manager_employs(ground: &mut Ground) -> Played {
+/// The offline worker restarts and reaches the demoted manager first.
+pub(super) async fn former_manager_captures_worker(ground: &mut AttackFixture) -> AttackResult {
     let at = ground.lab.workers.len() - 1;
     anyhow::ensure!(
         !ground.lab.workers[at].is_up(),
-        "the worker that was away is back already"
+        "the offline worker has already been restarted"
     );
     let node = key_file(&ground.lab.workers[at])?.subject().node.to_wire();
     let obeys = CancellationToken::new();
@@ -47,44 +48,46 @@ pub(super) async fn former_manager_employs(ground: &mut Ground) -> Played {
     let identity = Identity::new(ground.loot.former_manager[1].credentials.clone())?;
     let listener = TcpListener::bind(&ground.loot.former_host.address).await?;
     let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
-    let service = service_fn(move |request| impostor.clone().answer(request));
+    let service = service_fn(move |request| impostor.clone().handle_request(request));
     let serves = Server::builder().serve_with_incoming(service, connections);
     let serves = AbortOnDropHandle::new(tokio::spawn(serves));
     ground.lab.workers[at].start()?;
     let mut control = ground.control(0)?;
     let mut is_back = async |limit| {
-        let is_ready = |it: &Node| it.id == node && it.status() == NodeStatus::Ready;
+        let is_ready = |candidate: &Node| candidate.id == node && candidate.status() == NodeStatus::Ready;
         let listed = async || {
             nodes(&mut control)
                 .await
                 .is_ok_and(|all| all.iter().any(is_ready))
         };
-        until("it is ready", limit, listed).await.is_ok()
+        poll_until("it is ready", limit, listed).await.is_ok()
     };
     let obeyed = tokio::select! {
         biased;
         () = obeys.cancelled() => true,
-        _ = is_back(WAIT) => false,
+        _ = is_back(STEP_TIMEOUT) => false,
     };
     drop(serves);
-    Ok(match (obeyed, is_back(BACK).await) {
-        (_, false) => Outcome::GotThrough("the worker obeyed it, and refuses the real managers since".into()),
-        (true, true) => Outcome::GotThrough("the worker obeyed it until it was gone".into()),
-        (false, true) => Outcome::Refused(Refusal::Ignored),
+    Ok(match (obeyed, is_back(REJOIN_TIMEOUT).await) {
+        (_, false) => Outcome::Succeeded(
+            "the worker obeyed the impostor, and has rejected the real managers since".into(),
+        ),
+        (true, true) => Outcome::Succeeded("the worker obeyed the impostor until it was stopped".into()),
+        (false, true) => Outcome::Blocked(Rejection::Ignored),
     })
 }
 
-/// Greets a worker as the newest manager there will ever be, and tells it to end all its tasks.
+/// A fake manager that claims an unreachably high epoch, and tells a worker to stop all its tasks.
 #[derive(Clone)]
 struct Impostor {
     node: Vec<u8>,
-    /// Is cancelled once the worker says that it has carried out the order.
+    /// Canceled once the worker reports that it has applied the assignments.
     obeyed: CancellationToken,
 }
 
 impl Impostor {
-    /// Of the dispatcher's methods it knows the session alone.
-    async fn answer(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    /// Serves only the dispatcher's session method.
+    async fn handle_request(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         if request.uri().path() != Method::DispatcherSession.path() {
             return Ok(Status::unimplemented("this is no manager").into_http());
         }
@@ -110,10 +113,10 @@ impl Impostor {
         };
         let orders = [Down::Welcome(welcome), Down::Assignments(nothing)];
         let orders = stream::iter(orders.map(|order| Ok(SessionDown { message: Some(order) })));
-        // The session lasts as long as the worker speaks.
+        // The session lasts as long as the worker keeps its stream open.
         let obeyed = self.obeyed.clone();
-        let listening = up.try_filter_map(move |said| {
-            if let Some(Up::Applied(_)) = said.message {
+        let listening = up.try_filter_map(move |received| {
+            if let Some(Up::Applied(_)) = received.message {
                 obeyed.cancel();
             }
             ready(Ok(None))

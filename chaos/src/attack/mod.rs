@@ -1,9 +1,10 @@
-//! Plays every attack that once got through against a cluster of real programs, with the keys that it finds in their folders.
+//! Replays every attack that once succeeded against a real cluster, using keys taken from the nodes' data
+//! directories.
 //!
-//! [`ROWS`] is the table of attacks, [`client`] is the attacker's TLS client, and [`ground`] is the cluster with the keys that
-//! were stolen from it. An attack got through if the cluster shows its effect. Otherwise the refusal is compared with the one
-//! that the row expects, because an attacker with a broken client would be refused by accident. For the same reason, an attack
-//! first makes its call as somebody who is allowed to.
+//! [`ATTACKS`] is the catalog, [`client`] is the attacker's TLS client, and [`ground`] holds the cluster and
+//! the stolen keys. An attack succeeded if its effect is visible in the cluster. Otherwise the rejection is
+//! compared with the expected one, because a broken attack client would also be rejected. For the same
+//! reason, each attack first makes its call as an authorized client.
 
 mod client;
 mod consensus;
@@ -19,78 +20,78 @@ mod refusal;
 mod rows;
 mod workers;
 
-use bulkhead_lab::Place;
+use bulkhead_lab::TestClusterConfig;
 
-use ground::Ground;
-pub(crate) use refusal::Refusal;
-pub(crate) use rows::{ROWS, Row};
+use ground::AttackFixture;
+pub(crate) use refusal::Rejection;
+pub(crate) use rows::{ATTACKS, AttackCase};
 
-/// What became of an attack.
+/// The outcome of an attack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The cluster shows its effect: which.
-    GotThrough(String),
-    /// The cluster is as it was, and said no.
-    Refused(Refusal),
+    /// The attack succeeded, with the described effect.
+    Succeeded(String),
+    /// The cluster rejected the attack and is unchanged.
+    Blocked(Rejection),
 }
 
-impl From<Option<Refusal>> for Outcome {
-    /// What an attack ended with that nobody refused is for its effect to say.
-    fn from(refused: Option<Refusal>) -> Self {
-        Self::Refused(refused.unwrap_or(Refusal::Ignored))
+impl From<Option<Rejection>> for Outcome {
+    /// Treats an attack that got no error as ignored. The caller checks for its effect.
+    fn from(refused: Option<Rejection>) -> Self {
+        Self::Blocked(refused.unwrap_or(Rejection::Ignored))
     }
 }
 
 impl Outcome {
-    /// What was said to each manager is refused where all of them refused it; else its effect has the word.
-    fn of_each(said: Vec<Result<(), Refusal>>) -> Self {
-        let refused: Option<Vec<Refusal>> = said.into_iter().map(Result::err).collect();
+    /// Combines the responses of all managers. The attack counts as rejected only if all rejected it, and as
+    /// ignored otherwise.
+    fn from_responses(responses: Vec<Result<(), Rejection>>) -> Self {
+        let refused: Option<Vec<Rejection>> = responses.into_iter().map(Result::err).collect();
         refused.and_then(|all| all.first().copied()).into()
     }
 }
 
-/// What a row gives; an error where it could not be played.
-type Played = anyhow::Result<Outcome>;
+/// The outcome of an attack, or an error if it could not be run.
+type AttackResult = anyhow::Result<Outcome>;
 
-/// An attack, and what became of it.
+/// An attack and its outcome.
 #[derive(Debug)]
-pub(crate) struct Attacked {
-    /// Which.
-    pub(crate) row: &'static Row,
-    /// What became of it; an error where it could not be tried.
+pub(crate) struct AttackReport {
+    pub(crate) row: &'static AttackCase,
+    /// An error means that the attack could not be run.
     pub(crate) outcome: anyhow::Result<Outcome>,
 }
 
-impl Attacked {
-    /// Whether it was refused, and by what is meant to.
-    pub(crate) fn held(&self) -> bool {
-        matches!(&self.outcome, Ok(Outcome::Refused(refusal)) if *refusal == self.row.meant)
+impl AttackReport {
+    /// Returns whether the attack was blocked by the expected check.
+    pub(crate) fn blocked_as_expected(&self) -> bool {
+        matches!(&self.outcome, Ok(Outcome::Blocked(refusal)) if *refusal == self.row.expected)
     }
 }
 
-/// Plays these rows, and says each as it is done.
+/// Runs the given attacks and calls `on_result` after each.
 ///
 /// # Errors
-/// Where there is no cluster to attack.
+/// Fails if the target cluster cannot be started.
 pub(crate) async fn run(
-    place: &Place,
-    rows: impl IntoIterator<Item = &'static Row>,
-    mut say: impl FnMut(&Attacked),
-) -> anyhow::Result<Vec<Attacked>> {
+    place: &TestClusterConfig,
+    rows: impl IntoIterator<Item = &'static AttackCase>,
+    mut on_result: impl FnMut(&AttackReport),
+) -> anyhow::Result<Vec<AttackReport>> {
     let mut ground = None;
     let mut all = Vec::new();
     for row in rows {
         let mut current = match ground.take() {
             Some(current) => current,
-            None => Ground::up(place).await?,
+            None => AttackFixture::up(place).await?,
         };
-        let attacked = Attacked {
+        let attacked = AttackReport {
             row,
-            outcome: play(row, &mut current).await,
+            outcome: run_attack(row, &mut current).await,
         };
-        say(&attacked);
-        // What got through may have left anything behind: the next one begins with a cluster of its own.
-        if let Ok(Outcome::Refused(_)) = attacked.outcome {
+        on_result(&attacked);
+        // A successful attack may have corrupted the cluster, so the next attack gets a new one.
+        if let Ok(Outcome::Blocked(_)) = attacked.outcome {
             ground = Some(current);
         }
         all.push(attacked);
@@ -98,11 +99,11 @@ pub(crate) async fn run(
     Ok(all)
 }
 
-async fn play(row: &Row, ground: &mut Ground) -> Played {
-    let outcome = (row.play)(ground).await?;
+async fn run_attack(row: &AttackCase, ground: &mut AttackFixture) -> AttackResult {
+    let outcome = (row.run)(ground).await?;
     match outcome {
-        // Whatever it was refused by, the cluster has the last word.
-        Outcome::Refused(_) => Ok(ground.harm().await?.map_or(outcome, Outcome::GotThrough)),
-        Outcome::GotThrough(_) => Ok(outcome),
+        // Even a rejected attack may have had an effect, so check the cluster's state.
+        Outcome::Blocked(_) => Ok(ground.check_damage().await?.map_or(outcome, Outcome::Succeeded)),
+        Outcome::Succeeded(_) => Ok(outcome),
     }
 }

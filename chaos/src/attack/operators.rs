@@ -10,43 +10,46 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::ground::{Ground, VAULT_PORT, VAULT_SECRET};
-use super::pose::Recruit;
-use super::{Outcome, Played, Refusal};
+use super::ground::{AttackFixture, VAULT_PORT, VAULT_SECRET};
+use super::pose::RogueWorker;
+use super::{AttackResult, Outcome, Rejection};
 
-/// Far longer than a program takes to answer.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Turns the direction of the text around that follows it on a terminal.
-const OVERRIDE: char = '\u{202e}';
+/// Far longer than any response should take.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The Unicode right-to-left override, which reverses the text that follows it on a terminal.
+const BIDI_OVERRIDE: char = '\u{202e}';
 
-/// A node says of itself what turns an operator's terminal around.
-pub(super) async fn text_turns_around(ground: &mut Ground) -> Played {
-    let text = format!("worker{OVERRIDE}1-reganam");
-    let says = NodeDescription {
+/// A node puts a bidirectional override in its description to spoof the operator's terminal output.
+pub(super) async fn bidi_override(ground: &mut AttackFixture) -> AttackResult {
+    let text = format!("worker{BIDI_OVERRIDE}1-reganam");
+    let description = NodeDescription {
         hostname: text.clone(),
         kernel: text.clone(),
-        program_version: text,
+        binary_version: text,
         ..NodeDescription::default()
     };
-    let recruit = match Recruit::join(ground, "", says).await? {
+    let recruit = match RogueWorker::join(ground, "", description).await? {
         Ok(recruit) => recruit,
-        Err(said) => return Ok(Outcome::Refused(said)),
+        Err(rejection) => return Ok(Outcome::Blocked(rejection)),
     };
     for line in [&["node", "ls"][..], &["node", "inspect", &recruit.name]] {
-        if ground.lab.bulkhead(line).await?.contains(OVERRIDE) {
-            let told = format!("`bulkhead {}` printed it as it was", line[..2].join(" "));
-            return Ok(Outcome::GotThrough(told));
+        if ground.lab.bulkhead(line).await?.contains(BIDI_OVERRIDE) {
+            let effect = format!(
+                "`bulkhead {}` printed the character unescaped",
+                line[..2].join(" ")
+            );
+            return Ok(Outcome::Succeeded(effect));
         }
     }
-    Ok(Outcome::Refused(Refusal::Ignored))
+    Ok(Outcome::Blocked(Rejection::Ignored))
 }
 
-/// The file of the unlock key is taken away. Whoever looks for the reason must not be sent to look into that file.
-pub(super) async fn key_file_is_gone(ground: &mut Ground) -> Played {
+/// Removes the unlock key file. The error must report a missing file, not a file without a key.
+pub(super) async fn missing_key_file(ground: &mut AttackFixture) -> AttackResult {
     let data = ground.lab.path().join("locked");
     std::fs::create_dir(&data)?;
     let gone = data.join("taken-away");
-    let mut manager = Command::new(ground.lab.place().program("bulkhead-manager")?)
+    let mut manager = Command::new(ground.lab.config().binary("bulkhead-manager")?)
         .arg("--data")
         .arg(&data)
         .arg("--unlock-key-file")
@@ -55,53 +58,54 @@ pub(super) async fn key_file_is_gone(ground: &mut Ground) -> Played {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut lines = BufReader::new(manager.stderr.take().context("it is piped")?).lines();
-    let told = async {
+    let mut lines = BufReader::new(manager.stderr.take().context("stderr is not piped")?).lines();
+    let error_line = async {
         while let Some(line) = lines.next_line().await? {
             if line.contains("taken-away") {
                 return anyhow::Ok(line);
             }
         }
-        anyhow::bail!("it did not say that its file is gone")
+        anyhow::bail!("the manager did not report the missing file")
     };
-    let told = timeout(ANSWER, told).await??;
+    let error_line = timeout(RESPONSE_TIMEOUT, error_line).await??;
     manager.kill().await?;
-    Ok(match told.contains("no unlock key in this file") {
+    Ok(match error_line.contains("no unlock key in this file") {
         true => {
-            Outcome::GotThrough("the manager says that the file holds no key, and there is no file".into())
+            Outcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
         }
-        false => Outcome::Refused(Refusal::Ignored),
+        false => Outcome::Blocked(Rejection::Ignored),
     })
 }
 
-/// An operator has a service of its own use somebody's secret, and asks that service for the value.
-pub(super) async fn secret_of_another(ground: &mut Ground) -> Played {
+/// An operator attaches another user's secret to a service and reads the value through that service.
+pub(super) async fn foreign_secret(ground: &mut AttackFixture) -> AttackResult {
     let task = ground.vault().await?;
     anyhow::ensure!(
-        task.status.is_some_and(|it| it.state() == TaskState::Running),
-        "its task does not run"
+        task.status
+            .is_some_and(|status| status.state() == TaskState::Running),
+        "the task is not running"
     );
     let name = ground.vault_secret.clone();
-    let answer = timeout(ANSWER, ask(ground.worker_host()?, &name)).await??;
+    let response = timeout(RESPONSE_TIMEOUT, fetch_secret(ground.worker_host()?, &name)).await??;
     anyhow::ensure!(
-        answer.contains(VAULT_SECRET),
-        "the service did not tell its secret"
+        response.contains(VAULT_SECRET),
+        "the service did not return its secret"
     );
     let listed = ground.control(0)?.list_audit(ListAuditRequest::default()).await?;
     let grants = listed.get_ref().records.iter();
-    let mut grants = grants.filter(|it| it.action() == AuditAction::Grant && it.name == name);
-    let told = grants.any(|it| it.actor.starts_with("operator/"));
-    Ok(match told {
-        true => Outcome::Refused(Refusal::Recorded),
-        false => Outcome::GotThrough("the value was read, and no record says who had it read".into()),
+    let mut grants = grants.filter(|record| record.action() == AuditAction::Grant && record.name == name);
+    let audited = grants.any(|record| record.actor.starts_with("operator/"));
+    Ok(match audited {
+        true => Outcome::Blocked(Rejection::Audited),
+        false => Outcome::Succeeded("the secret was read, but no audit record names the operator".into()),
     })
 }
 
-async fn ask(host: &str, secret: &str) -> anyhow::Result<String> {
+async fn fetch_secret(host: &str, secret: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect((host, VAULT_PORT)).await?;
     let request = format!("GET /secret/{secret} HTTP/1.1\r\nHost: x\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }

@@ -1,18 +1,18 @@
-//! Lets the attacker pose as a worker: it joins with a ticket or uses a copied key, and sends any message in a session.
+//! A rogue worker: joins with a join token or uses a copied key, and sends arbitrary messages in a session.
 
 use std::time::Duration;
 
 use bulkhead_identity::Key;
-use bulkhead_identity::ticket::Ticket;
+use bulkhead_identity::join_token::JoinToken;
 use bulkhead_lab::client::new_id;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
-use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
-    CertifyTasksRequest, EnrolRequest, EnrolResponse, LogUp, NodeDescription, Role, SessionDown,
-    SessionHello, SessionUp, SignOfLife, TaskKey,
+    CertifyTasksRequest, EnrollRequest, EnrollResponse, Heartbeat, LogUp, NodeDescription, Role, SessionDown,
+    SessionHello, SessionUp, TaskKey,
 };
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -20,12 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::client::{Stolen, connect};
-use super::ground::{Ground, WAIT, now_ms};
-use super::refusal::Refusal;
+use super::client::{StolenIdentity, connect};
+use super::ground::{AttackFixture, STEP_TIMEOUT, now_ms};
+use super::refusal::Rejection;
 
-/// A manager sends a sign of its freshness far more often.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Much longer than the interval between a manager's freshness messages.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker's session with one manager.
 #[derive(Debug)]
@@ -36,39 +36,48 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(address: &str, shown: &Stolen, says: NodeDescription) -> Result<Self, Refusal> {
-        let mut client = DispatcherClient::new(connect(address, Some(shown)).await?)
-            .max_decoding_message_size(limits::MESSAGE_BYTES);
+    pub(super) async fn open(
+        address: &str,
+        identity: &StolenIdentity,
+        description: NodeDescription,
+    ) -> Result<Self, Rejection> {
+        let mut client = DispatcherClient::new(connect(address, Some(identity)).await?)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
         let (up, messages) = mpsc::channel(16);
         let hello = SessionHello {
-            description: Some(says),
+            description: Some(description),
             ..SessionHello::default()
         };
         let hello = SessionUp {
             message: Some(Up::Hello(hello)),
         };
-        up.send(hello).await.map_err(|_| Refusal::Closed)?;
+        up.send(hello).await.map_err(|_| Rejection::Closed)?;
         let down = client.session(ReceiverStream::new(messages)).await?.into_inner();
         Ok(Self { up, down, client })
     }
 
-    pub(super) async fn say(&self, message: Up) -> Result<(), Refusal> {
+    pub(super) async fn send(&self, message: Up) -> Result<(), Rejection> {
         let message = SessionUp {
             message: Some(message),
         };
-        self.up.send(message).await.map_err(|_| Refusal::Closed)
+        self.up.send(message).await.map_err(|_| Rejection::Closed)
     }
 
-    /// What the manager says next. Each is answered with a sign of life, or it would give this worker up.
-    pub(super) async fn next(&mut self) -> Result<Down, Refusal> {
-        let message = timeout(SILENCE, self.down.message()).await;
-        let message = message.map_err(|_| Refusal::Silence)??.ok_or(Refusal::Closed)?;
-        self.say(Up::Alive(SignOfLife { now: now_ms() })).await?;
-        message.message.ok_or(Refusal::Closed)
+    /// Receives the next message and responds with a heartbeat, which keeps the session alive.
+    pub(super) async fn next(&mut self) -> Result<Down, Rejection> {
+        let message = timeout(RECEIVE_TIMEOUT, self.down.message()).await;
+        let message = message
+            .map_err(|_| Rejection::TimedOut)??
+            .ok_or(Rejection::Closed)?;
+        self.send(Up::Alive(Heartbeat { now: now_ms() })).await?;
+        message.message.ok_or(Rejection::Closed)
     }
 
-    /// Waits for a message of one kind.
-    pub(super) async fn until<T>(&mut self, mut wanted: impl FnMut(Down) -> Option<T>) -> Result<T, Refusal> {
+    /// Waits for the first message for which `wanted` returns a value.
+    pub(super) async fn wait_for<T>(
+        &mut self,
+        mut wanted: impl FnMut(Down) -> Option<T>,
+    ) -> Result<T, Rejection> {
         let found = async {
             loop {
                 if let Some(found) = wanted(self.next().await?) {
@@ -76,76 +85,79 @@ impl Session {
                 }
             }
         };
-        timeout(WAIT, found).await.unwrap_or(Err(Refusal::Silence))
+        timeout(STEP_TIMEOUT, found)
+            .await
+            .unwrap_or(Err(Rejection::TimedOut))
     }
 
-    /// Asks for a certificate for this key, of a task or of its program; it may be empty. With it come the issuers that count.
+    /// Requests a certificate for `key`, for a task or for its application. Returns the certificate, which
+    /// may be empty, and the trusted issuers.
     pub(super) async fn certify(
         &mut self,
         task_id: Vec<u8>,
         program: bool,
         key: &Key,
-    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), Refusal> {
+    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), Rejection> {
         let task = TaskKey {
             task_id,
             public_key: key.public(),
             program,
         };
-        let asked = CertifyTasksRequest { tasks: vec![task] };
-        let mut answer = self.client.certify_tasks(asked).await?.into_inner();
-        let certificate = answer.certificates.pop().ok_or(Refusal::Silence)?;
-        Ok((certificate, answer.issuers))
+        let request = CertifyTasksRequest { tasks: vec![task] };
+        let mut response = self.client.certify_tasks(request).await?.into_inner();
+        let certificate = response.certificates.pop().ok_or(Rejection::TimedOut)?;
+        Ok((certificate, response.issuers))
     }
 
-    /// Sends lines of a log that was asked for.
-    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), Refusal> {
+    /// Sends lines in response to a log request.
+    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), Rejection> {
         self.client.push_logs(futures::stream::iter([lines])).await?;
         Ok(())
     }
 }
 
-/// What a worker joins with.
-pub(super) struct Recruit {
-    pub(super) shown: Stolen,
+/// A worker that the attacker has enrolled.
+pub(super) struct RogueWorker {
+    pub(super) identity: StolenIdentity,
     pub(super) id: Vec<u8>,
     pub(super) name: String,
 }
 
-impl Recruit {
-    /// Joins with a new ticket, under this name if the cluster lets it.
+impl RogueWorker {
+    /// Joins with a new join token and requests the given node name.
     pub(super) async fn join(
-        ground: &Ground,
+        ground: &AttackFixture,
         name: &str,
-        says: NodeDescription,
-    ) -> anyhow::Result<Result<Self, Refusal>> {
-        let ticket: Ticket = ground.lab.ticket("worker", 1).await?.parse()?;
+        description: NodeDescription,
+    ) -> anyhow::Result<Result<Self, Rejection>> {
+        let join_token: JoinToken = ground.lab.join_token("worker", 1).await?.parse()?;
         let key = Key::generate()?;
-        let asked = EnrolRequest {
+        let request = EnrollRequest {
             name: name.to_owned(),
-            description: Some(says),
-            ..enrolment(ticket.secret().expose(), &key)?
+            description: Some(description),
+            ..enrollment(join_token.secret().expose(), &key)?
         };
-        Ok(enrol(ground.address(), asked).await.map(|answer| Self {
-            shown: Stolen::new(key, answer.certificate),
-            id: answer.node_id,
-            name: answer.name,
+        Ok(enroll(ground.address(), request).await.map(|response| Self {
+            identity: StolenIdentity::new(key, response.certificate),
+            id: response.node_id,
+            name: response.name,
         }))
     }
 }
 
-/// The request to join as a worker with this key.
-pub(super) fn enrolment(ticket_secret: &[u8], key: &Key) -> anyhow::Result<EnrolRequest> {
-    Ok(EnrolRequest {
-        ticket_secret: ticket_secret.to_vec(),
+/// Builds a request to join as a worker with `key`.
+pub(super) fn enrollment(join_token_secret: &[u8], key: &Key) -> anyhow::Result<EnrollRequest> {
+    Ok(EnrollRequest {
+        join_token_secret: join_token_secret.to_vec(),
         csr: key.csr()?,
         request_id: new_id()?,
         role: Role::Worker.into(),
-        ..EnrolRequest::default()
+        ..EnrollRequest::default()
     })
 }
 
-/// Asks for a certificate, without one.
-pub(super) async fn enrol(address: &str, asked: EnrolRequest) -> Result<EnrolResponse, Refusal> {
-    let mut client = EnrolmentClient::new(connect(address, None).await?);
-    Ok(client.enrol(asked).await?.into_inner())
+/// Sends an enrollment request without a client certificate.
+pub(super) async fn enroll(address: &str, request: EnrollRequest) -> Result<EnrollResponse, Rejection> {
+    let mut client = EnrollmentClient::new(connect(address, None).await?);
+    Ok(client.enroll(request).await?.into_inner())
 }

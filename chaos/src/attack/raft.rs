@@ -1,43 +1,43 @@
-//! Raft as the attacker speaks it: the messages of the wire format with any content, past the cluster's own transport.
+//! The attacker's Raft client. It sends arbitrary wire messages and bypasses the cluster's own transport.
 
 use anyhow::Context as _;
 use bulkhead_identity::store::KeyFile;
 use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::wire::{
-    AppendEntries, Ballot, EntryId, LeaderVote, MemberStatus, RaftMessage, StoreMark,
+    AppendEntries, EntryId, LeaderVote, MemberStatus, RaftMessage, VoteMessage, Watermark,
 };
 use prost::Message;
 use tonic::transport::Channel;
 
-use super::client::{Stolen, connect};
-use super::refusal::Refusal;
+use super::client::{StolenIdentity, connect};
+use super::refusal::Rejection;
 
-/// Somebody who claims to be a member of the cluster.
+/// An attacker that claims to be a Raft member.
 #[derive(Clone, Debug)]
-pub(super) struct Speaker {
-    pub(super) shown: Stolen,
+pub(super) struct RogueMember {
+    pub(super) identity: StolenIdentity,
     pub(super) cluster: Vec<u8>,
     pub(super) epoch: u64,
-    /// The member that it says it is.
+    /// The member ID that the attacker claims.
     pub(super) member: u64,
 }
 
-impl Speaker {
-    /// Speaks as the manager whose key file this is.
-    pub(super) fn of(file: &KeyFile) -> anyhow::Result<Self> {
+impl RogueMember {
+    /// Impersonates the manager that owns the key file.
+    pub(super) fn from_key_file(file: &KeyFile) -> anyhow::Result<Self> {
         let part = file
             .manager
             .as_ref()
             .context("this is not a manager's key file")?;
         Ok(Self {
-            shown: Stolen::of(&file.credentials),
+            identity: StolenIdentity::of(&file.credentials),
             cluster: file.subject().cluster.to_wire(),
             epoch: part.epoch,
             member: part.member.0,
         })
     }
 
-    /// Its vote for itself; a committed one says that it leads.
+    /// Returns a vote for this member. A committed vote claims leadership.
     pub(super) fn own_vote(&self, term: u64, committed: bool) -> Option<LeaderVote> {
         Some(LeaderVote {
             term,
@@ -46,42 +46,51 @@ impl Speaker {
         })
     }
 
-    /// Asks for a vote in a term, with a log that ends at this index of that term.
-    pub(super) async fn vote(&self, to: &MemberStatus, term: u64, index: u64) -> Result<Ballot, Refusal> {
-        let asked = Ballot {
+    /// Requests a vote in `term`, claiming a log that ends at `index` in that term.
+    pub(super) async fn vote(
+        &self,
+        to: &MemberStatus,
+        term: u64,
+        index: u64,
+    ) -> Result<VoteMessage, Rejection> {
+        let request = VoteMessage {
             vote: self.own_vote(term, false),
             last: Some(EntryId { term, index }),
-            yes: true, // as if the leader had asked for the election: it counts although there is one
-            ..Ballot::default()
+            granted: true, // claims a leadership transfer, so the request counts even though there is a leader
+            ..VoteMessage::default()
         };
-        let message = self.message(to, &asked, Vec::new());
-        Ok(ballot(self.client(to).await?.vote(message).await?))
+        let message = self.message(to, &request, Vec::new());
+        Ok(decode_vote(self.client(to).await?.vote(message).await?))
     }
 
-    /// Asks for a pre-vote that nobody grants, and that everybody answers with its term. With it go the marks that the speaker
-    /// claims to remember of the members' stores.
-    pub(super) async fn probe(&self, to: &MemberStatus, marks: &[StoreMark]) -> Result<Ballot, Refusal> {
-        let asked = Ballot {
+    /// Requests a pre-vote that no member grants, but that each answers with its term. `marks` are the
+    /// watermarks that the attacker claims to have seen from the members.
+    pub(super) async fn probe(
+        &self,
+        to: &MemberStatus,
+        marks: &[Watermark],
+    ) -> Result<VoteMessage, Rejection> {
+        let request = VoteMessage {
             vote: self.own_vote(1, false),
-            ..Ballot::default()
+            ..VoteMessage::default()
         };
-        let message = self.message(to, &asked, marks.to_vec());
-        Ok(ballot(self.client(to).await?.pre_vote(message).await?))
+        let message = self.message(to, &request, marks.to_vec());
+        Ok(decode_vote(self.client(to).await?.pre_vote(message).await?))
     }
 
-    /// Sends entries as a leader does, and waits until they were taken or refused.
-    pub(super) async fn append(&self, to: &MemberStatus, append: &AppendEntries) -> Result<(), Refusal> {
+    /// Sends entries as a leader would, and waits until they are accepted or rejected.
+    pub(super) async fn append(&self, to: &MemberStatus, append: &AppendEntries) -> Result<(), Rejection> {
         let requests = futures::stream::iter([self.message(to, append, Vec::new())]);
-        let mut answers = self.client(to).await?.append(requests).await?.into_inner();
-        while answers.message().await?.is_some() {}
+        let mut responses = self.client(to).await?.append(requests).await?.into_inner();
+        while responses.message().await?.is_some() {}
         Ok(())
     }
 
-    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, Refusal> {
-        Ok(RaftClient::new(connect(&to.address, Some(&self.shown)).await?))
+    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, Rejection> {
+        Ok(RaftClient::new(connect(&to.address, Some(&self.identity)).await?))
     }
 
-    fn message(&self, to: &MemberStatus, payload: &impl Message, known: Vec<StoreMark>) -> RaftMessage {
+    fn message(&self, to: &MemberStatus, payload: &impl Message, known: Vec<Watermark>) -> RaftMessage {
         RaftMessage {
             payload: payload.encode_to_vec().into(),
             cluster_id: self.cluster.clone(),
@@ -94,7 +103,7 @@ impl Speaker {
     }
 }
 
-/// Whoever answers at all has listened, whatever the answer holds.
-fn ballot(answer: tonic::Response<RaftMessage>) -> Ballot {
-    Ballot::decode(answer.into_inner().payload).unwrap_or_default()
+/// Decodes a vote response. Any response, even a malformed one, shows that the request was processed.
+fn decode_vote(response: tonic::Response<RaftMessage>) -> VoteMessage {
+    VoteMessage::decode(response.into_inner().payload).unwrap_or_default()
 }

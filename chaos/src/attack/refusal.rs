@@ -1,4 +1,4 @@
-//! The ways in which the cluster refuses an attack.
+//! The ways in which the cluster can block an attack.
 
 use std::fmt;
 use std::io;
@@ -7,31 +7,31 @@ use bulkhead_proto::{CODE_KEY, Code};
 use rustls::AlertDescription;
 use tonic::Status;
 
-/// What an attack was refused by. Each row of the table names the one that is meant: one that is refused by anything else
-/// may have failed by accident.
+/// How an attack was blocked. The catalog names the expected rejection for each attack, because any other
+/// failure may be accidental.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// The handshake ended with this alert: the certificate is not believed.
+pub(crate) enum Rejection {
+    /// The TLS handshake failed with this alert: the certificate is not trusted.
     Alert(AlertDescription),
-    /// The call was answered with a status that has this stable code.
+    /// The RPC failed with this stable error code.
     Code(Code),
-    /// The call was answered with a status without such a code, as consensus does.
+    /// The RPC failed with a gRPC status that has no stable error code, as Raft RPCs do.
     Status(tonic::Code),
-    /// The connection was closed without a word.
+    /// The connection was closed without a response.
     Closed,
-    /// Nothing answered in time.
-    Silence,
-    /// It was taken, at a bounded rate.
-    Slowed,
-    /// Whoever did it may; the audit log says who did.
-    Recorded,
-    /// It was answered as if nothing were wrong, and had no effect.
+    /// No response arrived in time.
+    TimedOut,
+    /// The requests were accepted but rate-limited.
+    RateLimited,
+    /// The action is permitted, and the audit log names the actor.
+    Audited,
+    /// The request appeared to succeed but had no effect.
     Ignored,
 }
 
-impl Refusal {
-    /// What a connection ended with.
-    pub(super) fn of_connection(error: &io::Error) -> Self {
+impl Rejection {
+    /// Classifies a connection error.
+    pub(super) fn from_io_error(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
         match inner {
             Some(rustls::Error::AlertReceived(alert)) => Self::Alert(*alert),
@@ -40,31 +40,31 @@ impl Refusal {
     }
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for Rejection {
     fn from(status: Status) -> Self {
         let code = status.metadata().get(CODE_KEY);
         match code.and_then(|code| Code::parse(code.to_str().ok()?)) {
             Some(code) => Self::Code(code),
-            // Made on this side, where the connection went away under the call.
+            // The client created this status because the connection broke during the RPC.
             None if std::error::Error::source(&status).is_some() => Self::Closed,
             None => Self::Status(status.code()),
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Alert(alert) => write!(f, "TLS alert {alert:?}"),
             Self::Code(code) => write!(f, "{}, {}", code.as_str(), code.title()),
             Self::Status(code) => write!(f, "gRPC status {code:?}"),
             Self::Closed => f.write_str("the connection was closed"),
-            Self::Silence => f.write_str("nobody answered"),
-            Self::Slowed => f.write_str("it was slowed down"),
-            Self::Recorded => f.write_str("the audit log tells of it"),
-            Self::Ignored => f.write_str("it had no effect"),
+            Self::TimedOut => f.write_str("no response"),
+            Self::RateLimited => f.write_str("rate-limited"),
+            Self::Audited => f.write_str("recorded in the audit log"),
+            Self::Ignored => f.write_str("no effect"),
         }
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for Rejection {}

@@ -1,263 +1,264 @@
-//! The table of attacks: what each does, what the attacker has, and which refusal is expected.
+//! The attack catalog: what each attack does, what the attacker has, and the expected rejection.
 
 use bulkhead_proto::Code;
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 
-use super::Played;
-use super::consensus::{self, forged, listed, old_copy};
-use super::ground::Ground;
-use super::refusal::Refusal::{self, Code as Coded, Status};
+use super::AttackResult;
+use super::consensus::{self, current_manager, forged, old_copy};
+use super::ground::AttackFixture;
+use super::refusal::Rejection::{self, Code as Coded, Status};
 use super::{door, host, impostor, operators, past, workers};
 
-/// One attack. They are played in the order of the table: what one leaves behind, the next one finds.
+/// One attack. Attacks run in catalog order on a shared cluster, so each sees the state that the previous one
+/// left.
 #[derive(Debug)]
-pub(crate) struct Row {
-    /// By which it is chosen.
+pub(crate) struct AttackCase {
+    /// The name that `--only` selects.
     pub(crate) name: &'static str,
-    /// What is done.
+    /// A description of the attack.
     pub(crate) attack: &'static str,
-    /// What the attacker has.
-    pub(crate) has: &'static str,
-    /// What has to refuse it. Anything else that does may be an accident.
-    pub(crate) meant: Refusal,
-    /// Whether it takes many seconds, even if all is well.
+    /// The attacker's capabilities.
+    pub(crate) capabilities: &'static str,
+    /// The expected rejection. Any other rejection may be accidental.
+    pub(crate) expected: Rejection,
+    /// Whether the attack takes many seconds even when it is blocked.
     pub(crate) slow: bool,
-    pub(super) play: fn(&mut Ground) -> LocalBoxFuture<'_, Played>,
+    pub(super) run: fn(&mut AttackFixture) -> LocalBoxFuture<'_, AttackResult>,
 }
 
-const LEADS: &str = "asks for votes, leads, commits a ticket for an operator";
-const LAST_TERM: &str = "votes in the last term that there is, so that no election can follow";
-const MARKS: &str = "invents what the members' stores had held, so that each believes it was put back";
-const FORGED: &str = "the key of a root that was rotated away";
-const TICKET: &str = "a worker's ticket";
-const NOTHING: &str = "nothing but the network";
-const LISTED: &str = "the key of a manager that the cluster lists";
+const LEADS: &str = "requests votes, becomes leader and commits an operator join token";
+const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
+const MARKS: &str = "forges log watermarks so that each member believes it was restored from a copy";
+const FORGED: &str = "the key of a retired root";
+const JOIN_TOKEN: &str = "a worker join token";
+const NOTHING: &str = "network access only";
+const LISTED: &str = "the key of a current manager";
 
-/// The table.
-pub(crate) const ROWS: &[Row] = &[
-    Row {
+/// All attacks, in the order in which they run.
+pub(crate) const ATTACKS: &[AttackCase] = &[
+    AttackCase {
         name: "former-manager-leads",
         attack: LEADS,
-        has: "every key of a manager that is a standby now",
-        meant: Coded(Code::UnknownCaller),
+        capabilities: "every key of a demoted manager",
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::former_manager_leads(ground).boxed_local(),
+        run: |ground| consensus::former_manager_leads(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "old-copy-leads",
         attack: LEADS,
-        has: "a manager's key file of before a rotation of the root",
-        meant: Coded(Code::UnknownCaller),
+        capabilities: "a manager's key file from before a root rotation",
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::leads(ground, old_copy).boxed_local(),
+        run: |ground| consensus::seize_leadership(ground, old_copy).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "forged-manager-leads",
         attack: LEADS,
-        has: FORGED,
-        meant: Coded(Code::UnknownCaller),
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::leads(ground, forged).boxed_local(),
+        run: |ground| consensus::seize_leadership(ground, forged).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "last-term",
         attack: LAST_TERM,
-        has: FORGED,
-        meant: Coded(Code::UnknownCaller),
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::last_term(ground, forged).boxed_local(),
+        run: |ground| consensus::last_term(ground, forged).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "last-term-of-a-member",
         attack: LAST_TERM,
-        has: LISTED,
-        meant: Status(tonic::Code::OutOfRange),
+        capabilities: LISTED,
+        expected: Status(tonic::Code::OutOfRange),
         slow: false,
-        play: |ground| consensus::last_term(ground, listed).boxed_local(),
+        run: |ground| consensus::last_term(ground, current_manager).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "invented-marks",
         attack: MARKS,
-        has: FORGED,
-        meant: Coded(Code::UnknownCaller),
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::invented_marks(ground, forged).boxed_local(),
+        run: |ground| consensus::forged_watermarks(ground, forged).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "invented-marks-of-a-member",
         attack: MARKS,
-        has: LISTED,
-        meant: Refusal::Ignored,
+        capabilities: LISTED,
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| consensus::invented_marks(ground, listed).boxed_local(),
+        run: |ground| consensus::forged_watermarks(ground, current_manager).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "former-manager-employs",
-        attack: "waits for a worker that was off meanwhile, and gives it orders",
-        has: "a host that was a manager, with its key of that time",
-        meant: Refusal::Ignored,
+        attack: "waits for a worker that was offline during the demotion and sends it assignments",
+        capabilities: "a demoted manager's host and its old key",
+        expected: Rejection::Ignored,
         slow: true,
-        play: |ground| impostor::former_manager_employs(ground).boxed_local(),
+        run: |ground| impostor::former_manager_captures_worker(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "copied-worker",
-        attack: "opens a session beside the worker's own, and waits for its secrets",
-        has: "a copy of a worker's key file",
-        meant: Coded(Code::Conflict),
+        attack: "opens a second session as the worker and waits for its secrets",
+        capabilities: "a copy of a worker's key file",
+        expected: Coded(Code::Conflict),
         slow: false,
-        play: |ground| workers::copied_key_gets_secrets(ground).boxed_local(),
+        run: |ground| workers::copied_key_gets_secrets(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "name-is-an-id",
-        attack: "joins under the id of another node, and waits for orders that are for that one",
-        has: TICKET,
-        meant: Refusal::Ignored,
+        attack: "joins with another node's ID as its name to intercept commands for that node",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| workers::name_is_an_id(ground).boxed_local(),
+        run: |ground| workers::name_is_an_id(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "foreign-log",
-        attack: "sends lines of a log as those of another worker's task",
-        has: TICKET,
-        meant: Coded(Code::Denied),
+        attack: "sends log lines on behalf of another worker's task",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::Denied),
         slow: false,
-        play: |ground| workers::foreign_log_lines(ground).boxed_local(),
+        run: |ground| workers::foreign_log_lines(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "foreign-task",
-        attack: "asks for the certificate of another worker's task, to call what that one may call",
-        has: TICKET,
-        meant: Refusal::Ignored,
+        attack: "requests the certificate of another worker's task to reach that task's upstreams",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| workers::foreign_task(ground).boxed_local(),
+        run: |ground| workers::foreign_task(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "task-is-a-node",
-        attack: "opens a worker's session",
-        has: "the key of a task",
-        meant: Refusal::Alert(rustls::AlertDescription::CertificateUnknown),
+        attack: "opens a worker session",
+        capabilities: "the key of a task",
+        expected: Rejection::Alert(rustls::AlertDescription::CertificateUnknown),
         slow: false,
-        play: |ground| workers::task_is_a_node(ground).boxed_local(),
+        run: |ground| workers::task_is_a_node(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "entrance-to-all-ports",
-        attack: "passes a call from outside on to a port of another worker's task that nobody published",
-        has: TICKET,
-        meant: Refusal::Status(tonic::Code::PermissionDenied),
+        attack: "forwards an ingress connection to an unpublished port of another worker's task",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Status(tonic::Code::PermissionDenied),
         slow: false,
-        play: |ground| workers::entrance_to_all_ports(ground).boxed_local(),
+        run: |ground| workers::ingress_to_unpublished_port(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "uninvited-task",
-        attack: "calls another worker's task, whose service names others as its callers",
-        has: "the key of a task",
-        meant: Refusal::Status(tonic::Code::PermissionDenied),
+        attack: "connects to another worker's task whose service does not allow it",
+        capabilities: "the key of a task",
+        expected: Rejection::Status(tonic::Code::PermissionDenied),
         slow: false,
-        play: |ground| workers::uninvited_task(ground).boxed_local(),
+        run: |ground| workers::unauthorized_task(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "program-calls",
-        attack: "calls another worker's task as the service whose program lost it",
-        has: "the key that a program was given by the Workload API",
-        meant: Refusal::Closed,
+        attack: "connects to another worker's task as the service that leaked the key",
+        capabilities: "a key issued by the Workload API",
+        expected: Rejection::Closed,
         slow: false,
-        play: |ground| workers::program_calls(ground).boxed_local(),
+        run: |ground| workers::workload_key_in_mesh(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "flood-of-reports",
-        attack: "reports on a task as fast as it can, for every manager to write down",
-        has: TICKET,
-        meant: Refusal::Slowed,
+        attack: "floods the managers with task status reports",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::RateLimited,
         slow: true,
-        play: |ground| workers::flood_of_reports(ground).boxed_local(),
+        run: |ground| workers::flood_of_reports(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "wrong-clock",
-        attack: "speaks Raft after the leader's clock was 130 days ahead, while a node was removed",
-        has: "the last key of a manager that is a standby now",
-        meant: Coded(Code::UnknownCaller),
+        attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
+        capabilities: "the last key of a demoted manager",
+        expected: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| past::wrong_clock(ground).boxed_local(),
+        run: |ground| past::wrong_clock(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "idle-connections",
-        attack: "opens more connections than a manager has descriptors, and says nothing",
-        has: NOTHING,
-        meant: Refusal::Closed,
+        attack: "opens more idle connections than a manager has file descriptors",
+        capabilities: NOTHING,
+        expected: Rejection::Closed,
         slow: true,
-        play: |ground| door::idle_connections(ground).boxed_local(),
+        run: |ground| door::idle_connections(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "long-path",
-        attack: "calls methods that there are not, by names of 15,000 characters",
-        has: NOTHING,
-        meant: Coded(Code::Unsupported),
+        attack: "calls unknown methods with 15,000-character names",
+        capabilities: NOTHING,
+        expected: Coded(Code::Unsupported),
         slow: false,
-        play: |ground| door::long_path(ground).boxed_local(),
+        run: |ground| door::long_path(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "second-message",
-        attack: "sends a second message where a method takes one",
-        has: NOTHING,
-        meant: Coded(Code::Invalid),
+        attack: "sends a second message to a unary method",
+        capabilities: NOTHING,
+        expected: Coded(Code::Invalid),
         slow: false,
-        play: |ground| door::second_message(ground).boxed_local(),
+        run: |ground| door::second_message(ground).boxed_local(),
     },
-    Row {
-        name: "wrong-tickets",
-        attack: "guesses tickets from an address that others share, so that those cannot join",
-        has: NOTHING,
-        meant: Coded(Code::TicketRefused),
+    AttackCase {
+        name: "wrong-tokens",
+        attack: "guesses join tokens from a shared address to lock out other nodes",
+        capabilities: NOTHING,
+        expected: Coded(Code::JoinTokenRefused),
         slow: false,
-        play: |ground| door::wrong_tickets(ground).boxed_local(),
+        run: |ground| door::wrong_join_tokens(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "text-turns-around",
-        attack: "says of itself what turns the text on an operator's terminal around",
-        has: TICKET,
-        meant: Refusal::Ignored,
+        attack: "puts a bidirectional override in its description to spoof terminal output",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| operators::text_turns_around(ground).boxed_local(),
+        run: |ground| operators::bidi_override(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "key-file-is-gone",
-        attack: "takes away the file of a manager's unlock key",
-        has: "the folder of that file",
-        meant: Refusal::Ignored,
+        attack: "removes a manager's unlock key file",
+        capabilities: "access to the key file's directory",
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| operators::key_file_is_gone(ground).boxed_local(),
+        run: |ground| operators::missing_key_file(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "secret-of-another",
-        attack: "has a service use somebody's secret, and asks the service for it",
-        has: "an operator's certificate",
-        meant: Refusal::Recorded,
+        attack: "attaches another user's secret to a service and reads it from there",
+        capabilities: "an operator's certificate",
+        expected: Rejection::Audited,
         slow: false,
-        play: |ground| operators::secret_of_another(ground).boxed_local(),
+        run: |ground| operators::foreign_secret(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "socket-is-a-link",
-        attack: "puts a link to a manager's socket in the place of the worker's, for root to have that one leave",
-        has: "a worker's user",
-        meant: Coded(Code::WrongPeer),
+        attack: "replaces the worker's socket with a symlink to a manager's, so that root makes the manager leave",
+        capabilities: "the worker's user account",
+        expected: Coded(Code::WrongPeer),
         slow: false,
-        play: |ground| host::socket_is_a_link(ground).boxed_local(),
+        run: |ground| host::socket_is_a_link(ground).boxed_local(),
     },
-    Row {
-        name: "open-folder",
-        attack: "plants a link in the worker's folder while that is open, at its first start",
-        has: "a user of that host",
-        meant: Refusal::Ignored,
+    AttackCase {
+        name: "open-directory",
+        attack: "plants a symlink in the worker's data directory while it is writable, at first start",
+        capabilities: "a user account on the host",
+        expected: Rejection::Ignored,
         slow: false,
-        play: |ground| host::open_folder(ground).boxed_local(),
+        run: |ground| host::world_writable_directory(ground).boxed_local(),
     },
-    Row {
+    AttackCase {
         name: "stays-manager",
-        attack: "does nothing for its demotion, and stays a manager",
-        has: "a manager's host",
-        meant: Refusal::Ignored,
+        attack: "ignores its demotion to remain a manager",
+        capabilities: "a manager's host",
+        expected: Rejection::Ignored,
         slow: true,
-        play: |ground| past::stays_manager(ground).boxed_local(),
+        run: |ground| past::resists_demotion(ground).boxed_local(),
     },
 ];

@@ -1,36 +1,37 @@
 //! Searches for an order of all operations that agrees with their start and end times and with their results.
 //!
-//! Just-in-time linearization (Gavin Lowe, "Testing for linearizability", 2017): events are taken in the order of time, and
-//! an operation is placed as late as its answer allows, with whatever has to come before it. What is kept are the
-//! configurations that are possible so far: a value, and which of the operations under way were placed already. Its
-//! effort grows with how many operations are under way at once, not with the length of the history.
+//! Uses just-in-time linearization (Gavin Lowe, "Testing for linearizability", 2017). Events are processed in
+//! time order, and each operation is linearized as late as its response allows, along with whatever must
+//! precede it. The search keeps the configurations that are still possible: a value, and the pending
+//! operations that are already linearized. The cost grows with the number of concurrent operations, not with
+//! the length of the history.
 
 use std::collections::HashSet;
 
-use super::{Operation, Told, step};
+use super::{Operation, OperationOutcome, step};
 
-/// What the search found.
+/// The result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is such an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none: nothing explains the answer of the operation with this number.
-    Broken(usize),
-    /// The budget was used up before either was clear.
+    /// No valid order explains the response of the operation with this index.
+    NotLinearizable(usize),
+    /// The search exhausted its budget.
     Unknown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Configuration {
     value: Option<u64>,
-    /// Of the operations under way, those that were placed; in order of their numbers.
+    /// The pending operations that are already linearized, sorted by index.
     placed: Vec<usize>,
 }
 
 impl Configuration {
     fn with(&self, number: usize, value: Option<u64>) -> Self {
         let mut placed = self.placed.clone();
-        let at = placed.partition_point(|it| *it < number);
+        let at = placed.partition_point(|other| *other < number);
         placed.insert(at, number);
         Self { value, placed }
     }
@@ -38,18 +39,18 @@ impl Configuration {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    // Calls first: who is called when another returns may have been before it.
+    // Calls sort first: an operation invoked at the instant another returns may precede it.
     Call(usize),
     Return(usize),
 }
 
-/// Looks for an order of the operations of one object, which was not there before the first. `budget` is how many
-/// configurations are looked at.
+/// Searches for a valid order of the operations on one object, which is initially absent. Visits at most
+/// `budget` configurations.
 pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     let mut events: Vec<(u64, Event)> = Vec::with_capacity(2 * operations.len());
     for (number, operation) in operations.iter().enumerate() {
         events.push((operation.called, Event::Call(number)));
-        if operation.told != Told::Unknown {
+        if operation.outcome != OperationOutcome::Unknown {
             events.push((operation.returned, Event::Return(number)));
         }
     }
@@ -58,30 +59,32 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
         value: None,
         placed: Vec::new(),
     }]);
-    let mut under_way: Vec<usize> = Vec::new();
+    let mut pending: Vec<usize> = Vec::new();
     let mut left = budget;
     for (_, event) in events {
         match event {
-            Event::Call(number) => under_way.push(number),
+            Event::Call(number) => pending.push(number),
             Event::Return(number) => {
-                let Some(next) = place(operations, &under_way, number, possible, &mut left) else {
+                let Some(next) = linearize_operation(operations, &pending, number, possible, &mut left)
+                else {
                     return Verdict::Unknown;
                 };
                 if next.is_empty() {
-                    return Verdict::Broken(number);
+                    return Verdict::NotLinearizable(number);
                 }
                 possible = next;
-                under_way.retain(|it| *it != number);
+                pending.retain(|other| *other != number);
             }
         }
     }
     Verdict::Linearizable
 }
 
-/// The configurations in which this operation was placed before its answer; without it, since it is not under way any more.
-fn place(
+/// Returns the configurations in which operation `number` is linearized before its response, with that
+/// operation removed from the pending set. Returns `None` if the budget runs out.
+fn linearize_operation(
     operations: &[Operation],
-    under_way: &[usize],
+    pending: &[usize],
     number: usize,
     possible: HashSet<Configuration>,
     left: &mut usize,
@@ -96,7 +99,7 @@ fn place(
             next.insert(configuration);
             continue;
         }
-        for other in under_way {
+        for other in pending {
             if configuration.placed.binary_search(other).is_ok() {
                 continue;
             }

@@ -1,7 +1,7 @@
-//! Checks that a history is linearizable: that one register, doing one operation after the other, could have produced it.
+//! Checks that a history is linearizable, that is, that a sequential register could have produced it.
 //!
-//! There are two independent checkers. [`linearize`] searches for an order by the times alone, and trusts nothing that the store
-//! says. [`order`] trusts the log indexes, and is fast however long the history is.
+//! There are two independent checkers. [`linearize`] searches for an order using only timestamps, and does
+//! not trust the store. [`order`] trusts the log indexes, and is fast for histories of any length.
 
 pub mod linearize;
 pub mod order;
@@ -12,154 +12,166 @@ use std::collections::BTreeMap;
 
 use crate::rules::{Rule, Violation};
 
-/// What a client wanted of one object. Values are unique: no two writes of a history write the same.
+/// An operation on one object. No two writes in a history write the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Makes the object have a value, if it has exactly this one, or is not there.
+    /// A compare-and-swap.
     Swap {
-        /// What it must have; nothing: it must not be there.
+        /// The expected value, or `None` if the object must be absent.
         from: Option<u64>,
-        /// What it has then.
+        /// The new value.
         to: u64,
     },
-    /// Looks at the value.
+    /// A read.
     Read {
-        /// What was seen; nothing: it was not there.
+        /// The observed value, or `None` if the object was absent.
         value: Option<u64>,
     },
 }
 
-/// What came of it.
+/// The outcome of an operation, as the client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// It was done.
+pub enum OperationOutcome {
+    /// The operation was applied.
     Done,
-    /// It was looked at and did not apply: the object had another value.
+    /// The comparison failed: the object had a different value.
     Stale,
-    /// Nobody knows: it was done once, or never, at any time from the call on.
+    /// The operation was applied at most once, at any time after its invocation.
     Unknown,
 }
 
 /// One operation of one client on one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// When it was asked for.
+    /// The invocation time.
     pub called: u64,
-    /// When its answer came. Of no meaning where the outcome is unknown.
+    /// The response time. Meaningless if the outcome is unknown.
     pub returned: u64,
-    /// What it was.
+    /// The requested action.
     pub action: Action,
-    /// What came of it.
-    pub told: Told,
-    /// The index of the log that the answer is about, where there is one: of a write its entry, of a read what it saw.
+    /// The outcome that the client saw.
+    pub outcome: OperationOutcome,
+    /// The log index in the response, if any: the entry of a write, or the state that a read saw.
     pub index: Option<u64>,
 }
 
-/// Configurations that the search for an order looks at: so many, and so many more for each operation of the object.
+/// The search visits at most this many configurations, plus [`BUDGET_PER_OPERATION`] for each operation on
+/// the object.
 const BUDGET: usize = 200_000;
-const BUDGET_EACH: usize = 100;
+const BUDGET_PER_OPERATION: usize = 100;
 
-/// What clients did with objects that they contend for, each by its number. It is written down when it is sent: whatever becomes of
-/// the client then, others may see what it did.
+/// The histories of contended objects, by object number. An operation is recorded when it is sent, because
+/// other clients may see its effect even if its own client stops.
 #[derive(Debug, Default)]
 pub(crate) struct Histories(BTreeMap<usize, Vec<Option<Operation>>>);
 
-/// What both checkers say of all objects.
+/// The combined result of both checkers for all objects.
 #[derive(Debug, Default)]
-pub(crate) struct Judged {
-    /// Operations of which the search found an order.
+pub(crate) struct CheckSummary {
+    /// The number of operations for which the search found a valid order.
     pub(crate) checked: u64,
-    /// Objects of which it did not become clear within the budget.
-    pub(crate) unclear: u64,
-    /// What does not fit.
-    pub(crate) broken: Vec<Violation>,
+    /// The number of objects for which the search exhausted its budget.
+    pub(crate) inconclusive: u64,
+    pub(crate) violations: Vec<Violation>,
 }
 
 impl Histories {
-    /// A client asks for something now. Until its answer comes the outcome is unknown. Gives the number of the operation.
-    pub(crate) fn called(&mut self, object: usize, called: u64, action: Action) -> usize {
+    /// Records an invocation, with an unknown outcome until the response arrives. Returns the operation's
+    /// index.
+    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: Action) -> usize {
         let history = self.0.entry(object).or_default();
         history.push(Some(Operation {
             called,
             returned: called,
             action,
-            told: Told::Unknown,
+            outcome: OperationOutcome::Unknown,
             index: None,
         }));
         history.len() - 1
     }
 
-    /// The answer came: what the client was told, and of which index of the log. Nothing: it was surely not done.
-    pub(crate) fn returned(
+    /// Records a response: its outcome and log index, or `None` if the operation was definitely not applied.
+    pub(crate) fn record_response(
         &mut self,
         object: usize,
         number: usize,
         returned: u64,
-        answer: Option<(Told, Option<u64>)>,
+        response: Option<(OperationOutcome, Option<u64>)>,
     ) {
         let history = self.0.entry(object).or_default();
         let Some(operation) = history.get_mut(number) else {
             return;
         };
-        *operation = operation.zip(answer).map(|(sent, (told, index))| Operation {
+        *operation = operation.zip(response).map(|(sent, (outcome, index))| Operation {
             returned,
-            told,
+            outcome: outcome,
             index,
             ..sent
         });
     }
 
-    /// A client saw this value, in a state of this index, between two times.
-    pub(crate) fn looked(
+    /// Records a completed read that saw `value` at log index `index`.
+    pub(crate) fn record_read(
         &mut self,
         object: usize,
         (called, returned): (u64, u64),
         value: Option<u64>,
         index: u64,
     ) {
-        let number = self.called(object, called, Action::Read { value });
-        self.returned(object, number, returned, Some((Told::Done, Some(index))));
+        let number = self.record_call(object, called, Action::Read { value });
+        self.record_response(
+            object,
+            number,
+            returned,
+            Some((OperationOutcome::Done, Some(index))),
+        );
     }
 
-    /// Whether each object behaved like one register, by both checkers.
-    pub(crate) fn judge(&self) -> Judged {
-        let mut judged = Judged::default();
+    /// Runs both checkers on the history of each object.
+    pub(crate) fn check(&self) -> CheckSummary {
+        let mut summary = CheckSummary::default();
         for (object, history) in &self.0 {
             let operations: Vec<Operation> = history.iter().copied().flatten().collect();
             let mut broke = |rule, at: usize, why: &str| {
-                judged.broken.push(Violation {
+                summary.violations.push(Violation {
                     rule,
                     at_us: operations[at].returned,
                     evidence: format!("object {object}: {:?} {why}", operations[at]),
                 });
             };
-            match linearize::check(&operations, BUDGET + BUDGET_EACH * operations.len()) {
-                linearize::Verdict::Linearizable => judged.checked += operations.len() as u64,
-                linearize::Verdict::Broken(at) => broke(Rule::Linearizable, at, "has no explanation"),
-                linearize::Verdict::Unknown => judged.unclear += 1,
+            match linearize::check(&operations, BUDGET + BUDGET_PER_OPERATION * operations.len()) {
+                linearize::Verdict::Linearizable => summary.checked += operations.len() as u64,
+                linearize::Verdict::NotLinearizable(at) => {
+                    broke(Rule::Linearizable, at, "cannot be linearized")
+                }
+                linearize::Verdict::Unknown => summary.inconclusive += 1,
             }
             match order::check(&operations) {
                 Ok(()) => {}
-                Err(order::Broken::Answer(at)) => broke(Rule::Linearizable, at, "is wrong by its index"),
-                Err(order::Broken::Time(later, at)) => {
+                Err(order::OrderError::WrongResponse(at)) => {
+                    broke(Rule::Linearizable, at, "contradicts its log index")
+                }
+                Err(order::OrderError::RealTimeOrder(later, at)) => {
                     let why = format!(
-                        "began after {:?} was answered, and is before it",
+                        "began after {:?} returned, but has an earlier log index",
                         operations[later]
                     );
                     broke(Rule::FreshReads, at, &why);
                 }
             }
         }
-        judged
+        summary
     }
 }
 
-/// What a value becomes by an operation; nothing where it cannot have happened then.
+/// Returns the value after `operation`, or `None` if the operation cannot happen at `value`.
 fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
-    match (operation.action, operation.told) {
-        // What was never done changes nothing; a search need not place it.
-        (Action::Swap { from, to }, Told::Done | Told::Unknown) => (from == value).then_some(Some(to)),
-        (Action::Swap { from, .. }, Told::Stale) => (from != value).then_some(value),
+    match (operation.action, operation.outcome) {
+        // An operation that was never applied changes nothing, so the search can leave it out.
+        (Action::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
+            (from == value).then_some(Some(to))
+        }
+        (Action::Swap { from, .. }, OperationOutcome::Stale) => (from != value).then_some(value),
         (Action::Read { value: seen }, _) => (seen == value).then_some(value),
     }
 }

@@ -1,33 +1,38 @@
-//! A fast check that trusts the log indexes in the answers. Sorted by index, the operations must give the
+//! A fast check that trusts the log indexes in the responses. Sorted by index, the operations must give the
 //! recorded results, and their order must agree with their start and end times.
 
 use std::collections::HashMap;
 
-use super::{Action, Operation, Told};
+use super::{Action, Operation, OperationOutcome};
 
-/// Why a history is none.
+/// The reason why a history is not linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Broken {
-    /// In the order of the indexes the operation with this number was told what cannot be.
-    Answer(usize),
-    /// The second operation began after the first had its answer, and has an index before it.
-    Time(usize, usize),
+pub enum OrderError {
+    /// In log order, the operation at this position got an impossible response.
+    WrongResponse(usize),
+    /// The second operation began after the first returned, but has an earlier log index.
+    RealTimeOrder(usize, usize),
 }
 
-/// Looks at the operations of one object, which was not there before the first. Operations without an index, as those of
-/// unknown outcome, may have been done anywhere: a value that only they write is taken for written where it is first seen.
+/// Checks the operations on one object, which is initially absent. An operation without a log index, such as
+/// one with an unknown outcome, may have been applied anywhere. It is assumed to have been applied where its
+/// value is first seen.
 ///
 /// # Errors
-/// [`Broken`].
-pub fn check(operations: &[Operation]) -> Result<(), Broken> {
+/// Returns an [`OrderError`] for the first violation.
+pub fn check(operations: &[Operation]) -> Result<(), OrderError> {
     let mut known: Vec<(u64, bool, usize)> = Vec::new();
     let mut unknown = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
-        let looks = matches!(operation.action, Action::Read { .. }) || operation.told == Told::Stale;
-        match (operation.index, operation.told, operation.action) {
-            // What looks at an index sees what was written at it.
-            (Some(index), Told::Done | Told::Stale, _) => known.push((index, looks, number)),
-            (_, Told::Unknown, Action::Swap { from, to }) | (None, Told::Done, Action::Swap { from, to }) => {
+        let is_read =
+            matches!(operation.action, Action::Read { .. }) || operation.outcome == OperationOutcome::Stale;
+        match (operation.index, operation.outcome, operation.action) {
+            // A read at an index sees the write at that index.
+            (Some(index), OperationOutcome::Done | OperationOutcome::Stale, _) => {
+                known.push((index, is_read, number))
+            }
+            (_, OperationOutcome::Unknown, Action::Swap { from, to })
+            | (None, OperationOutcome::Done, Action::Swap { from, to }) => {
                 unknown.insert(to, from);
             }
             _ => {}
@@ -36,18 +41,19 @@ pub fn check(operations: &[Operation]) -> Result<(), Broken> {
     known.sort_unstable();
     let mut value = None;
     for (_, _, number) in &known {
-        let (wanted, next) = match (operations[*number].action, operations[*number].told) {
-            (_, Told::Stale) => continue, // that it was another value then is the other checker's to say
+        let (wanted, next) = match (operations[*number].action, operations[*number].outcome) {
+            (_, OperationOutcome::Stale) => continue, // the other checker verifies that the value differed
             (Action::Read { value }, _) => (value, value),
             (Action::Swap { from, to }, _) => (from, Some(to)),
         };
-        explain(value, wanted, &mut unknown).ok_or(Broken::Answer(*number))?;
+        explain(value, wanted, &mut unknown).ok_or(OrderError::WrongResponse(*number))?;
         value = next;
     }
-    times(operations, &known)
+    check_real_time_order(operations, &known)
 }
 
-/// Uses up the writes of unknown outcome that lead from one value to the other; `None` if there are no such writes.
+/// Consumes the writes with unknown outcome that lead from `from` to `to`. Returns `None` if there is no such
+/// chain.
 fn explain(from: Option<u64>, mut to: Option<u64>, unknown: &mut HashMap<u64, Option<u64>>) -> Option<()> {
     while to != from {
         to = unknown.remove(&to?)?;
@@ -55,17 +61,20 @@ fn explain(from: Option<u64>, mut to: Option<u64>, unknown: &mut HashMap<u64, Op
     Some(())
 }
 
-/// In the order of their indexes no operation may have begun only after one with a later index had its answer.
-fn times(operations: &[Operation], known: &[(u64, bool, usize)]) -> Result<(), Broken> {
-    // From the end: the earliest answer of all that come later, and the number of its operation.
+/// Checks that no operation began after an operation with a later log index had returned.
+fn check_real_time_order(operations: &[Operation], known: &[(u64, bool, usize)]) -> Result<(), OrderError> {
+    // Iterating backward: the earliest response time among all later operations, and that operation's
+    // position.
     let mut earliest: Option<(u64, usize)> = None;
     let groups = known.chunk_by(|one, other| (one.0, one.1) == (other.0, other.1));
     for group in groups.rev() {
         let numbers = group.iter().map(|(_, _, number)| *number);
         if let Some((answer, later)) = earliest
-            && let Some(number) = numbers.clone().find(|it| answer < operations[*it].called)
+            && let Some(number) = numbers
+                .clone()
+                .find(|candidate| answer < operations[*candidate].called)
         {
-            return Err(Broken::Time(later, number));
+            return Err(OrderError::RealTimeOrder(later, number));
         }
         let answers = numbers.map(|number| (operations[number].returned, number));
         earliest = answers.chain(earliest).min();

@@ -3,7 +3,7 @@ use todc_utils::specifications::Specification;
 use todc_utils::{Action as Entry, History, WGLChecker};
 
 use super::linearize::{Verdict, check as linearize};
-use super::order::{Broken, check as order};
+use super::order::{OrderError, check as order};
 use super::*;
 
 const BUDGET: usize = 1_000_000;
@@ -13,7 +13,7 @@ fn swap(called: u64, returned: u64, from: Option<u64>, to: u64) -> Operation {
         called,
         returned,
         action: Action::Swap { from, to },
-        told: Told::Done,
+        outcome: OperationOutcome::Done,
         index: None,
     }
 }
@@ -25,11 +25,14 @@ fn read(called: u64, returned: u64, value: Option<u64>) -> Operation {
     }
 }
 
-fn told(told: Told, operation: Operation) -> Operation {
-    Operation { told, ..operation }
+fn with_outcome(told: OperationOutcome, operation: Operation) -> Operation {
+    Operation {
+        outcome: told,
+        ..operation
+    }
 }
 
-fn at(index: u64, operation: Operation) -> Operation {
+fn at_index(index: u64, operation: Operation) -> Operation {
     Operation {
         index: Some(index),
         ..operation
@@ -37,40 +40,40 @@ fn at(index: u64, operation: Operation) -> Operation {
 }
 
 #[test]
-fn what_a_client_sent_before_it_was_stopped_may_have_been_done() {
+fn unanswered_write_may_have_been_applied() {
     let mut all = Histories::default();
-    let first = all.called(0, 0, Action::Swap { from: None, to: 1 });
-    all.returned(0, first, 1, Some((Told::Done, Some(1))));
-    all.called(0, 10, Action::Swap { from: Some(1), to: 2 }); // never answered
-    all.looked(0, (13, 14), Some(2), 5);
-    assert!(all.judge().broken.is_empty());
-    all.looked(0, (15, 16), Some(3), 6);
-    assert!(!all.judge().broken.is_empty());
+    let first = all.record_call(0, 0, Action::Swap { from: None, to: 1 });
+    all.record_response(0, first, 1, Some((OperationOutcome::Done, Some(1))));
+    all.record_call(0, 10, Action::Swap { from: Some(1), to: 2 }); // never answered
+    all.record_read(0, (13, 14), Some(2), 5);
+    assert!(all.check().violations.is_empty());
+    all.record_read(0, (15, 16), Some(3), 6);
+    assert!(!all.check().violations.is_empty());
 }
 
 #[test]
-fn hand_made_histories_are_judged_as_they_should_be() {
+fn handwritten_histories_get_expected_verdicts() {
     let good = [
         vec![],
         vec![read(0, 1, None)],
         vec![swap(0, 1, None, 1), read(2, 3, Some(1))],
-        // A read that overlaps a write sees it or not; two reads may differ, in one order.
+        // A read that overlaps a write may or may not see it, but two reads must agree on the order.
         vec![swap(0, 9, None, 1), read(1, 2, None), read(3, 4, Some(1))],
-        // Of unknown outcome: done late, or never.
+        // A write with unknown outcome is applied late or never.
         vec![
-            told(Told::Unknown, swap(0, 0, None, 1)),
+            with_outcome(OperationOutcome::Unknown, swap(0, 0, None, 1)),
             read(5, 6, None),
             read(7, 8, Some(1)),
         ],
         vec![
-            told(Told::Unknown, swap(0, 0, None, 1)),
+            with_outcome(OperationOutcome::Unknown, swap(0, 0, None, 1)),
             read(5, 6, None),
             swap(7, 8, None, 2),
         ],
-        // Refused, since the other one came first.
+        // The second swap fails because the first one won.
         vec![
             swap(0, 5, None, 1),
-            told(Told::Stale, swap(1, 6, None, 2)),
+            with_outcome(OperationOutcome::Stale, swap(1, 6, None, 2)),
             read(7, 8, Some(1)),
         ],
     ];
@@ -78,16 +81,16 @@ fn hand_made_histories_are_judged_as_they_should_be() {
         assert_eq!(linearize(&history, BUDGET), Verdict::Linearizable, "{history:?}");
     }
     let bad = [
-        // A stale read; a read of what nobody wrote; a read before the write was asked for.
+        // A stale read, a read of a value that was never written, and a read before the write's invocation.
         (vec![swap(0, 1, None, 1), read(2, 3, None)], 1),
         (vec![read(0, 1, Some(7))], 0),
         (vec![read(0, 1, Some(1)), swap(2, 3, None, 1)], 0),
-        // Back in time, within one client or between two.
+        // A later read sees an older value.
         (
             vec![swap(0, 9, None, 1), read(1, 2, Some(1)), read(3, 4, None)],
             2,
         ),
-        // Two that won on one value.
+        // Two swaps succeed on the same value.
         (
             vec![
                 swap(0, 1, None, 1),
@@ -96,32 +99,35 @@ fn hand_made_histories_are_judged_as_they_should_be() {
             ],
             2,
         ),
-        // An unknown one counts once.
+        // A write with unknown outcome is applied at most once.
         (
             vec![
-                told(Told::Unknown, swap(0, 0, None, 1)),
+                with_outcome(OperationOutcome::Unknown, swap(0, 0, None, 1)),
                 swap(1, 2, Some(1), 2),
                 swap(3, 4, Some(2), 3),
                 read(5, 6, Some(1)),
             ],
             3,
         ),
-        // Refused although nothing else was there.
-        (vec![told(Told::Stale, swap(0, 1, None, 1))], 0),
+        // A swap fails although the value matched.
+        (
+            vec![with_outcome(OperationOutcome::Stale, swap(0, 1, None, 1))],
+            0,
+        ),
     ];
     for (history, number) in bad {
         assert_eq!(
             linearize(&history, BUDGET),
-            Verdict::Broken(number),
+            Verdict::NotLinearizable(number),
             "{history:?}"
         );
     }
 }
 
 #[test]
-fn a_budget_that_is_used_up_is_no_pass() {
+fn exhausted_budget_is_inconclusive() {
     let many: Vec<Operation> = (1..30)
-        .map(|n| told(Told::Unknown, swap(0, 0, Some(n - 1), n)))
+        .map(|n| with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(n - 1), n)))
         .collect();
     let history = [&[swap(0, 1, None, 0)], many.as_slice(), &[read(2, 3, Some(29))]].concat();
     assert_eq!(linearize(&history, 10), Verdict::Unknown);
@@ -129,56 +135,65 @@ fn a_budget_that_is_used_up_is_no_pass() {
 }
 
 #[test]
-fn indexes_must_make_sense_and_fit_the_times() {
-    let written = at(5, swap(0, 1, None, 1));
-    assert_eq!(order(&[written, at(5, read(2, 3, Some(1)))]), Ok(()));
-    assert_eq!(order(&[written, at(4, read(0, 3, None))]), Ok(()));
+fn log_indexes_must_match_results_and_real_time() {
+    let written = at_index(5, swap(0, 1, None, 1));
+    assert_eq!(order(&[written, at_index(5, read(2, 3, Some(1)))]), Ok(()));
+    assert_eq!(order(&[written, at_index(4, read(0, 3, None))]), Ok(()));
     assert_eq!(
-        order(&[written, at(4, read(2, 3, None))]),
-        Err(Broken::Time(0, 1))
+        order(&[written, at_index(4, read(2, 3, None))]),
+        Err(OrderError::RealTimeOrder(0, 1))
     );
-    assert_eq!(order(&[written, at(6, read(2, 3, None))]), Err(Broken::Answer(1)));
     assert_eq!(
-        order(&[written, at(9, swap(2, 3, None, 2))]),
-        Err(Broken::Answer(1))
+        order(&[written, at_index(6, read(2, 3, None))]),
+        Err(OrderError::WrongResponse(1))
     );
-    // As a write that was sent more than once: it was made, and its answer does not say at which index.
+    assert_eq!(
+        order(&[written, at_index(9, swap(2, 3, None, 2))]),
+        Err(OrderError::WrongResponse(1))
+    );
+    // A retried write: it was applied, but the response does not give its index.
     let somewhere = swap(2, 3, Some(1), 2);
-    assert_eq!(order(&[written, somewhere, at(7, read(4, 5, Some(2)))]), Ok(()));
     assert_eq!(
-        order(&[written, somewhere, at(7, read(4, 5, Some(3)))]),
-        Err(Broken::Answer(2))
+        order(&[written, somewhere, at_index(7, read(4, 5, Some(2)))]),
+        Ok(())
     );
-    let unknown = told(Told::Unknown, swap(0, 0, Some(1), 2));
-    assert_eq!(order(&[written, unknown, at(7, read(2, 3, Some(2)))]), Ok(()));
+    assert_eq!(
+        order(&[written, somewhere, at_index(7, read(4, 5, Some(3)))]),
+        Err(OrderError::WrongResponse(2))
+    );
+    let unknown = with_outcome(OperationOutcome::Unknown, swap(0, 0, Some(1), 2));
+    assert_eq!(
+        order(&[written, unknown, at_index(7, read(2, 3, Some(2)))]),
+        Ok(())
+    );
     assert_eq!(
         order(&[
             written,
             unknown,
-            at(7, read(2, 3, Some(2))),
-            at(8, read(4, 5, Some(1)))
+            at_index(7, read(2, 3, Some(2))),
+            at_index(8, read(4, 5, Some(1)))
         ]),
-        Err(Broken::Answer(3))
+        Err(OrderError::WrongResponse(3))
     );
 }
 
-/// Every order there is, one after the other: slow, and plainly right.
-fn by_all_orders(operations: &[Operation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
+/// Tries every order. Slow, but obviously correct.
+fn brute_force_check(operations: &[Operation], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
     let open: Vec<usize> = (0..operations.len())
         .filter(|number| !placed.contains(number))
         .collect();
     if open
         .iter()
-        .all(|number| operations[*number].told == Told::Unknown)
+        .all(|number| operations[*number].outcome == OperationOutcome::Unknown)
     {
         return true;
     }
     for &number in &open {
         let operation = &operations[number];
-        // Whatever had its answer before this one was asked for is before it.
+        // An operation that returned before this one's invocation must precede it.
         let too_early = open.iter().any(|&other| {
             other != number
-                && operations[other].told != Told::Unknown
+                && operations[other].outcome != OperationOutcome::Unknown
                 && operations[other].returned < operation.called
         });
         if too_early {
@@ -186,7 +201,7 @@ fn by_all_orders(operations: &[Operation], placed: &mut Vec<usize>, value: Optio
         }
         if let Some(next) = step(value, operation) {
             placed.push(number);
-            let found = by_all_orders(operations, placed, next);
+            let found = brute_force_check(operations, placed, next);
             placed.pop();
             if found {
                 return true;
@@ -196,7 +211,7 @@ fn by_all_orders(operations: &[Operation], placed: &mut Vec<usize>, value: Optio
     false
 }
 
-/// The register, as another checker takes it.
+/// The register model for the reference checker.
 struct Register;
 
 impl Specification for Register {
@@ -212,16 +227,19 @@ impl Specification for Register {
     }
 }
 
-/// What a published checker says (`todc-utils`: Wing and Gong's search as Horn and Kroening describe it). It knows no unknown
-/// outcomes: each such operation has an answer in the end, or is left out.
-fn by_another_checker(operations: &[Operation]) -> bool {
-    let unknown = operations.iter().filter(|it| it.told == Told::Unknown).count();
+/// Runs a published checker (`todc-utils`: Wing and Gong's search, as described by Horn and Kroening). It
+/// does not support unknown outcomes, so each such operation either returns at the very end or is left out.
+fn reference_check(operations: &[Operation]) -> bool {
+    let unknown = operations
+        .iter()
+        .filter(|operation| operation.outcome == OperationOutcome::Unknown)
+        .count();
     (0..1_u32 << unknown).any(|done| {
         let mut nth = 0;
         let mut entries = Vec::new();
         for (number, operation) in operations.iter().enumerate() {
             let mut returned = operation.returned;
-            if operation.told == Told::Unknown {
+            if operation.outcome == OperationOutcome::Unknown {
                 nth += 1;
                 if done >> (nth - 1) & 1 == 0 {
                     continue;
@@ -240,7 +258,7 @@ fn by_another_checker(operations: &[Operation]) -> bool {
             };
             (number, entry)
         };
-        // It takes no history without any operation.
+        // The reference checker rejects an empty history.
         entries.is_empty()
             || WGLChecker::<Register>::is_linearizable(History::from_actions(
                 entries.into_iter().map(entry).collect(),
@@ -255,11 +273,11 @@ prop_compose! {
         kind in 0..3,
         from in prop::option::of(1..4_u64),
         to in 1..4_u64,
-        outcome in prop::sample::select(vec![Told::Done, Told::Done, Told::Stale, Told::Unknown]),
+        outcome in prop::sample::select(vec![OperationOutcome::Done, OperationOutcome::Done, OperationOutcome::Stale, OperationOutcome::Unknown]),
     ) -> Operation {
         match kind {
             0 => read(called, called + takes, from),
-            _ => told(outcome, swap(called, called + takes, from, to)),
+            _ => with_outcome(outcome, swap(called, called + takes, from, to)),
         }
     }
 }
@@ -268,16 +286,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn the_search_agrees_with_trying_every_order(history in prop::collection::vec(operation(), 0..7)) {
-        let expected = by_all_orders(&history, &mut Vec::new(), None);
+    fn search_agrees_with_brute_force(history in prop::collection::vec(operation(), 0..7)) {
+        let expected = brute_force_check(&history, &mut Vec::new(), None);
         let found = linearize(&history, BUDGET);
         prop_assert_eq!(found == Verdict::Linearizable, expected, "{:?}", found);
         prop_assert_ne!(found, Verdict::Unknown);
     }
 
-    /// Longer ones than can be tried in every order: what a register did, with some answers changed and some not known.
+    /// Uses histories too long for brute force: those of a register, with some responses altered and some
+    /// unknown.
     #[test]
-    fn the_search_agrees_with_a_published_checker(
+    fn search_agrees_with_reference_checker(
         steps in prop::collection::vec((0..3_u8, 0..40_u64, 0..40_u64, 0..12_u8), 0..24),
     ) {
         let (mut value, mut unknown, mut history) = (None, 0, Vec::new());
@@ -289,7 +308,7 @@ proptest! {
                 0 => history.push(read(called, returned, seen)),
                 1 if luck < 4 && unknown < 6 => {
                     unknown += 1;
-                    history.push(told(Told::Unknown, swap(called, returned, value, to)));
+                    history.push(with_outcome(OperationOutcome::Unknown, swap(called, returned, value, to)));
                     if luck > 1 {
                         value = Some(to);
                     }
@@ -298,18 +317,18 @@ proptest! {
                     history.push(swap(called, returned, seen, to));
                     value = Some(to);
                 }
-                _ => history.push(told(Told::Stale, swap(called, returned, Some(1_000), to))),
+                _ => history.push(with_outcome(OperationOutcome::Stale, swap(called, returned, Some(1_000), to))),
             }
         }
         let found = linearize(&history, BUDGET);
         prop_assert_ne!(found, Verdict::Unknown);
-        prop_assert_eq!(found == Verdict::Linearizable, by_another_checker(&history), "{:?}", found);
+        prop_assert_eq!(found == Verdict::Linearizable, reference_check(&history), "{:?}", found);
     }
 
-    /// A register that does one operation after the other, seen by clients whose calls overlap: both checkers take it; and
-    /// neither takes it with one answer changed.
+    /// Both checkers accept the history of a sequential register with overlapping calls, and both reject it
+    /// if one response is altered.
     #[test]
-    fn what_a_register_did_passes_and_what_it_did_not_fails(
+    fn valid_history_passes_and_altered_history_fails(
         steps in prop::collection::vec((any::<bool>(), 0..4_u64, 0..4_u64), 2..60),
         changed in any::<prop::sample::Index>(),
     ) {
@@ -318,11 +337,11 @@ proptest! {
             let time = 10 * number as u64 + 50;
             let (called, returned) = (time - 10 * before, time + 10 * after + 1);
             if reads {
-                history.push(at(index, read(called, returned, value)));
+                history.push(at_index(index, read(called, returned, value)));
             } else {
                 let to = number as u64 + 1;
                 index = to;
-                history.push(at(index, swap(called, returned, value, to)));
+                history.push(at_index(index, swap(called, returned, value, to)));
                 value = Some(to);
             }
         }
@@ -334,7 +353,7 @@ proptest! {
             Action::Read { .. } => Action::Read { value: wrong },
             Action::Swap { to, .. } => Action::Swap { from: wrong, to },
         };
-        prop_assert!(matches!(linearize(&history, BUDGET), Verdict::Broken(_)));
+        prop_assert!(matches!(linearize(&history, BUDGET), Verdict::NotLinearizable(_)));
         prop_assert!(order(&history).is_err());
     }
 }

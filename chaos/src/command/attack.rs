@@ -1,118 +1,127 @@
-//! `bulkhead-chaos attack`: plays attacks, and prints a table of what refused each.
+//! `bulkhead-chaos attack`: runs the attacks and prints how each was blocked.
 
 use bulkhead_lab::Network;
 use serde_json::json;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Folders, runtime};
-use crate::attack::{self, Attacked, Outcome, ROWS, Row};
+use super::{Directories, runtime};
+use crate::attack::{self, ATTACKS, AttackCase, AttackReport, Outcome};
 use crate::report::Verdict;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Attack {
-    /// Plays only the attacks with these names.
+    /// Run only the named attacks.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
-    /// Leaves out the attacks that always take many seconds.
+    /// Skip the attacks that always take many seconds.
     #[arg(long)]
     quick: bool,
-    /// How the result is printed.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
-    /// Three numbers of a loopback network that nothing else uses.
+    /// First three octets of an unused loopback subnet.
     #[arg(long, value_name = "A.B.C", default_value = "127.84.0")]
     subnet: String,
     #[command(flatten)]
-    folders: Folders,
+    directories: Directories,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Format {
-    /// For people, each attack as it is done.
+    /// A table, printed as the attacks finish.
     Text,
-    /// For programs, once all are done.
+    /// JSON, printed after all attacks have finished.
     Json,
 }
 
 impl Attack {
-    /// Plays the attacks. It held where each was refused by what is meant to.
+    /// Runs the attacks. The run passes if each attack was blocked by the expected check.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let mut rows = chosen(&self.only)?;
+        let mut rows = select_attacks(&self.only)?;
         rows.retain(|row| !(self.quick && row.slow));
         let network = Network::Loopback(self.subnet);
-        let place = self.folders.place("bulkhead-attack.", network)?;
+        let place = self.directories.place("bulkhead-attack.", network)?;
         let json = self.format == Format::Json;
-        let say = |attacked: &Attacked| {
+        let on_result = |attacked: &AttackReport| {
             if !json {
-                println!("{}", line(attacked));
+                println!("{}", format_row(attacked));
             }
         };
         if !json {
             println!("{:<28}{:<58}WHAT BECAME OF IT", "ATTACK", "THE ATTACKER HAD");
         }
-        // Dropped half-way, it takes the cluster with it.
+        // Dropping this future also removes the cluster.
         let all = runtime()?.block_on(async {
             let mut terminated = signal(SignalKind::terminate())?;
             tokio::select! {
                 biased;
                 _ = ctrl_c() => anyhow::bail!("interrupted"),
                 _ = terminated.recv() => anyhow::bail!("interrupted"),
-                all = attack::run(&place, rows, say) => all,
+                all = attack::run(&place, rows, on_result) => all,
             }
         })?;
         if json {
-            let rows: Vec<_> = all.iter().map(document).collect();
+            let rows: Vec<_> = all.iter().map(to_json).collect();
             println!("{}", serde_json::to_string_pretty(&rows)?);
         }
         Ok(verdict(&all))
     }
 }
 
-fn chosen(names: &[String]) -> anyhow::Result<Vec<&'static Row>> {
-    let all: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
+fn select_attacks(names: &[String]) -> anyhow::Result<Vec<&'static AttackCase>> {
+    let all: Vec<&str> = ATTACKS.iter().map(|row| row.name).collect();
     if let Some(name) = names.iter().find(|name| !all.contains(&name.as_str())) {
-        anyhow::bail!("there is no attack '{name}'; there are {}", all.join(", "));
+        anyhow::bail!("unknown attack '{name}'; valid names: {}", all.join(", "));
     }
-    let is_chosen = |row: &&Row| names.is_empty() || names.iter().any(|it| it == row.name);
-    Ok(ROWS.iter().filter(is_chosen).collect())
+    let is_chosen = |row: &&AttackCase| names.is_empty() || names.iter().any(|name| name == row.name);
+    Ok(ATTACKS.iter().filter(is_chosen).collect())
 }
 
-/// One that could not be tried proves nothing, one that got through proves enough.
-fn verdict(all: &[Attacked]) -> Verdict {
-    if all.iter().any(|it| it.outcome.is_ok() && !it.held()) {
+/// Returns the overall verdict. One successful attack is a violation; an attack that could not be run is a
+/// coverage gap.
+fn verdict(all: &[AttackReport]) -> Verdict {
+    if all
+        .iter()
+        .any(|report| report.outcome.is_ok() && !report.blocked_as_expected())
+    {
         return Verdict::Violation;
     }
-    match all.iter().all(Attacked::held) {
-        true => Verdict::Pass,
-        false => Verdict::Coverage,
+    if all.iter().all(AttackReport::blocked_as_expected) {
+        Verdict::Pass
+    } else {
+        Verdict::Coverage
     }
 }
 
-/// What became of it, in a word and in a sentence.
-fn told(attacked: &Attacked) -> (&'static str, String) {
+/// Returns the outcome as a keyword and an explanation.
+fn describe_outcome(attacked: &AttackReport) -> (&'static str, String) {
     match &attacked.outcome {
-        Ok(Outcome::GotThrough(effect)) => ("GOT THROUGH", effect.clone()),
-        Ok(Outcome::Refused(refusal)) if attacked.held() => ("refused", refusal.to_string()),
-        Ok(Outcome::Refused(refusal)) => (
+        Ok(Outcome::Succeeded(effect)) => ("GOT THROUGH", effect.clone()),
+        Ok(Outcome::Blocked(refusal)) if attacked.blocked_as_expected() => ("refused", refusal.to_string()),
+        Ok(Outcome::Blocked(refusal)) => (
             "REFUSED BY CHANCE",
-            format!("{refusal}; meant was: {}", attacked.row.meant),
+            format!("{refusal}; expected: {}", attacked.row.expected),
         ),
         Err(error) => ("NOT TRIED", format!("{error:#}")),
     }
 }
 
-fn line(attacked: &Attacked) -> String {
-    let Row { name, has, .. } = attacked.row;
-    let (word, how) = told(attacked);
+fn format_row(attacked: &AttackReport) -> String {
+    let AttackCase {
+        name,
+        capabilities: has,
+        ..
+    } = attacked.row;
+    let (word, how) = describe_outcome(attacked);
     format!("{name:<28}{has:<58}{word}: {how}")
 }
 
-fn document(attacked: &Attacked) -> serde_json::Value {
-    let (row, (word, how)) = (attacked.row, told(attacked));
+fn to_json(attacked: &AttackReport) -> serde_json::Value {
+    let (row, (word, how)) = (attacked.row, describe_outcome(attacked));
     json!({
-        "name": row.name, "attack": row.attack, "has": row.has, "meant": row.meant.to_string(),
-        "held": attacked.held(), "outcome": word.to_lowercase(), "by": how,
+        "name": row.name, "attack": row.attack, "has": row.capabilities, "meant": row.expected.to_string(),
+        "held": attacked.blocked_as_expected(), "outcome": word.to_lowercase(), "by": how,
     })
 }
 
@@ -121,34 +130,34 @@ mod tests {
     use bulkhead_proto::Code;
 
     use super::*;
-    use crate::attack::Refusal;
+    use crate::attack::Rejection;
 
     #[test]
-    fn it_held_only_where_each_attack_was_refused_by_what_is_meant_to() {
-        let row = &ROWS[0];
-        let by = |refusal| Ok(Outcome::Refused(refusal));
-        let through = || Ok(Outcome::GotThrough("an effect".into()));
+    fn run_passes_only_if_every_rejection_is_the_expected_one() {
+        let row = &ATTACKS[0];
+        let by = |refusal| Ok(Outcome::Blocked(refusal));
+        let through = || Ok(Outcome::Succeeded("an effect".into()));
         let untried = || Err(anyhow::anyhow!("no cluster"));
         let check = |outcomes: Vec<anyhow::Result<Outcome>>, expected| {
-            let all = outcomes.into_iter().map(|outcome| Attacked { row, outcome });
+            let all = outcomes.into_iter().map(|outcome| AttackReport { row, outcome });
             assert_eq!(verdict(&all.collect::<Vec<_>>()), expected);
         };
-        check(vec![by(row.meant)], Verdict::Pass);
+        check(vec![by(row.expected)], Verdict::Pass);
         check(
-            vec![by(row.meant), by(Refusal::Code(Code::Internal))],
+            vec![by(row.expected), by(Rejection::Code(Code::Internal))],
             Verdict::Violation,
         );
-        check(vec![by(row.meant), through(), untried()], Verdict::Violation);
-        check(vec![by(row.meant), untried()], Verdict::Coverage);
+        check(vec![by(row.expected), through(), untried()], Verdict::Violation);
+        check(vec![by(row.expected), untried()], Verdict::Coverage);
     }
 
     #[test]
-    fn an_attack_is_chosen_by_its_name_and_no_other_word() {
-        for row in ROWS {
-            let found = chosen(&[row.name.to_owned()]).expect("it is there");
-            assert_eq!(found.len(), 1, "{} names one", row.name);
+    fn attacks_are_selected_by_exact_name() {
+        for row in ATTACKS {
+            let found = select_attacks(&[row.name.to_owned()]).expect("the attack exists");
+            assert_eq!(found.len(), 1, "{} is unique", row.name);
         }
-        assert!(chosen(&["nothing".to_owned()]).is_err());
-        assert_eq!(chosen(&[]).expect("all").len(), ROWS.len());
+        assert!(select_attacks(&["nothing".to_owned()]).is_err());
+        assert_eq!(select_attacks(&[]).expect("all").len(), ATTACKS.len());
     }
 }

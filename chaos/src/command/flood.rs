@@ -1,4 +1,4 @@
-//! `bulkhead-chaos flood`: tests whether a cluster stays stable under as many writes as the processors allow.
+//! `bulkhead-chaos flood`: tests whether a cluster stays stable under a CPU-bound write load.
 
 use std::io::Write;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use crate::sim::flood;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Flood {
-    /// How many minutes the clients write.
+    /// Duration of the write load, in minutes.
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
-    /// Entries between two snapshots of a member; managers make one after 5,000.
+    /// Log entries between snapshots (real managers use 5,000).
     #[arg(long, value_name = "N", default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     snapshot_every: u64,
 }
 
 impl Flood {
-    /// Floods a cluster and prints what came of it.
+    /// Floods a cluster with writes and prints the results.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let length = Duration::from_secs_f64(self.minutes * 60.0);
-        let course = flood::run(self.snapshot_every, |went_by, _| went_by >= length);
+        let course = flood::run(self.snapshot_every, |elapsed, _| elapsed >= length);
         let (count, seconds) = (course.latencies.len(), course.took.as_secs_f64());
         writeln!(
             out,
-            "{count} writes of 1 KiB acknowledged in {seconds:.0} s, {:.0}/s; {} not",
+            "{count} writes of 1 KiB acknowledged in {seconds:.0} s, {:.0}/s; {} failed",
             count as f64 / seconds,
             course.failed
         )?;
@@ -33,7 +33,7 @@ impl Flood {
             let time = course.latencies.get(rank(count, percent));
             Duration::from_micros(time.copied().unwrap_or_default().into())
         });
-        writeln!(out, "p50 {p50:.0?}, p99 {p99:.0?}, most {most:.0?}")?;
+        writeln!(out, "p50 {p50:.0?}, p99 {p99:.0?}, max {most:.0?}")?;
         writeln!(
             out,
             "{} snapshots, {} leader changes",
@@ -42,8 +42,8 @@ impl Flood {
         for violation in &course.violations {
             writeln!(out, "VIOLATION {violation}")?;
         }
-        let calm = course.violations.is_empty() && course.leader_changes == 0;
-        Ok(match (calm, count) {
+        let stable = course.violations.is_empty() && course.leader_changes == 0;
+        Ok(match (stable, count) {
             (false, _) => Verdict::Violation,
             (true, 0) => Verdict::Coverage,
             (true, _) => Verdict::Pass,

@@ -1,29 +1,30 @@
-//! The command line of `bulkhead-chaos`: a file for each command, with its arguments and what it does.
+//! The command line of `bulkhead-chaos`, with one module per command.
 
 mod attack;
 mod flood;
 mod live;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod partitions;
-#[cfg(feature = "planted")]
-mod planted;
 mod sim;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_lab::{Network, Place};
+use bulkhead_lab::{Network, TestClusterConfig};
 use clap::{Parser, Subcommand};
 
-use crate::live::{FOLDER, clean_up};
+use crate::live::{DIRECTORY, clean_up};
 use crate::report::Verdict;
 
-/// What this program could not do is none of the cluster's faults.
-const HARNESS: u8 = 3;
+/// The exit code for a failure of the harness, as opposed to one of the cluster.
+const EXIT_HARNESS_ERROR: u8 = 3;
 
-/// Breaks clusters on purpose, and says whether they held.
+/// Inject faults into clusters and check their invariants.
 ///
-/// Exit codes: 0 every rule held; 1 a rule was broken; 2 too little was tried for a pass; 3 this program itself failed.
+/// Exit codes: 0 all invariants held; 1 an invariant was violated; 2 insufficient coverage; 3 the harness
+/// failed.
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-chaos", version, arg_required_else_help = true)]
 struct Arguments {
@@ -33,48 +34,51 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Simulated clusters on one seed each, in one process: real replicas over their real log store, or whole programs.
+    /// Simulate one cluster per seed in this process, with real Raft replicas and log stores or with complete
+    /// daemons.
     Sim(sim::Sim),
-    /// Simulated clusters of five whose network is in parts: how long until they serve writes again, and how often they
-    /// change their leader. Exit code 1 if that took more than 2 s, or more than 2 changes, in any of the shapes.
+    /// Measure write recovery time and leader changes in partitioned, simulated five-member clusters. Exits
+    /// with 1 if any topology needs more than 2 s or more than 2 leader changes.
     Partitions(partitions::Partitions),
-    /// Three managers in this process, on real time, that are written to as fast as the processors let them: consensus,
-    /// snapshots and purges compete for minutes. Exit code 1 if the leader changed or a rule broke, 2
-    /// if no write was acknowledged.
+    /// Flood three in-process managers with writes in real time, so that consensus, snapshots and log purges
+    /// compete for minutes. Exits with 1 if the leader changed or an invariant was violated, and with 2 if no
+    /// write was acknowledged.
     Flood(flood::Flood),
-    /// Breaks a new cluster of real programs on this machine, with each node in its own network namespace. With --target it
-    /// breaks an existing cluster that was made with --lab. Needs root, `ip` and `nft`.
+    /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
+    /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
     Live(live::Live),
-    /// Breaks a docker-compose cluster, either a new one or a running project. Needs root, docker, docker-compose and `nft`.
+    /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
+    /// `nft`.
     Compose(live::Compose),
-    /// Runs a scenario from a file; see docs/operations/chaos.md.
+    /// Run a scenario file; see docs/operations/chaos.md.
     Run(live::Run),
-    /// Attacks a new cluster of real programs with keys taken from their folders. It replays each attack that once got through,
-    /// and says what refused it. Exit code 1 if an attack got through, or was refused by another check than the intended one. Needs root.
+    /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
+    /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
+    /// check. Requires root.
     Attack(attack::Attack),
-    /// Takes back whatever a run that was killed left behind.
+    /// Revert whatever a killed run left behind.
     Cleanup {
-        /// The folder of the journals.
-        #[arg(long, value_name = "FOLDER", default_value = FOLDER)]
+        /// Directory of the journals.
+        #[arg(long, value_name = "DIR", default_value = DIRECTORY)]
         state: PathBuf,
     },
-    /// Switches bugs on, one after the other, and counts the seeds of the simulation that find each.
-    #[cfg(feature = "planted")]
-    Planted(planted::Planted),
+    /// Enable each mutant (injected bug) in turn, and count the simulation seeds needed to detect it.
+    #[cfg(feature = "mutants")]
+    Mutants(mutants::Mutants),
 }
 
-/// Runs the command of this program's arguments.
+/// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
             let failed = error.use_stderr();
-            let _printed = error.print(); // to nobody, if not to the terminal
-            return ExitCode::from(if failed { HARNESS } else { 0 });
+            let _printed = error.print(); // there is nowhere else to report a failure to print
+            return ExitCode::from(if failed { EXIT_HARNESS_ERROR } else { 0 });
         }
     };
     let out = &mut std::io::stdout();
-    let ended = match arguments.command {
+    let result = match arguments.command {
         Command::Sim(sim) => sim.run(out),
         Command::Partitions(partitions) => partitions.run(out),
         Command::Flood(flood) => flood.run(out),
@@ -83,47 +87,47 @@ pub fn main() -> ExitCode {
         Command::Run(run) => run.run(),
         Command::Attack(attack) => attack.run(),
         Command::Cleanup { state } => clean_up(&state, out).map(|()| Verdict::Pass),
-        #[cfg(feature = "planted")]
-        Command::Planted(planted) => planted.run(out),
+        #[cfg(feature = "mutants")]
+        Command::Mutants(mutants) => mutants.run(out),
     };
-    match ended {
+    match result {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprintln!("bulkhead-chaos: {error:#}");
-            ExitCode::from(HARNESS)
+            ExitCode::from(EXIT_HARNESS_ERROR)
         }
     }
 }
 
-/// Where the programs of a cluster are, and where it lies.
+/// The locations of a cluster's binaries and data.
 #[derive(Debug, clap::Args)]
-struct Folders {
-    /// The folder of the cluster's programs; that of this program unless given.
-    #[arg(long, value_name = "FOLDER")]
+struct Directories {
+    /// Directory of the cluster's binaries (default: the directory of this binary).
+    #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
-    /// Where the cluster's own folder is made; the folder for temporary files unless given.
-    #[arg(long, value_name = "FOLDER")]
-    folder: Option<PathBuf>,
+    /// Parent directory for the cluster's data (default: the temporary directory).
+    #[arg(long = "dir", value_name = "DIR")]
+    directory: Option<PathBuf>,
 }
 
-impl Folders {
-    fn programs(&self) -> anyhow::Result<PathBuf> {
-        if let Some(folder) = &self.bin {
-            return Ok(folder.clone());
+impl Directories {
+    fn bin_dir(&self) -> anyhow::Result<PathBuf> {
+        if let Some(directory) = &self.bin {
+            return Ok(directory.clone());
         }
-        let own = std::env::current_exe().context("could not find this program's own path")?;
+        let own = std::env::current_exe().context("could not find the path of this executable")?;
         Ok(own.parent().map(PathBuf::from).unwrap_or_default())
     }
 
-    fn below(&self) -> PathBuf {
-        self.folder.clone().unwrap_or_else(std::env::temp_dir)
+    fn parent_dir(&self) -> PathBuf {
+        self.directory.clone().unwrap_or_else(std::env::temp_dir)
     }
 
-    /// The place of a new cluster, whose folder's name begins with `prefix`.
-    fn place(&self, prefix: &'static str, network: Network) -> anyhow::Result<Place> {
-        Ok(Place {
-            programs: self.programs()?,
-            below: self.below(),
+    /// Returns the configuration of a new cluster whose directory name starts with `prefix`.
+    fn place(&self, prefix: &'static str, network: Network) -> anyhow::Result<TestClusterConfig> {
+        Ok(TestClusterConfig {
+            bin_dir: self.bin_dir()?,
+            parent_dir: self.parent_dir(),
             prefix,
             network,
             disk: None,
@@ -131,36 +135,38 @@ impl Folders {
     }
 }
 
-/// The runtime of a command that drives real programs.
+/// Builds the runtime for commands that drive real processes.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder
         .worker_threads(2)
         .enable_all()
         .build()
-        .context("could not start threads")
+        .context("could not start the async runtime")
 }
 
-/// At most a day.
+/// Parses a duration in minutes, up to one day.
 fn minutes(text: &str) -> Result<f64, String> {
     let number: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
     if (0.3..=1_440.0).contains(&number) {
         return Ok(number);
     }
-    Err("from 0.3 to 1440".to_owned())
+    Err("must be between 0.3 and 1440".to_owned())
 }
 
-/// Managers and workers: 1 to 9 and at most 32.
+/// Parses `M+W`: 1 to 9 managers and at most 32 workers.
 fn nodes(text: &str) -> Result<(u8, u8), String> {
     const MOST: u8 = 32;
     let parsed = text.split_once('+').and_then(|(managers, workers)| {
         let (managers, workers) = (managers.parse().ok()?, workers.parse().ok()?);
         ((1..=9).contains(&managers) && workers <= MOST).then_some((managers, workers))
     });
-    parsed.ok_or_else(|| format!("managers and workers, as 3+3: 1 to 9 and at most {MOST}"))
+    parsed.ok_or_else(|| {
+        format!("expected MANAGERS+WORKERS, e.g. 3+3, with 1 to 9 managers and at most {MOST} workers")
+    })
 }
 
-/// How many runs go on at once.
-fn jobs(asked: Option<usize>) -> usize {
-    asked.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
+/// Returns the number of concurrent runs, by default the number of CPUs.
+fn jobs(requested: Option<usize>) -> usize {
+    requested.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }

@@ -6,21 +6,21 @@ use std::time::Duration;
 use super::jobs;
 use crate::report::{Verdict, rank};
 use crate::sim::Shape;
-use crate::sim::partition::{self, Course};
+use crate::sim::partition::{self, PartitionResult};
 use crate::sim::sweep::sweep;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Partitions {
-    /// How many seeds are run for each shape of partition.
+    /// Number of seeds for each partition topology.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seeds: u64,
-    /// How many seeds run at once. The default is the number of processors.
+    /// Number of seeds to run concurrently (default: the number of CPUs).
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
 }
 
 impl Partitions {
-    /// Runs so many seeds of each shape and prints a table.
+    /// Runs the seeds for each topology and prints a table.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let seeds = self.seeds;
         let head = row("shape", ["p50", "p99", "max"].map(str::to_owned), "changes");
@@ -30,17 +30,17 @@ impl Partitions {
         )?;
         let mut verdict = Verdict::Pass;
         for shape in Shape::ALL {
-            let mut courses: Vec<(u64, Course)> = Vec::new();
+            let mut courses: Vec<(u64, PartitionResult)> = Vec::new();
             let run = |seed| (seed, partition::run(*shape, seed));
             sweep(0..seeds, jobs(self.jobs), run, |course| {
                 courses.push(course);
                 true
             });
             courses.sort_by_key(|(_, course)| course.first_write.unwrap_or(Duration::MAX));
-            let changes = courses.iter().map(|(_, it)| it.leader_changes).max();
-            let times = [50, 99, 100].map(|percent| at(&courses, percent));
+            let changes = courses.iter().map(|(_, course)| course.leader_changes).max();
+            let times = [50, 99, 100].map(|percent| format_percentile(&courses, percent));
             writeln!(out, "{}", row(&format!("{shape:?}"), times, changes.unwrap_or(0)))?;
-            for (seed, course) in courses.iter().filter(|(_, course)| !course.holds()) {
+            for (seed, course) in courses.iter().filter(|(_, course)| !course.is_acceptable()) {
                 verdict = Verdict::Violation;
                 writeln!(out, "  seed {seed}: {course:?}")?;
             }
@@ -53,8 +53,8 @@ fn row(shape: &str, [p50, p99, max]: [String; 3], changes: impl std::fmt::Displa
     format!("{shape:<12} {p50:>9} {p99:>9} {max:>9} {changes:>9}")
 }
 
-/// The time that so many in a hundred do not exceed, in milliseconds.
-fn at(sorted: &[(u64, Course)], percent: usize) -> String {
+/// Formats a percentile of the time to the first write, in milliseconds.
+fn format_percentile(sorted: &[(u64, PartitionResult)], percent: usize) -> String {
     let course = sorted.get(rank(sorted.len(), percent));
     let time = course.and_then(|(_, course)| course.first_write);
     time.map_or("never".to_owned(), |time| time.as_millis().to_string())
@@ -65,8 +65,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_the_smallest_time_that_so_many_do_not_exceed() {
-        let course = |ms| Course {
+    fn percentile_uses_nearest_rank() {
+        let course = |ms| PartitionResult {
             first_write: ms,
             leader_changes: 0,
             violated: false,
@@ -75,10 +75,10 @@ mod tests {
             .map(|ms| (ms, course(Some(Duration::from_millis(ms)))))
             .collect();
         assert_eq!(
-            [50, 99, 100].map(|percent| at(&sorted, percent)),
+            [50, 99, 100].map(|percent| format_percentile(&sorted, percent)),
             ["5", "10", "10"]
         );
         sorted.push((11, course(None)));
-        assert_eq!(at(&sorted, 100), "never");
+        assert_eq!(format_percentile(&sorted, 100), "never");
     }
 }

@@ -8,64 +8,67 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::{jobs, nodes};
-use crate::counts::{Counts, Tried};
-use crate::report::{Covered, Document, Seeds, Shown, Verdict};
+use crate::counts::{Counter, Counts};
+use crate::report::{CoverageItem, Document, RunDetails, Seeds, Verdict};
 use crate::rules::Violation;
 use crate::sim::record::Report;
 use crate::sim::shrink::shrink;
 use crate::sim::sweep::sweep;
 use crate::sim::{Level, Plan};
 
-/// Failing seeds after which a sweep ends: more of them say nothing new.
-const ENOUGH: usize = 10;
+/// A sweep stops after this many failing seeds, because more would add no information.
+const MAX_FAILED_SEEDS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Sim {
-    /// What is simulated. The default is core, or wire if --nodes asks for workers.
+    /// Simulation level (default: core, or wire if --nodes includes workers).
     #[arg(long, value_enum)]
     level: Option<Level>,
-    /// How many seeds are run.
+    /// Number of seeds to run.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     seeds: u64,
     /// The first seed.
     #[arg(long, value_name = "SEED", default_value_t = 0)]
     from: u64,
-    /// How many seeds run at once. The default is the number of processors.
+    /// Number of seeds to run concurrently (default: the number of CPUs).
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
-    /// Runs this seed alone and prints what happens.
+    /// Run only this seed and print its trace.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "from", "jobs"])]
     replay: Option<u64>,
-    /// With --replay: leaves out the faults with these numbers.
+    /// With --replay: skip the faults with these numbers.
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "replay")]
     without: Vec<u32>,
-    /// The number of clients, instead of the number that the seed gives.
+    /// Number of clients (default: derived from the seed).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100))]
     clients: Option<u64>,
     /// With --replay: how long faults are injected, in simulated milliseconds.
     #[arg(long, value_name = "MS", requires = "replay", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     trouble: Option<u64>,
-    /// With --replay: also prints each message between replicas.
+    /// With --replay: also print each message between replicas.
     #[arg(long, requires = "replay")]
     messages: bool,
-    /// The numbers of managers and workers, as in 5+20, instead of those that the seed gives. Level core has no workers.
+    /// Number of managers and workers, e.g. 5+20 (default: derived from the seed). Level core has no workers.
     #[arg(long, value_name = "M+W", value_parser = nodes)]
     nodes: Option<(u8, u8)>,
-    /// With --replay: also prints the logs of the programs, with a filter such as `info,bulkhead_manager=debug`.
+    /// With --replay: also print the daemons' logs, with a filter such as `info,bulkhead_manager=debug`.
     #[arg(long, value_name = "FILTER", requires = "replay")]
     log: Option<String>,
-    /// The folder that the report is written to.
-    #[arg(long, value_name = "FOLDER", default_value = "chaos-report")]
+    /// Directory for the report.
+    #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     report: PathBuf,
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long it really takes, for people")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "measures wall-clock time for the report"
+)]
 fn now() -> Instant {
     Instant::now()
 }
 
 impl Sim {
-    /// Runs it, says how it goes, and leaves the report.
+    /// Runs the simulation, prints its progress and writes the report.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         if let Some(filter) = &self.log {
             tracing_subscriber::fmt()
@@ -74,14 +77,14 @@ impl Sim {
                 .with_ansi(false)
                 .init();
         }
-        let works = self.nodes.is_some_and(|(_, workers)| workers > 0);
-        let level = match (self.level, works) {
-            (Some(Level::Core), true) => anyhow::bail!("workers are for --level wire"),
+        let has_workers = self.nodes.is_some_and(|(_, workers)| workers > 0);
+        let level = match (self.level, has_workers) {
+            (Some(Level::Core), true) => anyhow::bail!("workers require --level wire"),
             (None, false) => Level::Core,
             (level, _) => level.unwrap_or(Level::Wire),
         };
         let is_core = level == Level::Core;
-        anyhow::ensure!(is_core || !self.messages, "--messages is for --level core");
+        anyhow::ensure!(is_core || !self.messages, "--messages requires --level core");
         let document = match self.replay {
             Some(seed) => self.replay(level, seed, out)?,
             None => self.sweep(level, out)?,
@@ -94,7 +97,7 @@ impl Sim {
     }
 
     fn plan(&self, level: Level, seed: u64) -> Plan {
-        let mut plan = Plan::of(level, seed);
+        let mut plan = Plan::for_level(level, seed);
         if let Some((managers, workers)) = self.nodes {
             (plan.members, plan.workers) = (managers.into(), workers.into());
         }
@@ -113,12 +116,12 @@ impl Sim {
             writeln!(out, "{line}")?;
         }
         writeln!(out, "digest {}", report.digest)?;
-        let broken = broken(&report);
-        say(&broken, out)?;
+        let broken = violations_with_seed(&report);
+        print_violations(&broken, out)?;
         let seeds = Seeds::new((seed, 1), &broken, report.elapsed_us, start.elapsed());
-        // One run is asked for to be looked at, not to prove anything.
+        // A replay is for debugging, so it has no coverage requirements.
         let (counts, covered) = (report.counts.clone(), Vec::new());
-        let shown = Shown::new(plan.clone(), report, command(&plan));
+        let shown = RunDetails::new(plan.clone(), report, replay_command(&plan));
         Ok(Document::new(seeds, counts, covered, &broken, shown)?)
     }
 
@@ -138,84 +141,92 @@ impl Sim {
             done += 1;
             failed += usize::from(!report.violations.is_empty());
             elapsed_us += report.elapsed_us;
-            all_broken.extend(broken(&report));
+            all_broken.extend(violations_with_seed(&report));
             if done.is_multiple_of(progress) {
                 eprintln!("{done} of {} seeds, {failed} failed", self.seeds);
             }
-            failed < ENOUGH
+            failed < MAX_FAILED_SEEDS
         });
         all_broken.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
-        say(&all_broken, out)?;
+        print_violations(&all_broken, out)?;
         let seeds = Seeds::new((self.from, done), &all_broken, elapsed_us, start.elapsed());
         let (plan, report) = match seeds.failed.first() {
-            Some(seed) => shortest(self.plan(level, *seed), out)?,
+            Some(seed) => shrink_failure(self.plan(level, *seed), out)?,
             None => (self.plan(level, end - 1), self.plan(level, end - 1).run()),
         };
         writeln!(
             out,
-            "{done} seeds, {} failed; {:.0} s of simulated time in {:.1} s; {} writes acknowledged, {} kills, {} power losses, {} of all machines at once, {} partitions",
+            "{done} seeds, {} failed; {:.0} s of simulated time in {:.1} s; {} writes acknowledged, {} \
+             kills, {} power losses, {} cluster-wide power losses, {} partitions",
             seeds.failed.len(),
             seeds.simulated_s,
             seeds.took_s,
-            counts[Tried::Accepted],
-            counts[Tried::Kills],
-            counts[Tried::PowerLosses],
-            counts[Tried::PowerLossesOfAll],
-            counts[Tried::Partitions]
+            counts[Counter::Accepted],
+            counts[Counter::Kills],
+            counts[Counter::PowerLosses],
+            counts[Counter::PowerLossesOfAll],
+            counts[Counter::Partitions]
         )?;
         let covered = counts.coverage(level, done);
-        for Covered { what, count, least } in covered.iter().filter(|it| it.count < it.least) {
-            writeln!(out, "too few {what}: {count}, wanted {least}")?;
+        for CoverageItem { what, count, least } in
+            covered.iter().filter(|covered| covered.count < covered.least)
+        {
+            writeln!(out, "too few {what}: {count}, expected at least {least}")?;
         }
-        let shown = Shown::new(plan.clone(), report, command(&plan));
+        let shown = RunDetails::new(plan.clone(), report, replay_command(&plan));
         Ok(Document::new(seeds, counts, covered, &all_broken, shown)?)
     }
 }
 
-/// The shortest run of a failing seed that breaks one of the same rules.
-pub(super) fn shortest(plan: Plan, out: &mut impl Write) -> anyhow::Result<(Plan, Report)> {
+/// Shrinks a failing seed to the shortest run that violates one of the same invariants.
+pub(super) fn shrink_failure(plan: Plan, out: &mut impl Write) -> anyhow::Result<(Plan, Report)> {
     let limit = match plan.level {
         Level::Core => 400,
-        // One that waits in vain for what should come takes seconds.
+        // A run that waits for a timeout takes seconds.
         Level::Wire => 100,
     };
     let first = plan.clone().run();
-    let rules: BTreeSet<_> = first.violations.iter().map(|it| it.rule).collect();
-    let (plan, runs) = shrink(plan, first.strikes, limit, |plan| {
+    let rules: BTreeSet<_> = first.violations.iter().map(|violation| violation.rule).collect();
+    let (plan, runs) = shrink(plan, first.faults_drawn, limit, |plan| {
         let report = plan.clone().run();
-        report.violations.iter().any(|it| rules.contains(&it.rule))
+        report
+            .violations
+            .iter()
+            .any(|violation| rules.contains(&violation.rule))
     });
     let report = plan.clone().run();
     writeln!(
         out,
-        "seed {}: {} of {} strikes suffice (found in {runs} runs):",
+        "seed {}: {} of {} faults suffice (found in {runs} runs):",
         report.seed,
-        first.strikes as usize - plan.without.len(),
-        first.strikes
+        first.faults_drawn as usize - plan.without.len(),
+        first.faults_drawn
     )?;
     for violation in &report.violations {
         writeln!(out, "VIOLATION {violation}")?;
     }
-    writeln!(out, "to run it again: {}", command(&plan))?;
+    writeln!(out, "to reproduce: {}", replay_command(&plan))?;
     Ok((plan, report))
 }
 
-/// What a run broke, with its seed.
-fn broken(report: &Report) -> Vec<(u64, Violation)> {
+/// Returns the violations of a run, each with its seed.
+fn violations_with_seed(report: &Report) -> Vec<(u64, Violation)> {
     let violations = report.violations.iter();
-    violations.map(|it| (report.seed, it.clone())).collect()
+    violations
+        .map(|violation| (report.seed, violation.clone()))
+        .collect()
 }
 
-fn say(broken: &[(u64, Violation)], out: &mut impl Write) -> anyhow::Result<()> {
+fn print_violations(broken: &[(u64, Violation)], out: &mut impl Write) -> anyhow::Result<()> {
     for (seed, violation) in broken {
         writeln!(out, "seed {seed}: VIOLATION {violation}")?;
     }
     Ok(())
 }
 
-/// What runs exactly this again.
-fn command(plan: &Plan) -> String {
-    let usual = Plan::of(plan.level, plan.seed);
+/// Returns the command line that reproduces `plan`.
+fn replay_command(plan: &Plan) -> String {
+    let usual = Plan::for_level(plan.level, plan.seed);
     let level = match plan.level {
         Level::Core => "",
         Level::Wire => " --level wire",
@@ -242,27 +253,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_says_all_that_differs_from_the_seed_alone() {
-        let plan = Plan::of_replicas(7);
-        assert_eq!(command(&plan), "bulkhead-chaos sim --replay 7");
+    fn replay_command_includes_all_overrides() {
+        let plan = Plan::for_core(7);
+        assert_eq!(replay_command(&plan), "bulkhead-chaos sim --replay 7");
         let plan = Plan {
             without: [1, 4].into(),
             clients: 1,
             trouble: Duration::from_millis(900),
             members: 5,
             workers: 20,
-            ..Plan::of(Level::Wire, 7)
+            ..Plan::for_level(Level::Wire, 7)
         };
         assert_eq!(
-            command(&plan),
+            replay_command(&plan),
             "bulkhead-chaos sim --level wire --replay 7 --without 1,4 --nodes 5+20 --clients 1 --trouble 900"
         );
     }
 
     #[test]
-    fn a_replay_is_the_same_run_and_says_its_digest() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut asked = Sim {
+    fn replay_is_deterministic_and_prints_digest() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let mut sim = Sim {
             level: None,
             seeds: 1,
             from: 0,
@@ -274,20 +285,20 @@ mod tests {
             messages: false,
             nodes: None,
             log: None,
-            report: folder.path().join("report"),
+            report: directory.path().join("report"),
         };
         let mut out = Vec::new();
-        assert_eq!(asked.run(&mut out).expect("written"), Verdict::Pass);
+        assert_eq!(sim.run(&mut out).expect("written"), Verdict::Pass);
         let printed = String::from_utf8(out).expect("text");
-        let digest = Plan::of_replicas(2).run().digest;
+        let digest = Plan::for_core(2).run().digest;
         assert!(printed.contains(&format!("digest {digest}")), "{printed}");
-        assert!(folder.path().join("report/report.json").exists());
-        asked.without = (1..1_000).collect();
+        assert!(directory.path().join("report/report.json").exists());
+        sim.without = (1..1_000).collect();
         let mut out = Vec::new();
-        asked.run(&mut out).expect("written");
+        sim.run(&mut out).expect("written");
         assert!(
             !String::from_utf8(out).expect("text").contains("Kill"),
-            "no strike is left"
+            "all faults are skipped"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Runs one campaign: starts the cluster, injects and undoes faults while clients use it, checks the result,
+//! Runs one campaign: starts the cluster, injects and reverts faults while clients use it, checks the result,
 //! and removes the cluster.
 
 use std::cell::Cell;
@@ -9,84 +9,86 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use bulkhead_lab::capture::Capture;
-use bulkhead_lab::client::Managers;
+use bulkhead_lab::client::ManagerClients;
 use bulkhead_lab::{claims_of, status, system};
 use bulkhead_proto::wire::Kind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, Ground};
+use super::cluster::{Cluster, ClusterKind};
 use super::driver::Driver;
-use super::fault::must_be_there;
+use super::fault::validate_targets;
 use super::journal::{Journal, PREFIX, Undo};
-use super::judge::Run;
-use super::record::{Record, What};
+use super::judge::RunResult;
+use super::record::{EventKind, Record};
 use super::scenario::Scenario;
-use super::workload::{self, Made, PAUSE};
+use super::workload::{self, CreatedObjects, POLL_INTERVAL};
 use super::{canary, logs, micros, report};
-use crate::client::{REGISTERS, make_registers, register_name};
+use crate::client::{REGISTERS, create_registers, register_name};
 use crate::report::Verdict;
 use crate::rules::{Rule, Violation};
-use crate::settled::{SERVES, SETTLES, look};
+use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converged};
 
-const INTERRUPTED: &str = "interrupted; everything was taken back";
+const INTERRUPTED: &str = "interrupted; all faults were reverted";
 
-/// A scenario, the cluster that it is played on, and the folders of the run.
+/// A scenario, its target cluster, and the directories of the run.
 #[derive(Debug)]
 pub(crate) struct Campaign {
     pub(crate) scenario: Scenario,
-    pub(crate) ground: Ground,
-    /// The folder of the report.
+    pub(crate) target: ClusterKind,
+    /// The report directory.
     pub(crate) report: PathBuf,
-    /// The folder of the journal.
+    /// The journal directory.
     pub(crate) state: PathBuf,
-    /// Where the cluster's folder is made.
-    pub(crate) below: PathBuf,
-    /// The command that runs this again.
+    /// The parent of the cluster's directory.
+    pub(crate) parent_dir: PathBuf,
+    /// The command line that reproduces this run.
     pub(crate) replay: String,
 }
 
-/// Whether a run is to end before its time.
+/// A request to stop a run early.
 #[derive(Debug, Default)]
-pub(super) struct Stop {
-    /// The cluster is up: the run itself takes back what was done to it.
+pub(super) struct StopFlag {
+    /// Whether the cluster is up, in which case the run reverts its own faults.
     up: Cell<bool>,
-    asked: Cell<bool>,
+    requested: Cell<bool>,
 }
 
-impl Stop {
-    /// Asks for it; whether the run will do so by itself.
-    fn ask(&self) -> bool {
-        self.up.get() && !self.asked.replace(true)
+impl StopFlag {
+    /// Requests a stop. Returns whether the run will stop gracefully.
+    fn request(&self) -> bool {
+        self.up.get() && !self.requested.replace(true)
     }
 
-    /// Fails once it was asked for.
+    /// Fails if a stop was requested.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        anyhow::ensure!(!self.asked.get(), INTERRUPTED);
+        anyhow::ensure!(!self.requested.get(), INTERRUPTED);
         Ok(())
     }
 }
 
 impl Campaign {
-    /// Runs it, writes its report, and prints meanwhile what it does.
+    /// Runs the campaign, prints its progress and writes its report.
     ///
     /// # Errors
-    /// Where the cluster cannot be made or reached, this program cannot do what it should, or a signal ended it. Everything
-    /// was taken back then, or is in the journal ([`super::clean_up`]).
+    /// Fails if the cluster cannot be created or reached, if the harness fails, or if a signal interrupts the
+    /// run. Every change has then been reverted or is in the journal ([`super::clean_up`]).
     pub(crate) async fn run(&self) -> anyhow::Result<Verdict> {
-        // Known before the run, whose result would be lost.
-        let folder = self.report.display();
+        // Check this first, so that the result of the run is not lost.
+        let directory = self.report.display();
         fs::create_dir_all(&self.report)
-            .with_context(|| format!("no report can be written into {folder}"))?;
+            .with_context(|| format!("cannot create the report directory {directory}"))?;
         let mut journal = Journal::begin(&self.state)?;
-        let below = tempfile::Builder::new().prefix(PREFIX).tempdir_in(&self.below);
-        let below =
-            below.with_context(|| format!("could not make a folder below {}", self.below.display()))?;
+        let below = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .tempdir_in(&self.parent_dir);
+        let below = below
+            .with_context(|| format!("could not create a directory in {}", self.parent_dir.display()))?;
         let below = below.keep();
         fs::set_permissions(&below, fs::Permissions::from_mode(0o711))?;
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let stop = Stop::default();
+        let stop = StopFlag::default();
         let mut work = Box::pin(self.with_cluster(&below, &mut journal, &stop));
         let ran = loop {
             tokio::select! {
@@ -95,73 +97,81 @@ impl Campaign {
                 _ = interrupt.recv() => {}
                 ran = &mut work => break ran,
             }
-            // Where nothing is up yet, and with the second signal, the journal alone takes back what there is.
-            if !stop.ask() {
+            // Before the cluster is up, or on the second signal, only the journal reverts the changes.
+            if !stop.request() {
                 break Err(anyhow::anyhow!(INTERRUPTED));
             }
         };
         drop(work);
-        let ended = journal.end();
+        let reverted = journal.end();
         if below.exists() {
             fs::remove_dir_all(&below).with_context(|| format!("could not remove {}", below.display()))?;
         }
         let mut run = ran?;
-        ended.context("not everything was taken back; `bulkhead-chaos cleanup` tries again")?;
-        // Docker says what it could not remove, and others' clusters stay.
-        if matches!(self.ground, Ground::Namespaces { .. }) {
-            for evidence in left(&below, &run.groups) {
-                run.broke(Rule::NothingIsLeft, evidence);
+        reverted.context("some changes could not be reverted; run `bulkhead-chaos cleanup` to retry")?;
+        // Docker reports its own removal failures, and existing clusters are not removed.
+        if matches!(self.target, ClusterKind::Namespaces { .. }) {
+            for evidence in find_leaks(&below, &run.cgroups) {
+                run.record_violation(Rule::NothingIsLeft, evidence);
             }
         }
-        report::write(self, &run).with_context(|| format!("could not write the report into {folder}"))
+        report::write(self, &run).with_context(|| format!("could not write the report to {directory}"))
     }
 
-    /// Makes or finds the cluster, plays the scenario on it, and leaves one that stays as it was.
-    async fn with_cluster(&self, below: &Path, journal: &mut Journal, stop: &Stop) -> anyhow::Result<Run> {
-        if self.ground.is_temporary() {
-            println!("the cluster comes up");
-            let folder = below.to_owned();
-            journal.before(Undo::Remove { folder })?;
+    /// Creates or connects to the cluster and runs the scenario. Restores an existing cluster to its previous
+    /// state.
+    async fn with_cluster(
+        &self,
+        below: &Path,
+        journal: &mut Journal,
+        stop: &StopFlag,
+    ) -> anyhow::Result<RunResult> {
+        if self.target.is_temporary() {
+            println!("starting the cluster");
+            let directory = below.to_owned();
+            journal.record(Undo::Remove { directory })?;
         }
-        let mut cluster = Cluster::at(&self.ground, below, journal).await?;
-        must_be_lab(&mut cluster.client()?).await?;
-        must_be_there(&self.scenario.strikes, &cluster.names(0..cluster.nodes.len()))?;
+        let mut cluster = Cluster::open(&self.target, below, journal).await?;
+        ensure_faults_allowed(&mut cluster.client()?).await?;
+        validate_targets(&self.scenario.strikes, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
         let record = Arc::new(Record::begin(&cluster.nodes));
-        let mut made = Made::new();
-        let ran = self.play(&mut cluster, &record, journal, stop, &mut made).await;
-        if !self.ground.is_temporary() {
+        let mut created = CreatedObjects::new();
+        let ran = self
+            .run_scenario(&mut cluster, &record, journal, stop, &mut created)
+            .await;
+        if !self.target.is_temporary() {
             let secret = |name: &String| (Kind::Secret, name.clone());
-            made.extend(record.history.did().made.keys().map(secret));
-            workload::tidy(&cluster, made).await?;
+            created.extend(record.history.lock().objects.keys().map(secret));
+            workload::remove_created(&cluster, created).await?;
         }
-        ran // a temporary cluster ends here; the journal has what else is to be taken back
+        ran // a temporary cluster is dropped here; the journal reverts the rest
     }
 
-    /// Deploys the services, breaks and mends the cluster, and judges what was seen.
-    async fn play(
+    /// Deploys the services, injects and reverts the faults, and checks the observations.
+    async fn run_scenario(
         &self,
         cluster: &mut Cluster,
         record: &Arc<Record>,
         journal: &mut Journal,
-        stop: &Stop,
-        made: &mut Made,
-    ) -> anyhow::Result<Run> {
+        stop: &StopFlag,
+        created: &mut CreatedObjects,
+    ) -> anyhow::Result<RunResult> {
         let scenario = &self.scenario;
-        // Before the capture: the frames of this upload can hold no secret, and must not count as coverage.
-        workload::store_probe(cluster, made).await?;
+        // Upload before the capture starts: these frames contain no secret and must not count as coverage.
+        workload::store_probe(cluster, created).await?;
         let canaries = canary::canaries(&scenario.services)?;
-        // Frames are looked at from before the secrets are stored, where the network is this program's own.
-        let needles: Vec<_> = canaries.iter().map(|it| it.needles.clone()).collect();
-        let looks = matches!(self.ground, Ground::Namespaces { .. }) && !needles.is_empty();
-        let capture = looks.then(|| Capture::begin(needles)).transpose()?;
-        workload::deploy(cluster, &scenario.services, &canaries, made).await?;
+        // If the harness owns the network, start capturing before the secrets are stored.
+        let needles: Vec<_> = canaries.iter().map(|canary| canary.needles.clone()).collect();
+        let should_capture = matches!(self.target, ClusterKind::Namespaces { .. }) && !needles.is_empty();
+        let capture = should_capture.then(|| Capture::start(needles)).transpose()?;
+        workload::deploy(cluster, &scenario.services, &canaries, created).await?;
         workload::until_running(cluster, scenario, stop).await?;
         let began = jiff::Timestamp::now();
-        made.extend((0..REGISTERS).map(|it| (Kind::Service, register_name(it))));
-        make_registers(&mut cluster.control()?, &record.history).await?;
+        created.extend((0..REGISTERS).map(|register| (Kind::Service, register_name(register))));
+        create_registers(&mut cluster.control()?, &record.history).await?;
         println!(
-            "{} managers and {} workers are up, {} strikes in {} s",
+            "{} managers and {} workers are up, {} faults in {} s",
             cluster.managers(),
             cluster.nodes.len() - cluster.managers(),
             scenario.strikes.len(),
@@ -170,57 +180,62 @@ impl Campaign {
 
         let mut driver = Driver::new(cluster, journal, record, scenario.seed)?;
         let mut clients = workload::clients(driver.cluster, scenario, record)?;
-        let struck = driver.run(&scenario.strikes, scenario.length.0, stop).await;
+        let injected = driver.run(&scenario.strikes, scenario.length.0, stop).await;
         let healed = driver.heal().await;
-        struck.and(healed).and(stop.check())?;
-        record.event(What::AllIsWell);
-        println!("every fault is taken back");
+        injected.and(healed).and(stop.check())?;
+        record.event(EventKind::AllIsWell);
+        println!("all faults are reverted");
         settle(&mut driver, scenario, record).await?;
         clients.shutdown().await;
 
         let secrets = workload::secrets(driver.cluster).await;
-        let mut run = Run {
-            done: std::mem::take(&mut driver.done),
+        let mut run = RunResult {
+            faults: std::mem::take(&mut driver.done),
             nodes: record.nodes.clone(),
-            seen: std::mem::take(&mut record.seen()),
+            observed: std::mem::take(&mut record.observations()),
             elapsed_us: record.now_us(),
-            groups: cluster.groups(),
-            ..Run::default()
+            cgroups: cluster.cgroups(),
+            ..RunResult::default()
         };
-        run.judge(&record.history.did(), secrets);
-        run.compare(&scenario.expect);
-        let folder = self.report.join("logs");
-        let handshakes = logs::keep(cluster, &run.nodes, &folder, began).await?;
-        run.seen.events.extend(handshakes);
-        run.captured = capture.map(Capture::end).transpose()?;
-        let mut leaks: Vec<_> = run.captured.iter().flat_map(|it| it.findings.clone()).collect();
-        leaks.extend(canary::leaks(&canaries, cluster, folder).await?);
+        run.check_invariants(&record.history.lock(), secrets);
+        run.check_expectations(&scenario.expect);
+        let directory = self.report.join("logs");
+        let handshakes = logs::save(cluster, &run.nodes, &directory, began).await?;
+        run.observed.events.extend(handshakes);
+        run.captured = capture.map(Capture::finish).transpose()?;
+        let mut leaks: Vec<_> = run
+            .captured
+            .iter()
+            .flat_map(|capture| capture.findings.clone())
+            .collect();
+        leaks.extend(canary::leaks(&canaries, cluster, directory).await?);
         for leak in leaks {
             let evidence = format!("{} at {} of {}", leak.form, leak.at, leak.place);
-            run.broke(Rule::SecretsStaySecret, evidence);
+            run.record_violation(Rule::SecretsStaySecret, evidence);
         }
         run.untested_if(canaries.is_empty(), &[Rule::SecretsStaySecret]);
         Ok(run)
     }
 }
 
-/// Faults are for clusters that were made for them.
-async fn must_be_lab(managers: &mut Managers) -> anyhow::Result<()> {
+/// Fails unless the cluster was created with `--allow-fault-injection`.
+async fn ensure_faults_allowed(managers: &mut ManagerClients) -> anyhow::Result<()> {
     let mut last = None;
     for at in 0..managers.count() {
         match status(&mut managers.control(at)?).await {
-            Ok(status) if status.lab => return Ok(()),
+            Ok(status) if status.allow_fault_injection => return Ok(()),
             Ok(_) => bail!(
-                "this cluster was not made with --lab, so nothing in it is broken on purpose; \
-                 `bulkhead cluster init --lab` and `bulkhead dev up` make one that may be"
+                "this cluster was not created with --allow-fault-injection; create one that allows faults \
+                 with `bulkhead cluster init --allow-fault-injection` or `bulkhead dev up`"
             ),
             Err(error) => last = Some(error.message().to_owned()),
         }
     }
-    bail!("no manager answers: {}", last.unwrap_or_default())
+    bail!("no manager responded: {}", last.unwrap_or_default())
 }
 
-/// Waits until all is as it should be once every fault is taken back, and notes in the history what is not in time.
+/// Waits for the cluster to recover after all faults are reverted, and records a violation for each missed
+/// deadline.
 async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -> anyhow::Result<()> {
     let start = Instant::now();
     let healed = record.now_us();
@@ -228,50 +243,52 @@ async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -
     let mut managers = driver.cluster.client()?;
     let names = scenario.service_names();
     let first_write = || {
-        let did = history.did();
-        let after = did.acks.iter().filter(|ack| ack.sent_us >= healed);
+        let data = history.lock();
+        let after = data.acks.iter().filter(|ack| ack.sent_us >= healed);
         after.map(|ack| ack.done_us - healed).min()
     };
     let (wrong, served) = loop {
-        driver.look().await?;
-        let wrong = look(&mut managers, &names, scenario.replicas()).await.err();
+        driver.poll().await?;
+        let wrong = check_converged(&mut managers, &names, scenario.replicas())
+            .await
+            .err();
         let served = first_write();
-        if start.elapsed() > SETTLES || wrong.is_none() && served.is_some() {
+        if start.elapsed() > CONVERGENCE_TIMEOUT || wrong.is_none() && served.is_some() {
             break (wrong, served);
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     };
     match served {
-        Some(took) if took <= micros(SERVES) => {}
+        Some(took) if took <= micros(WRITE_RECOVERY_TIMEOUT) => {}
         Some(took) => {
             let evidence = format!("the first write took {} ms", took / 1_000);
             let late = Violation::new(Rule::ServesAgain, healed + took, evidence);
-            history.did().broken.push(late);
+            history.lock().violations.push(late);
         }
         None => {
-            let evidence = format!("no write was served within {} s", SETTLES.as_secs());
-            history.broke(Rule::ServesAgain, evidence);
+            let evidence = format!("no write was served within {} s", CONVERGENCE_TIMEOUT.as_secs());
+            history.record_violation(Rule::ServesAgain, evidence);
         }
     }
     if let Some((rule, evidence)) = wrong {
-        history.broke(rule, evidence);
+        history.record_violation(rule, evidence);
     }
     Ok(())
 }
 
-/// What is left of a cluster that was removed.
-fn left(below: &Path, groups: &[PathBuf]) -> Vec<String> {
+/// Returns the resources that a removed cluster leaked.
+fn find_leaks(below: &Path, groups: &[PathBuf]) -> Vec<String> {
     let text = below.to_string_lossy();
     let mut pids = system::processes();
-    pids.retain(|pid| system::words(*pid).iter().any(|word| word.contains(&*text)));
+    pids.retain(|pid| system::cmdline(*pid).iter().any(|word| word.contains(&*text)));
     let mut found: Vec<String> = pids.iter().map(|pid| format!("process {pid}")).collect();
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounts = mounts.lines().filter(|line| line.contains(&*text));
     found.extend(mounts.map(|line| format!("mount {line}")));
-    found.extend(below.exists().then(|| format!("folder {text}")));
+    found.extend(below.exists().then(|| format!("directory {text}")));
     let claims = claims_of(below);
-    found.extend(claims.iter().map(|it| format!("claim {}", it.display())));
-    let groups = groups.iter().filter(|it| it.exists());
-    found.extend(groups.map(|it| format!("control group {}", it.display())));
+    found.extend(claims.iter().map(|claim| format!("claim {}", claim.display())));
+    let groups = groups.iter().filter(|cgroup| cgroup.exists());
+    found.extend(groups.map(|cgroup| format!("cgroup {}", cgroup.display())));
     found
 }

@@ -1,4 +1,4 @@
-//! Canary secrets: a run makes up their values, and afterwards looks for them wherever they must not be.
+//! Canary secrets: a run generates random values, and later searches for them wherever they must not appear.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use bulkhead_identity::seam::{Entropy as _, SystemEntropy};
 use bulkhead_lab::client::secret;
-use bulkhead_lab::scan::{Finding, Needles, files_below, memory_of};
+use bulkhead_lab::scan::{Finding, Needles, search_files, search_memory};
 use bulkhead_proto::wire::CreateSecretRequest;
 use data_encoding::HEXLOWER;
 use nix::errno::Errno;
@@ -17,24 +17,26 @@ use super::scenario::Service;
 /// The secret of one service.
 #[derive(Debug)]
 pub(super) struct Canary {
-    /// What stores it in the cluster.
+    /// The request that creates the secret.
     pub(super) request: CreateSecretRequest,
     pub(super) needles: Needles,
-    /// Whether the first worker alone may have it.
+    /// Whether only the first worker may hold the secret.
     pinned: bool,
 }
 
 /// The name of a service's secret, if it has one.
-pub(super) fn secret_of(service: &Service) -> Option<String> {
+pub(super) fn secret_name(service: &Service) -> Option<String> {
     let name = format!("bulkhead-chaos-canary-{}", service.name);
     service.canary.then_some(name)
 }
 
-/// Makes up a value for each service that has a secret.
+/// Generates a value for each service that has a canary secret.
 pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
     let mut canaries = Vec::new();
     for service in services {
-        let Some(name) = secret_of(service) else { continue };
+        let Some(name) = secret_name(service) else {
+            continue;
+        };
         let mut bytes = [0; 24];
         SystemEntropy.fill(&mut bytes)?;
         let mut request = secret(HEXLOWER.encode(&bytes).into_bytes())?;
@@ -48,28 +50,34 @@ pub(super) fn canaries(services: &[Service]) -> anyhow::Result<Vec<Canary>> {
     Ok(canaries)
 }
 
-/// Finds values where they must not be: in a file of the cluster or of the logs that are kept, and, of one that a single worker
-/// needs, in the memory of another worker's programs.
+/// Searches for the canaries in the cluster's files and the saved logs. For a pinned canary, also searches
+/// the memory of the other workers' processes.
 pub(super) async fn leaks(
     canaries: &[Canary],
     cluster: &Cluster,
     logs: PathBuf,
 ) -> anyhow::Result<Vec<Finding>> {
     let mut found = Vec::new();
-    for folder in cluster.disks().await?.into_iter().chain([logs]) {
-        found.extend(canaries.iter().flat_map(|it| files_below(&folder, &it.needles)));
+    for directory in cluster.disks().await?.into_iter().chain([logs]) {
+        found.extend(
+            canaries
+                .iter()
+                .flat_map(|canary| search_files(&directory, &canary.needles)),
+        );
     }
-    for canary in canaries.iter().filter(|it| it.pinned) {
+    for canary in canaries.iter().filter(|canary| canary.pinned) {
         for at in cluster.managers() + 1..cluster.nodes.len() {
             let name = &cluster.nodes[at].name;
             for pid in cluster.processes(at) {
-                let findings = match memory_of(pid.cast_signed(), &canary.needles) {
+                let findings = match search_memory(pid.cast_signed(), &canary.needles) {
                     Err(error) if is_gone(&error) => continue,
-                    read => read.with_context(|| format!("the memory of {pid}, on {name}"))?,
+                    read => {
+                        read.with_context(|| format!("could not read the memory of process {pid} on {name}"))?
+                    }
                 };
-                found.extend(findings.into_iter().map(|it| Finding {
-                    place: format!("{}, on {name}", it.place),
-                    ..it
+                found.extend(findings.into_iter().map(|finding| Finding {
+                    place: format!("{}, on {name}", finding.place),
+                    ..finding
                 }));
             }
         }
@@ -77,7 +85,7 @@ pub(super) async fn leaks(
     Ok(found)
 }
 
-/// Whether it is of a process that ended meanwhile.
+/// Returns whether the error means that the process has exited.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(Errno::ESRCH as i32)
 }

@@ -1,5 +1,5 @@
-//! The cluster that a campaign breaks. What differs between programs in namespaces, containers and a context is here, so that the
-//! driver treats all of them alike.
+//! The target cluster of a campaign. Hides the differences between network namespaces, containers and an
+//! existing context from the driver.
 
 use std::fs;
 use std::io::Write as _;
@@ -7,67 +7,82 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_lab::client::{Control, Managers, Operator};
+use bulkhead_lab::client::{Control, ManagerClients, Operator};
 use bulkhead_lab::namespace::{Namespace, OWN_ADDRESS};
-use bulkhead_lab::{Lab, PORT, Place, groups_of, send, system, tool};
+use bulkhead_lab::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
 use super::compose::{self, Compose};
 use super::dev::{self, Dev};
-use super::fault::{Does, Fault};
+use super::fault::{Fault, FaultAction};
 use super::journal::{Journal, Undo};
-use super::scenario::Nodes;
+use super::scenario::ClusterSize;
 
-/// A node, as the driver knows it.
+/// A node of the target cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Node {
-    /// Its name in the cluster.
+    /// The node name.
     pub(super) name: String,
-    /// Whether it is a manager; else it is a worker.
+    /// True for a manager, false for a worker.
     pub(super) manager: bool,
-    /// Its address in the cluster's network.
+    /// The node's address on the cluster network.
     pub(super) address: Ipv4Addr,
 }
 
-/// Where a cluster is, and how it is made if it is not there.
+/// Where the target cluster runs, and how to create it if necessary.
 #[derive(Debug)]
-pub(crate) enum Ground {
-    /// Programs of this machine, each node in namespaces of its own.
-    Namespaces { place: Place, nodes: Nodes },
-    /// Containers of docker-compose.
+pub(crate) enum ClusterKind {
+    /// Local processes, with separate namespaces for each node.
+    Namespaces {
+        place: TestClusterConfig,
+        nodes: ClusterSize,
+    },
+    /// A docker-compose project.
     Compose {
         /// The compose file.
         file: PathBuf,
-        /// A project that runs; nothing: one is made, and removed.
+        /// A running project, or `None` to create a temporary one.
         project: Option<String>,
     },
-    /// A cluster that is there, made with `--lab`, by the name of a context.
+    /// An existing cluster, created with `--allow-fault-injection` and named by a context.
     Context {
-        /// The context's folder.
-        folder: PathBuf,
-        /// The command line's program.
+        /// The context's directory.
+        directory: PathBuf,
+        /// The path of the `bulkhead` binary.
         program: PathBuf,
     },
 }
 
-impl Ground {
-    /// Whether a fault can be done to such a cluster at all.
-    pub(crate) fn can(&self, fault: Fault) -> bool {
+impl ClusterKind {
+    /// Returns whether this kind of cluster supports `fault`.
+    pub(crate) fn supports(&self, fault: Fault) -> bool {
         match self {
             Self::Namespaces { .. } => true,
             Self::Compose { .. } => !fault.fills_disk(),
-            // All its nodes are on one network of this machine, or on others' machines; a service manager is there.
+            // The nodes share one local network or run on other machines, and a service manager restarts
+            // them.
             Self::Context { .. } => match fault.does {
-                Does::Stops | Does::Unplugs | Does::FillsDisk | Does::Cuts(_) | Does::Harms(_) => false,
-                Does::Kills | Does::LosesStore | Does::KillsAgent | Does::Pauses | Does::Starves => true,
-                Does::SetsClock(_) | Does::TakesDescriptors | Does::RotatesRoot | Does::Drains => true,
+                FaultAction::Stop
+                | FaultAction::Disconnect
+                | FaultAction::FillDisk
+                | FaultAction::Partition(_)
+                | FaultAction::Impair(_) => false,
+                FaultAction::Kill
+                | FaultAction::LoseStore
+                | FaultAction::KillAgent
+                | FaultAction::Pause
+                | FaultAction::Starve => true,
+                FaultAction::SkewClock(_)
+                | FaultAction::ExhaustDescriptors
+                | FaultAction::RotateRoot
+                | FaultAction::Drain => true,
             },
         }
     }
 
-    /// Whether the cluster is made for this run, and removed after it.
+    /// Returns whether the cluster is created for this run and removed afterward.
     pub(super) fn is_temporary(&self) -> bool {
         matches!(
             self,
@@ -76,44 +91,56 @@ impl Ground {
     }
 }
 
-/// A file on a manager's disk in memory, that leaves no room for others.
+/// The file that fills a manager's in-memory disk.
 const FILLER: &str = "filler";
 
-/// A running cluster. Its nodes are named by their positions.
+/// A running cluster. Nodes are identified by their index.
 #[derive(Debug)]
 pub(super) struct Cluster {
     /// Managers first.
     pub(super) nodes: Vec<Node>,
     pub(super) operator: Operator,
-    /// The words of a command line that is the operator's `bulkhead`.
-    pub(super) words: Vec<String>,
-    /// The probe, where that command line finds it.
+    /// The command line that runs `bulkhead` as the operator.
+    pub(super) cli_command: Vec<String>,
+    /// The path of the probe binary, as that command sees it.
     pub(super) probe: String,
     pub(super) backend: Backend,
 }
 
-/// What runs the nodes' programs.
+/// The system that runs the nodes' daemons.
 #[derive(Debug)]
 pub(super) enum Backend {
-    /// This program does, and the cluster ends with it.
-    Lab(Box<Lab>),
+    /// Child processes of the harness, which exit with it.
+    Lab(Box<TestCluster>),
     Compose(Compose),
     Dev(Dev),
 }
 
 impl Cluster {
-    /// Makes the cluster, or finds it. `below` is where a new one lies.
-    pub(super) async fn at(ground: &Ground, below: &Path, journal: &mut Journal) -> anyhow::Result<Self> {
+    /// Creates the cluster in the directory `below`, or connects to an existing one.
+    pub(super) async fn open(
+        ground: &ClusterKind,
+        below: &Path,
+        journal: &mut Journal,
+    ) -> anyhow::Result<Self> {
         match ground {
-            Ground::Namespaces { place, nodes } => Self::in_namespaces(place.clone(), *nodes, below).await,
-            Ground::Compose { file, project } => compose::at(file, project.as_deref(), below, journal).await,
-            Ground::Context { folder, program } => dev::at(folder, program).await,
+            ClusterKind::Namespaces { place, nodes } => {
+                Self::in_namespaces(place.clone(), *nodes, below).await
+            }
+            ClusterKind::Compose { file, project } => {
+                compose::open(file, project.as_deref(), below, journal).await
+            }
+            ClusterKind::Context { directory, program } => dev::open(directory, program).await,
         }
     }
 
-    async fn in_namespaces(mut place: Place, nodes: Nodes, below: &Path) -> anyhow::Result<Self> {
-        place.below = below.to_owned();
-        let (lab, _) = Lab::up(&place, nodes.managers, nodes.workers).await?;
+    async fn in_namespaces(
+        mut place: TestClusterConfig,
+        nodes: ClusterSize,
+        below: &Path,
+    ) -> anyhow::Result<Self> {
+        place.parent_dir = below.to_owned();
+        let (lab, _) = TestCluster::up(&place, nodes.managers, nodes.workers).await?;
         let nodes = lab.machines().map(|machine| Node {
             name: machine.name.clone(),
             manager: machine.role == Role::Manager,
@@ -122,28 +149,29 @@ impl Cluster {
         Ok(Self {
             nodes: nodes.collect(),
             operator: lab.operator()?.clone(),
-            words: lab.words()?,
-            probe: place.program("bulkhead-probe")?.display().to_string(),
+            cli_command: lab.cli_command()?,
+            probe: place.binary("bulkhead-probe")?.display().to_string(),
             backend: Backend::Lab(Box::new(lab)),
         })
     }
 
-    /// How many nodes are managers.
+    /// Returns the number of managers.
     pub(super) fn managers(&self) -> usize {
         self.nodes.iter().filter(|node| node.manager).count()
     }
 
-    /// The names of these nodes.
+    /// Returns the names of the given nodes.
     pub(super) fn names(&self, nodes: impl IntoIterator<Item = usize>) -> Vec<String> {
         nodes.into_iter().map(|at| self.nodes[at].name.clone()).collect()
     }
 
-    /// Whether its nodes are containers: each has a network only while it runs, and a new one with each start.
-    pub(super) fn is_of_containers(&self) -> bool {
+    /// Returns whether the nodes are containers. A container has a network namespace only while it runs, and
+    /// gets a new one at each start.
+    pub(super) fn is_containerized(&self) -> bool {
         matches!(self.backend, Backend::Compose(_))
     }
 
-    /// This program's address in the nodes' network, where it has one: of containers it is their gateway, which is this machine.
+    /// Returns the harness's address on the nodes' network, if any. For containers, this is their gateway.
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
         match &self.backend {
             Backend::Lab(_) => Some(OWN_ADDRESS),
@@ -152,39 +180,41 @@ impl Cluster {
         }
     }
 
-    /// Connections of a client of its own to each manager.
-    pub(super) fn client(&self) -> anyhow::Result<Managers> {
+    /// Creates a new set of connections, one to each manager.
+    pub(super) fn client(&self) -> anyhow::Result<ManagerClients> {
         let managers = self.nodes.iter().filter(|node| node.manager);
         let endpoints = match &self.backend {
             Backend::Dev(dev) => dev.endpoints.clone(),
-            _ => managers.map(|it| format!("{}:{PORT}", it.address)).collect(),
+            _ => managers.map(|node| format!("{}:{PORT}", node.address)).collect(),
         };
-        Managers::new(self.operator.clone(), endpoints)
+        ManagerClients::new(self.operator.clone(), endpoints)
     }
 
-    /// A new connection to the first manager.
+    /// Opens a new connection to the first manager.
     pub(super) fn control(&self) -> anyhow::Result<Control> {
         self.client()?.control(0)
     }
 
-    /// Runs `bulkhead` as its operator.
+    /// Runs `bulkhead` as the operator.
     pub(super) async fn bulkhead(&self, words: &[&str]) -> anyhow::Result<String> {
-        tool::output(&self.words, words).await
+        tool::output(&self.cli_command, words).await
     }
 
-    /// What has to be in the journal before this is done to a node, beside what concerns single processes. A lab needs nothing
-    /// there, since it ends with this program.
-    pub(super) fn undo(&self, does: Does, at: usize) -> anyhow::Result<Option<Undo>> {
+    /// Returns the entry to journal before `does` is applied to a node, not counting per-process entries. A
+    /// cluster of child processes needs none, because it exits with the harness.
+    pub(super) fn undo(&self, action: FaultAction, at: usize) -> anyhow::Result<Option<Undo>> {
         let name = &self.nodes[at].name;
-        Ok(match (&self.backend, does) {
+        Ok(match (&self.backend, action) {
             (Backend::Lab(_), _) => None,
-            (Backend::Compose(compose), Does::Kills | Does::Stops | Does::LosesStore) => {
+            (Backend::Compose(compose), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
                 Some(compose.start(at))
             }
-            (Backend::Compose(compose), Does::Unplugs) => Some(compose.connect(at)),
-            (Backend::Dev(dev), Does::Kills | Does::LosesStore) => Some(dev.start(&self.words[0], name)?),
-            (_, Does::Drains) => {
-                let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
+            (Backend::Compose(compose), FaultAction::Disconnect) => Some(compose.connect(at)),
+            (Backend::Dev(dev), FaultAction::Kill | FaultAction::LoseStore) => {
+                Some(dev.start(&self.cli_command[0], name)?)
+            }
+            (_, FaultAction::Drain) => {
+                let mut words: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
                 words.extend(["node", "update", "--availability", "active", name]);
                 Some(Undo::run(format!("the drain of {name}"), &words, None))
             }
@@ -192,7 +222,7 @@ impl Cluster {
         })
     }
 
-    /// Kills all of a node.
+    /// Kills all processes of a node.
     pub(super) async fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Lab(lab) => lab.machine_mut(at).kill(),
@@ -204,18 +234,18 @@ impl Cluster {
         }
     }
 
-    /// Asks a node's program to end; it need not have when this returns.
+    /// Asks a node's daemon to shut down. It may still be running when this returns.
     pub(super) async fn stop(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
-            Backend::Lab(lab) => lab.machine(at).pid().map(|pid| send(pid, Signal::SIGTERM)),
+            Backend::Lab(lab) => lab.machine(at).pid().map(|pid| send_signal(pid, Signal::SIGTERM)),
             Backend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
             Backend::Dev(_) => {
-                bail!("a node of a local cluster starts again by itself when it is asked to stop")
+                bail!("cannot stop a node of a local cluster: it restarts automatically")
             }
         }
     }
 
-    /// Starts a node that was killed or stopped, where the journal did not. A container may have another address then.
+    /// Starts a killed or stopped node, unless the journal already did. A container may get a new address.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Lab(lab) => {
@@ -225,13 +255,13 @@ impl Cluster {
                 }
                 machine.start()?;
             }
-            Backend::Compose(compose) => self.nodes[at].address = compose.look_again(at).await?,
+            Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
             Backend::Dev(_) => {}
         }
         Ok(())
     }
 
-    /// Unplugs a node's network.
+    /// Disconnects a node from the network.
     pub(super) async fn unplug(&self, at: usize) -> anyhow::Result<()> {
         match &self.backend {
             Backend::Compose(compose) => {
@@ -239,34 +269,34 @@ impl Cluster {
                     .docker(&["network", "disconnect", &compose.network], at)
                     .await
             }
-            _ => self.in_network(at, "ip link set eth0 down", ""),
+            _ => self.run_in_netns(at, "ip link set eth0 down", ""),
         }
     }
 
-    /// Plugs it in again, where the journal did not. A container may have another address then.
+    /// Reconnects a node, unless the journal already did. A container may get a new address.
     pub(super) async fn plug(&mut self, at: usize) -> anyhow::Result<()> {
         match &mut self.backend {
-            Backend::Compose(compose) => self.nodes[at].address = compose.look_again(at).await?,
-            _ => self.in_network(at, "ip link set eth0 up", "")?,
+            Backend::Compose(compose) => self.nodes[at].address = compose.refresh(at).await?,
+            _ => self.run_in_netns(at, "ip link set eth0 up", "")?,
         }
         Ok(())
     }
 
-    /// Fills a manager's disk, or makes room again.
+    /// Fills a manager's disk, or frees the space again.
     pub(super) fn fill(&self, at: usize, full: bool) -> anyhow::Result<()> {
         let Backend::Lab(lab) = &self.backend else {
-            bail!("only managers of a cluster in namespaces have a disk that can be filled");
+            bail!("disk-full faults require a cluster in namespaces");
         };
         anyhow::ensure!(
-            lab.place().disk.is_some(),
+            lab.config().disk.is_some(),
             "the managers use this machine's disk; --plan disk gives them their own"
         );
-        let filler = lab.machine(at).folder.join(FILLER);
+        let filler = lab.machine(at).directory.join(FILLER);
         if !full {
-            return fs::remove_file(&filler).context("the disk cannot be emptied");
+            return fs::remove_file(&filler).context("could not free the disk space");
         }
-        let mut file = fs::File::create(&filler).context("the disk cannot be filled")?;
-        // To the last byte: what a fallocate would leave is room.
+        let mut file = fs::File::create(&filler).context("could not fill the disk")?;
+        // Write up to the last byte, because fallocate would leave some space free.
         let block = vec![0_u8; 1 << 16];
         for size in [block.len(), 512, 1] {
             while file.write_all(&block[..size]).is_ok() {}
@@ -274,17 +304,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// The folders of a manager's replicated store: one for each time that a cluster was begun anew.
+    /// Returns the directories of a manager's Raft store, one per cluster epoch.
     pub(super) fn stores(&self, at: usize) -> anyhow::Result<Vec<PathBuf>> {
         let data = match &self.backend {
             Backend::Lab(lab) => lab
                 .managers
                 .get(at)
                 .context("only managers have a store")?
-                .folder
+                .directory
                 .clone(),
             Backend::Compose(compose) => compose.data(at)?,
-            Backend::Dev(dev) => dev.folder()?.join(&self.nodes[at].name).join("data"),
+            Backend::Dev(dev) => dev.directory()?.join(&self.nodes[at].name).join("data"),
         };
         let unreadable = || format!("could not read {}", data.display());
         let mut stores = Vec::new();
@@ -298,7 +328,7 @@ impl Cluster {
         Ok(stores)
     }
 
-    /// The processes of a node: none while it is down, or where they are on another machine.
+    /// Returns a node's process IDs, or none if the node is down or on another machine.
     pub(super) fn processes(&self, at: usize) -> Vec<u32> {
         let found = match &self.backend {
             Backend::Lab(lab) => lab.machine(at).processes(),
@@ -309,37 +339,37 @@ impl Cluster {
     }
 
     /// Runs a command line in the network namespace of a node.
-    pub(super) fn in_network(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
+    pub(super) fn run_in_netns(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
         match &self.backend {
             Backend::Lab(lab) => {
                 let namespace = lab.machine(at).namespace.as_ref();
                 namespace
-                    .context("it has no network of its own")?
+                    .context("the node has no network namespace of its own")?
                     .tool(line, input)
             }
             Backend::Compose(compose) => Namespace::of(compose.pid(at)?)?.tool(line, input),
             Backend::Dev(_) => bail!(
-                "the nodes of a local cluster have one network; use `live` without --target for partitions"
+                "the nodes of a local cluster share one network; use `live` without --target for partitions"
             ),
         }
     }
 
-    /// How a node's program ended, if it did so by itself since this was asked last. It is started again a moment later, as a
-    /// service manager would.
-    pub(super) fn ended(&mut self, at: usize) -> anyhow::Result<Option<String>> {
+    /// Returns the exit status of a node's daemon if it has exited on its own since the last call. The driver
+    /// restarts it shortly afterward, as a service manager would.
+    pub(super) fn poll_exit(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         match &mut self.backend {
-            Backend::Lab(lab) => Ok(lab.machine_mut(at).ended()?.map(|status| status.to_string())),
-            _ => Ok(None), // docker and `bulkhead dev` start theirs again
+            Backend::Lab(lab) => Ok(lab.machine_mut(at).try_wait()?.map(|status| status.to_string())),
+            _ => Ok(None), // Docker and `bulkhead dev` restart their own nodes
         }
     }
 
-    /// What a node's programs logged.
+    /// Returns a node's log.
     pub(super) async fn log(&self, at: usize) -> anyhow::Result<Vec<u8>> {
         match &self.backend {
             Backend::Lab(lab) => Ok(fs::read(lab.machine(at).log())?),
             Backend::Compose(compose) => compose.log(at).await,
             Backend::Dev(dev) => {
-                dev.folder()?;
+                dev.directory()?;
                 Ok(self
                     .bulkhead(&["dev", "logs", &self.nodes[at].name])
                     .await?
@@ -348,26 +378,31 @@ impl Cluster {
         }
     }
 
-    /// The folders in which all that nodes keep lies, as far as they are on this machine.
+    /// Returns the local directories that hold the nodes' persistent data.
     pub(super) async fn disks(&self) -> anyhow::Result<Vec<PathBuf>> {
         match &self.backend {
             Backend::Lab(lab) => Ok(vec![lab.path().to_owned()]),
             Backend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
-            Backend::Dev(dev) => Ok(dev.folder().into_iter().map(Path::to_owned).collect()),
+            Backend::Dev(dev) => Ok(dev.directory().into_iter().map(Path::to_owned).collect()),
         }
     }
 
-    /// The control groups that its launchers made; those of docker, or of a cluster that stays, are not this program's.
-    pub(super) fn groups(&self) -> Vec<PathBuf> {
+    /// Returns the cgroups that the launchers created. Those of Docker or of an existing cluster are not the
+    /// harness's concern.
+    pub(super) fn cgroups(&self) -> Vec<PathBuf> {
         match &self.backend {
-            Backend::Lab(lab) => lab.workers.iter().flat_map(|it| groups_of(&it.folder)).collect(),
+            Backend::Lab(lab) => lab
+                .workers
+                .iter()
+                .flat_map(|worker| launcher_cgroups(&worker.directory))
+                .collect(),
             _ => Vec::new(),
         }
     }
 }
 
-/// Not what a manager put aside of one that was damaged.
+/// Returns whether `name` is a Raft store directory, and not a corrupt store that a manager moved aside.
 fn is_store(name: &str) -> bool {
     let epoch = name.strip_prefix("raft-");
-    name == "raft" || epoch.is_some_and(|it| it.parse::<u64>().is_ok())
+    name == "raft" || epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
 }

@@ -1,4 +1,5 @@
-//! A cluster of docker-compose. Containers get no privilege for this: the driver enters their networks from outside.
+//! The docker-compose backend. Containers need no extra privileges, because the driver enters their network
+//! namespaces from the host.
 
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -6,24 +7,24 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::{Operator, until};
+use bulkhead_lab::client::{Operator, poll_until};
 use bulkhead_lab::tool;
 use serde_json::Value;
 
 use super::cluster::{Backend, Cluster, Node};
 use super::journal::{Journal, Undo};
 
-/// The first start of all containers, on a machine that has other things to do.
-const UP: Duration = Duration::from_secs(120);
+/// The time allowed for the first start of all containers on a busy machine.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A project and its containers.
 #[derive(Debug)]
 pub(super) struct Compose {
     pub(super) project: String,
-    /// Of each node.
+    /// One container per node.
     containers: Vec<Container>,
     pub(super) network: String,
-    /// This machine's address in it.
+    /// The host's address on that network.
     pub(super) gateway: Option<Ipv4Addr>,
 }
 
@@ -31,20 +32,21 @@ pub(super) struct Compose {
 #[derive(Debug)]
 struct Container {
     id: String,
-    /// The name of its service, which is that of its node.
+    /// The Compose service name, which is also the node name.
     name: String,
     manager: bool,
     healthy: bool,
-    /// Its first process, as this machine counts; 0 while it does not run.
+    /// The host PID of the container's init process, or 0 if it is not running.
     pid: Cell<u32>,
-    /// Where the volume for its `--data` is on this machine.
+    /// The host path of the volume that holds `--data`.
     data: Option<PathBuf>,
     /// `IPAddress` and `Gateway` for the name of each network.
     networks: Value,
 }
 
 impl Container {
-    /// Reads what `docker inspect` says; `None` for the command line and other containers that are no nodes.
+    /// Parses the output of `docker inspect`. Returns `None` for containers that are not nodes, such as the
+    /// CLI.
     fn parse(inspected: &Value) -> Option<Self> {
         let config = &inspected["Config"];
         let state = &inspected["State"];
@@ -72,22 +74,24 @@ impl Container {
             manager,
             healthy: state["Health"]["Status"] == "healthy",
             pid: Cell::new(state["Pid"].as_u64()?.try_into().ok()?),
-            data: volume.and_then(|it| it["Source"].as_str()).map(PathBuf::from),
+            data: volume
+                .and_then(|mount| mount["Source"].as_str())
+                .map(PathBuf::from),
             networks: inspected["NetworkSettings"]["Networks"].clone(),
         })
     }
 
-    /// Its address in a network, or that network's gateway.
+    /// Returns the container's address or gateway on `network`, depending on `field`.
     fn address(&self, network: &str, field: &str) -> anyhow::Result<Ipv4Addr> {
         let address = self.networks[network][field]
             .as_str()
-            .and_then(|it| it.parse().ok());
+            .and_then(|text| text.parse().ok());
         address.with_context(|| format!("container {} has no address in {network}", self.id))
     }
 }
 
-/// Brings a project up, or takes the one that runs.
-pub(super) async fn at(
+/// Starts a new project, or attaches to a running one.
+pub(super) async fn open(
     file: &Path,
     project: Option<&str>,
     below: &Path,
@@ -96,27 +100,27 @@ pub(super) async fn at(
     let path = file.display().to_string();
     anyhow::ensure!(
         file.is_file(),
-        "{path} is not there: name the compose file, which is chaos/compose/docker-compose.yml in the source"
+        "{path} not found: specify the Compose file (chaos/compose/docker-compose.yml in the source tree)"
     );
     let own = format!("bulkhead-chaos-{}", std::process::id());
     let name = project.unwrap_or(&own);
     let compose = ["docker-compose", "-f", &path, "-p", name];
     if project.is_none() {
         let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
-        journal.before(Undo::run(format!("the compose project {name}"), &down, None))?;
+        journal.record(Undo::run(format!("the compose project {name}"), &down, None))?;
         tool::output(&compose, &["up", "-d"]).await?;
     }
     let mut containers = Vec::new();
-    until("the containers are healthy", UP, async || {
+    poll_until("the containers are healthy", STARTUP_TIMEOUT, async || {
         containers = inspect(name).await.unwrap_or_default();
-        !containers.is_empty() && containers.iter().all(|it| it.healthy)
+        !containers.is_empty() && containers.iter().all(|container| container.healthy)
     })
     .await
     .with_context(|| format!("project {name}: `docker-compose -p {name} ps` shows its containers"))?;
-    containers.sort_by_key(|it| (!it.manager, it.name.clone()));
+    containers.sort_by_key(|container| (!container.manager, container.name.clone()));
     let networks = containers[0].networks.as_object();
     let network = networks
-        .and_then(|it| it.keys().min())
+        .and_then(|networks| networks.keys().min())
         .context("no network")?
         .clone();
     let mut nodes = Vec::new();
@@ -133,8 +137,9 @@ pub(super) async fn at(
     let cli = [&compose[..], &["run", "--rm", "-T", "cli"]].concat();
     Ok(Cluster {
         nodes,
-        operator: Operator::borrow(&key, below).context("the operator's key is in the volume `operator`")?,
-        words: cli.into_iter().map(str::to_owned).collect(),
+        operator: Operator::load_copy(&key, below)
+            .context("could not read the operator's key from the volume `operator`")?,
+        cli_command: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),
         backend: Backend::Compose(Compose {
             project: name.to_owned(),
@@ -146,34 +151,34 @@ pub(super) async fn at(
 }
 
 impl Compose {
-    /// The first process of a container, as this machine counts. Fails while it does not run.
+    /// Returns the host PID of a container's init process. Fails if the container is not running.
     pub(super) fn pid(&self, at: usize) -> anyhow::Result<u32> {
         let Container { id, pid, .. } = &self.containers[at];
         if pid.get() == 0 || !Path::new(&format!("/proc/{}", pid.get())).exists() {
             pid.set(pid_of(id)?);
         }
-        anyhow::ensure!(pid.get() > 0, "the container does not run");
+        anyhow::ensure!(pid.get() > 0, "the container is not running");
         Ok(pid.get())
     }
 
-    /// What takes our rules out of the network of each container.
+    /// Returns the journal entries that remove the harness's nftables rules from each container.
     pub(super) fn rules(&self) -> impl Iterator<Item = Undo> {
-        self.containers.iter().map(|it| Undo::Rules {
-            container: it.id.clone(),
+        self.containers.iter().map(|container| Undo::Rules {
+            container: container.id.clone(),
         })
     }
 
-    /// What starts a container again.
+    /// Returns the journal entry that restarts a container.
     pub(super) fn start(&self, at: usize) -> Undo {
         let id = &self.containers[at].id;
         Undo::run(
-            format!("the end of container {id}"),
+            format!("the shutdown of container {id}"),
             &["docker", "start", id],
             None,
         )
     }
 
-    /// What connects a container to its network again.
+    /// Returns the journal entry that reconnects a container to its network.
     pub(super) fn connect(&self, at: usize) -> Undo {
         let (Container { id, name, .. }, network) = (&self.containers[at], &self.network);
         let connect = ["docker", "network", "connect", "--alias", name, network, id];
@@ -181,16 +186,16 @@ impl Compose {
         Undo::run(what, &connect, Some("already exists"))
     }
 
-    /// Runs a command of docker whose last word is a container.
+    /// Runs a docker command with a container as its last argument.
     pub(super) async fn docker(&self, words: &[&str], at: usize) -> anyhow::Result<()> {
         docker(words, &self.containers[at].id).await.map(drop)
     }
 
-    /// Inspects a container again, and returns its address, which may be another after a start.
-    pub(super) async fn look_again(&mut self, at: usize) -> anyhow::Result<Ipv4Addr> {
+    /// Inspects a container again and returns its address, which may have changed after a restart.
+    pub(super) async fn refresh(&mut self, at: usize) -> anyhow::Result<Ipv4Addr> {
         let mut all = inspect(&self.project).await?.into_iter();
-        let again = all.find(|it| it.id == self.containers[at].id);
-        self.containers[at] = again.context("the container is gone")?;
+        let again = all.find(|container| container.id == self.containers[at].id);
+        self.containers[at] = again.context("the container no longer exists")?;
         self.containers[at].address(&self.network, "IPAddress")
     }
 
@@ -200,7 +205,7 @@ impl Compose {
         Ok([output.stdout, output.stderr].concat())
     }
 
-    /// Where a node's data folder is on this machine.
+    /// Returns the host path of a node's data directory.
     pub(super) fn data(&self, at: usize) -> anyhow::Result<PathBuf> {
         let Container { id, data, .. } = &self.containers[at];
         let data = data.clone();
@@ -208,35 +213,32 @@ impl Compose {
     }
 }
 
-/// The first process of a container; 0 while it does not run.
+/// Returns the host PID of a container's init process, or 0 if it is not running.
 pub(super) fn pid_of(container: &str) -> anyhow::Result<u32> {
     let command = tool::command(&["docker", "inspect", "-f", "{{.State.Pid}}", container]);
     let pid = tool::run(command, "").with_context(|| format!("there is no container {container}"))?;
     Ok(pid.trim().parse()?)
 }
 
-/// The containers of a project that are nodes.
+/// Returns the containers of a project that are nodes.
 async fn inspect(project: &str) -> anyhow::Result<Vec<Container>> {
     let filter = format!("label=com.docker.compose.project={project}");
     let ids = tool::output(&["docker", "ps", "-aq", "--no-trunc"], &["--filter", &filter]).await?;
-    anyhow::ensure!(
-        !ids.trim().is_empty(),
-        "there is no container of project {project}"
-    );
+    anyhow::ensure!(!ids.trim().is_empty(), "project {project} has no containers");
     let all: Vec<Value> = serde_json::from_str(&docker(&["inspect"], &ids).await?)
         .context("could not parse the output of docker inspect")?;
     Ok(all.iter().filter_map(Container::parse).collect())
 }
 
-/// Where the volumes of a project that pass these filters are on this machine. Fails if there is none.
+/// Returns the host paths of the project's volumes that match `filters`. Fails if there are none.
 pub(super) async fn volumes(project: &str, filters: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let filter = format!("label=com.docker.compose.project={project}");
     let names = tool::output(&["docker", "volume", "ls", "-q", "--filter", &filter], filters).await?;
-    let places = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}"], &names).await?;
-    Ok(places.lines().map(PathBuf::from).collect())
+    let mount_points = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}"], &names).await?;
+    Ok(mount_points.lines().map(PathBuf::from).collect())
 }
 
-/// Runs a command of docker for objects whose names are set apart by white space, as docker lists them.
+/// Runs a docker command on a whitespace-separated list of objects, as docker prints them.
 async fn docker(words: &[&str], objects: &str) -> anyhow::Result<String> {
     let objects: Vec<&str> = objects.split_whitespace().collect();
     tool::output(&["docker"], &[words, &objects].concat()).await
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_what_its_program_makes_it() {
+    fn container_role_follows_from_its_command() {
         let manager = container("bulkhead-manager --data /data/manager").expect("a node");
         assert!(manager.manager && manager.healthy);
         assert_eq!(

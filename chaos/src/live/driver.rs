@@ -1,4 +1,4 @@
-//! Injects the faults of a scenario at their times, takes each back, and restarts programs that end meanwhile.
+//! Injects and reverts the faults of a scenario on schedule, and restarts daemons that exit meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -6,73 +6,73 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_lab::client::Control;
-use bulkhead_lab::{PORT, clock, descriptors, send, system};
+use bulkhead_lab::{PORT, clock, descriptors, send_signal, system};
 use bulkhead_proto::wire::Availability;
 use nix::sys::signal::Signal;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::campaign::Stop;
+use super::campaign::StopFlag;
 use super::cluster::{Backend, Cluster};
-use super::fault::{Does, Fault, Strike, Target, Whom};
-use super::journal::{Journal, Undo, Was};
-use super::judge::Done;
-use super::links::{self, Cut, Detour, Layout, Links};
-use super::record::{Record, What};
-use super::relay::{self, Harm};
+use super::fault::{Fault, FaultAction, FaultScope, ScheduledFault, Target};
+use super::journal::{Journal, PriorState, Undo};
+use super::judge::FaultRecord;
+use super::links::{self, Layout, Links, NetworkFault, Redirect};
+use super::record::{EventKind, Record};
+use super::relay::{self, Impairment};
 use super::watch::sample;
-use crate::client::{CALL, Client, node_update, rotation};
+use crate::client::{Client, RPC_TIMEOUT, rotate_root_request, update_node_request};
 
-/// Between two looks at the programs.
-const LOOK: Duration = Duration::from_millis(200);
-/// A program that ended by itself is started again after this, as a service manager does.
-const START_AGAIN: Duration = Duration::from_secs(1);
-/// Between two measurements of what processes take.
-const SAMPLE: Duration = Duration::from_secs(2);
-/// What could not be taken back is tried again after this, and for so long once nothing else is broken.
-const AGAIN: Duration = Duration::from_secs(2);
-const HEALS: Duration = Duration::from_secs(60);
-/// Of processes that starve: how long they stand still, and how long they run.
-const STANDS: Duration = Duration::from_millis(90);
-const RUNS: Duration = Duration::from_millis(10);
-/// The number of this client, among those of the run.
-const DRIVER: u64 = 1_000;
+/// How often the daemons are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The delay before a daemon that exited on its own is restarted, as a service manager would.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// How often resource usage is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A failed revert is retried at this interval. At the end of a run, retries stop after [`HEAL_TIMEOUT`].
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The duty cycle of CPU starvation: time stopped, and time running.
+const STARVE_STOP_TIME: Duration = Duration::from_millis(90);
+const STARVE_RUN_TIME: Duration = Duration::from_millis(10);
+/// The driver's client number.
+const DRIVER_CLIENT_NUMBER: u64 = 1_000;
 
-/// A fault that lasts.
-struct Active {
+/// A fault that is currently in effect.
+struct ActiveFault {
     number: usize,
     fault: Fault,
     nodes: Vec<usize>,
     until: Instant,
-    /// What takes it back, in the journal.
+    /// The journal entries that revert the fault.
     undo: Vec<usize>,
-    /// Processes whose wall clocks it set wrong.
+    /// The processes whose wall clocks the fault has skewed.
     clocks: BTreeSet<u32>,
-    /// What keeps it up: proxies that harm connections, and loops that starve processes.
+    /// Background tasks that sustain the fault: relays and starvation loops.
     tasks: JoinSet<()>,
 }
 
-/// Breaks a cluster, and mends it.
+/// Injects faults into a cluster and reverts them.
 pub(super) struct Driver<'a> {
     pub(super) cluster: &'a mut Cluster,
     journal: &'a mut Journal,
     record: &'a Record,
     client: Client,
     links: Links,
-    /// The rules of each node's network that are in force.
+    /// The nftables script currently applied to each node.
     applied: Vec<String>,
-    active: Vec<Active>,
-    /// Nodes that are down because they shall be.
+    active: Vec<ActiveFault>,
+    /// Nodes that are down on purpose.
     down: BTreeSet<usize>,
-    /// Managers that lost their stores, with the members that they were until then.
+    /// Managers that lost their stores, with their previous member IDs.
     lost: BTreeMap<usize, u64>,
-    /// Nodes whose programs ended by themselves, with when they start again.
-    again: BTreeMap<usize, Instant>,
-    pub(super) done: Vec<Done>,
+    /// Nodes whose daemons exited on their own, with their restart times.
+    restarts: BTreeMap<usize, Instant>,
+    pub(super) done: Vec<FaultRecord>,
     next_sample: Instant,
-    next_look: Instant,
-    looks: u64,
+    next_poll: Instant,
+    polls: u64,
 }
 
 impl<'a> Driver<'a> {
@@ -82,95 +82,100 @@ impl<'a> Driver<'a> {
         record: &'a Record,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        (0..cluster.nodes.len()).for_each(|node| record.event(What::Runs { node }));
-        // Rules outlive this program where the network does: then they are taken out whatever happens.
+        (0..cluster.nodes.len()).for_each(|node| record.event(EventKind::Runs { node }));
+        // Container networks outlive the harness, so journal the removal of the rules up front.
         if let Backend::Compose(compose) = &cluster.backend {
             compose
                 .rules()
-                .try_for_each(|undo| journal.before(undo).map(drop))?;
+                .try_for_each(|undo| journal.record(undo).map(drop))?;
         }
         Ok(Self {
-            client: Client::new(DRIVER, seed, cluster.client()?, &record.history),
+            client: Client::new(DRIVER_CLIENT_NUMBER, seed, cluster.client()?, &record.history),
             links: Links::new(),
             applied: vec![links::no_rules(); cluster.nodes.len()],
             active: Vec::new(),
             down: BTreeSet::new(),
             lost: BTreeMap::new(),
-            again: BTreeMap::new(),
+            restarts: BTreeMap::new(),
             done: Vec::new(),
             next_sample: Instant::now(),
-            next_look: Instant::now(),
-            looks: 0,
+            next_poll: Instant::now(),
+            polls: 0,
             cluster,
             journal,
             record,
         })
     }
 
-    /// Does these strikes at their times, and takes each back at its own; then waits until the run is over.
+    /// Injects and reverts each fault on schedule, and waits until `length` has elapsed.
     pub(super) async fn run(
         &mut self,
-        strikes: &[Strike],
+        strikes: &[ScheduledFault],
         length: Duration,
-        stop: &Stop,
+        stop: &StopFlag,
     ) -> anyhow::Result<()> {
         let start = self.record.start;
-        let say = |line: String| println!("{:>7.1} s  {line}", start.elapsed().as_secs_f64());
+        let log = |line: String| println!("{:>7.1} s  {line}", start.elapsed().as_secs_f64());
         let mut left = strikes.iter().peekable();
         while stop.check().is_ok() {
             let now = Instant::now();
             if now >= start + length && left.peek().is_none() && self.active.is_empty() {
                 return Ok(());
             }
-            let ended: Vec<Active> = self.active.extract_if(.., |it| it.until <= now).collect();
-            for one in ended {
-                say(format!("#{} {} is taken back", one.number, one.fault));
-                self.end(one).await?;
+            let ended: Vec<ActiveFault> = self.active.extract_if(.., |fault| fault.until <= now).collect();
+            for active in ended {
+                log(format!("#{} {} is reverted", active.number, active.fault));
+                self.end(active).await?;
             }
-            if let Some(strike) = left.next_if(|it| start + it.at <= now) {
-                say(self.begin(strike).await?);
+            if let Some(strike) = left.next_if(|next| start + next.at <= now) {
+                log(self.begin(strike).await?);
             }
-            self.look().await?;
-            let strike = left.peek().map(|it| start + it.at);
-            let ends = self.active.iter().map(|it| it.until);
-            sleep_until(ends.chain(strike).fold(now + LOOK, Instant::min)).await;
+            self.poll().await?;
+            let strike = left.peek().map(|next| start + next.at);
+            let ends = self.active.iter().map(|fault| fault.until);
+            sleep_until(ends.chain(strike).fold(now + POLL_INTERVAL, Instant::min)).await;
         }
-        println!("interrupted: everything is being taken back, which takes some seconds");
+        println!("interrupted: reverting all faults, which takes a few seconds");
         Ok(())
     }
 
-    /// Looks at the programs: one that ended by itself starts again.
-    pub(super) async fn look(&mut self) -> anyhow::Result<()> {
+    /// Polls the daemons: restarts those that exited, refreshes skewed clocks and samples resource usage.
+    pub(super) async fn poll(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
-        if now < self.next_look {
+        if now < self.next_poll {
             return Ok(());
         }
-        self.next_look = now + LOOK;
-        self.looks += 1;
+        self.next_poll = now + POLL_INTERVAL;
+        self.polls += 1;
         let mut active = std::mem::take(&mut self.active);
         let set = active.iter_mut().try_for_each(|one| self.set_clocks(one));
         self.active = active;
         set?;
         for node in 0..self.cluster.nodes.len() {
-            if let Some(how) = self.cluster.ended(node)? {
-                self.record.event(What::Ends { node, how });
+            if let Some(how) = self.cluster.poll_exit(node)? {
+                self.record.event(EventKind::Ends { node, how });
                 if !self.down.contains(&node) {
-                    self.again.insert(node, now + START_AGAIN);
+                    self.restarts.insert(node, now + RESTART_DELAY);
                 }
             }
         }
-        let due: Vec<_> = self.again.extract_if(.., |_, when| *when <= now).collect();
+        let due: Vec<_> = self.restarts.extract_if(.., |_, when| *when <= now).collect();
         for (at, _) in due {
             if !self.down.contains(&at) {
                 self.start(at).await?;
             }
         }
         if now >= self.next_sample {
-            self.next_sample = now + SAMPLE;
+            self.next_sample = now + SAMPLE_INTERVAL;
             let at_us = self.record.now_us();
             for at in 0..self.cluster.nodes.len() {
                 if let Some(sample) = sample(&self.cluster.processes(at), at_us) {
-                    self.record.seen().samples.entry(at).or_default().push(sample);
+                    self.record
+                        .observations()
+                        .samples
+                        .entry(at)
+                        .or_default()
+                        .push(sample);
                 }
             }
         }
@@ -179,20 +184,23 @@ impl<'a> Driver<'a> {
 
     async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         self.cluster.start(at).await?;
-        self.record.event(What::Runs { node: at });
-        self.record.seen().addresses[at] = self.cluster.nodes[at].address;
-        if self.cluster.is_of_containers() {
-            self.applied[at] = links::no_rules(); // its network is a new one
+        self.record.event(EventKind::Runs { node: at });
+        self.record.observations().addresses[at] = self.cluster.nodes[at].address;
+        if self.cluster.is_containerized() {
+            self.applied[at] = links::no_rules(); // a restarted container has a new network namespace
             self.apply()?;
         }
         Ok(())
     }
 
-    /// Whom a target is now; nobody where there is none such.
+    /// Resolves `target` to the nodes that match it now, which may be none.
     fn resolve(&self, fault: Fault, target: &Target) -> Vec<usize> {
-        let (nodes, leader) = (&self.cluster.nodes, self.record.seen().leader.map(|(at, _)| at));
-        let is_meant = |at: &usize| match target {
-            _ if fault.whom == Whom::All => false,
+        let (nodes, leader) = (
+            &self.cluster.nodes,
+            self.record.observations().leader.map(|(at, _)| at),
+        );
+        let is_target = |at: &usize| match target {
+            _ if fault.whom == FaultScope::All => false,
             Target::Leader => Some(*at) == leader,
             Target::Follower => nodes[*at].manager && Some(*at) != leader,
             Target::Manager | Target::AllManagers => nodes[*at].manager,
@@ -200,18 +208,18 @@ impl<'a> Driver<'a> {
             Target::Node(name) => nodes[*at].name == *name,
         };
         let is_free =
-            |at: &usize| !self.down.contains(at) && !self.active.iter().any(|it| it.nodes.contains(at));
-        let free: Vec<usize> = (0..nodes.len()).filter(is_meant).filter(is_free).collect();
+            |at: &usize| !self.down.contains(at) && !self.active.iter().any(|other| other.nodes.contains(at));
+        let free: Vec<usize> = (0..nodes.len()).filter(is_target).filter(is_free).collect();
         match target {
             Target::AllManagers => free,
-            _ => self.client.dice.pick(&free).into_iter().collect(),
+            _ => self.client.rng.pick(&free).into_iter().collect(),
         }
     }
 
-    /// Does a strike, keeps what became of it for the report, and returns that as a line for people.
-    async fn begin(&mut self, strike: &Strike) -> anyhow::Result<String> {
+    /// Injects a fault, records it for the report and returns a progress line.
+    async fn begin(&mut self, strike: &ScheduledFault) -> anyhow::Result<String> {
         let (number, fault) = (self.done.len() + 1, strike.fault);
-        let mut one = Active {
+        let mut active = ActiveFault {
             number,
             fault,
             nodes: self.resolve(fault, &strike.target),
@@ -221,188 +229,193 @@ impl<'a> Driver<'a> {
             tasks: JoinSet::new(),
         };
         let start_us = self.record.now_us();
-        let struck = match one.nodes.is_empty() && fault.whom != Whom::All {
-            true => Err(anyhow::anyhow!("there is no {} free for it now", strike.target)),
-            false => self.strike(&mut one).await,
+        let injected = match active.nodes.is_empty() && fault.whom != FaultScope::All {
+            true => Err(anyhow::anyhow!("no {} is available", strike.target)),
+            false => self.inject(&mut active).await,
         };
-        let mut done = Done {
+        let mut done = FaultRecord {
             number,
             fault,
             target: strike.target.clone(),
             workers: BTreeSet::new(),
-            nodes: self.cluster.names(one.nodes.clone()),
-            beside: self.cluster.names(self.beside(&one)),
+            nodes: self.cluster.names(active.nodes.clone()),
+            beside: self.cluster.names(self.same_side_nodes(&active)),
             start_us,
             struck_us: start_us,
             end_us: start_us,
-            skipped: struck.err().map(|error| format!("{error:#}")),
+            skipped: injected.err().map(|error| format!("{error:#}")),
             undo: fault.does.undone_by(),
             gap_us: None,
         };
         let line = if let Some(why) = &done.skipped {
-            // What the cluster is too broken for is said, and counted: too many of it, and the run proves nothing.
-            self.take_back(one).await?;
-            format!("#{number} {fault} is left out: {why}")
+            // A skipped fault is reported and counted. With too many, the run misses its coverage target.
+            self.revert(active).await?;
+            format!("#{number} {fault} is skipped: {why}")
         } else {
-            done.workers.extend(self.cluster.names(self.reached(&one)));
+            done.workers
+                .extend(self.cluster.names(self.affected_workers(&active)));
             done.struck_us = self.record.now_us();
             done.end_us = done.struck_us;
-            if !fault.is_over_at_once() {
+            if !fault.is_instantaneous() {
                 done.end_us = u64::MAX;
-                self.active.push(one);
+                self.active.push(active);
             }
-            format!("#{number} {fault} {}", done.whom())
+            format!("#{number} {fault} {}", done.describe_nodes())
         };
         self.done.push(done);
         Ok(line)
     }
 
-    /// Who is with its target, if it has the network fall into parts.
-    fn beside(&self, one: &Active) -> Vec<usize> {
-        match (one.fault.whom, self.links.get(&one.number), &*one.nodes) {
-            (Whom::Manager, Some(cut), [node]) if !cut.drops.is_empty() => {
-                cut.beside(*node, self.cluster.nodes.len())
+    /// Returns the nodes on the target's side, if the fault is a partition.
+    fn same_side_nodes(&self, active: &ActiveFault) -> Vec<usize> {
+        match (active.fault.whom, self.links.get(&active.number), &*active.nodes) {
+            (FaultScope::Manager, Some(cut), [node]) if !cut.drops.is_empty() => {
+                cut.connected_to(*node, self.cluster.nodes.len())
             }
             _ => Vec::new(),
         }
     }
 
-    /// The workers whose tasks may end for its sake. A cut at one manager is one that workers get over by themselves.
-    fn reached(&self, one: &Active) -> Vec<usize> {
-        let works = |at: &usize| !self.cluster.nodes[*at].manager;
-        let mut reached = one.nodes.clone();
-        let at_one = one.fault.whom == Whom::Node && !one.nodes.iter().any(works);
-        if let Some(cut) = self.links.get(&one.number).filter(|_| !at_one) {
+    /// Returns the workers whose tasks the fault may stop. Workers must tolerate a cut at a single manager.
+    fn affected_workers(&self, active: &ActiveFault) -> Vec<usize> {
+        let is_worker = |at: &usize| !self.cluster.nodes[*at].manager;
+        let mut reached = active.nodes.clone();
+        let at_one = active.fault.whom == FaultScope::Node && !active.nodes.iter().any(is_worker);
+        if let Some(cut) = self.links.get(&active.number).filter(|_| !at_one) {
             reached.extend(cut.drops.iter().flat_map(|(from, to)| [*from, *to]));
-            reached.extend(&cut.loses);
+            reached.extend(&cut.lossy);
         }
-        reached.into_iter().filter(works).collect()
+        reached.into_iter().filter(is_worker).collect()
     }
 
-    /// Does what a fault does: to the network, to the cluster, or to each of its nodes.
-    async fn strike(&mut self, one: &mut Active) -> anyhow::Result<()> {
+    /// Applies a fault to the network, to the cluster or to each target node.
+    async fn inject(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
         let layout = Layout {
-            target: one.nodes.first().copied().unwrap_or_default(),
+            target: active.nodes.first().copied().unwrap_or_default(),
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
         };
-        let cut = match one.fault.does {
-            Does::Cuts(cut) => cut(&layout),
-            Does::Harms(harm) => self.detours(one, layout, harm).await?,
-            Does::RotatesRoot => {
-                let request = rotation()?;
+        let cut = match active.fault.does {
+            FaultAction::Partition(cut) => cut(&layout),
+            FaultAction::Impair(harm) => self.start_relays(active, layout, harm).await?,
+            FaultAction::RotateRoot => {
+                let request = rotate_root_request()?;
                 return self
-                    .ask(async |control| control.rotate_root(request.clone()).await)
+                    .send_to_any_manager(async |control| control.rotate_root(request.clone()).await)
                     .await;
             }
             _ => {
-                for at in one.nodes.clone() {
-                    self.strike_node(one, at).await?;
+                for at in active.nodes.clone() {
+                    self.inject_at_node(active, at).await?;
                 }
-                return self.set_clocks(one);
+                return self.set_clocks(active);
             }
         };
-        self.links.insert(one.number, cut);
+        self.links.insert(active.number, cut);
         self.apply()
     }
 
-    async fn strike_node(&mut self, one: &mut Active, at: usize) -> anyhow::Result<()> {
-        match one.fault.does {
-            Does::Kills | Does::Stops => self.take_down(one, at).await?,
-            Does::LosesStore => {
-                let member = self.may_lose_a_store(&one.nodes).await?;
+    async fn inject_at_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
+        match active.fault.does {
+            FaultAction::Kill | FaultAction::Stop => self.take_down(active, at).await?,
+            FaultAction::LoseStore => {
+                let member = self.check_store_loss_is_safe(&active.nodes).await?;
                 let stores = self.cluster.stores(at)?;
-                self.take_down(one, at).await?;
+                self.take_down(active, at).await?;
                 for store in &stores {
                     std::fs::remove_dir_all(store)
                         .with_context(|| format!("could not remove {}", store.display()))?;
                 }
                 self.lost.insert(at, member);
             }
-            Does::KillsAgent => {
+            FaultAction::KillAgent => {
                 let agent = system::find("bulkhead-worker", self.cluster.processes(at));
-                send(agent.context("the worker has no agent now")?, Signal::SIGKILL);
+                send_signal(
+                    agent.context("the worker's agent is not running")?,
+                    Signal::SIGKILL,
+                );
             }
-            Does::Pauses => {
-                for pid in self.journal_processes(one, at, |_| Ok(Was::Running))? {
-                    send(pid, Signal::SIGSTOP);
+            FaultAction::Pause => {
+                for pid in self.journal_processes(active, at, |_| Ok(PriorState::Running))? {
+                    send_signal(pid, Signal::SIGSTOP);
                 }
             }
-            Does::Starves => {
-                let pids = self.journal_processes(one, at, |_| Ok(Was::Running))?;
-                one.tasks.spawn(starve(pids));
+            FaultAction::Starve => {
+                let pids = self.journal_processes(active, at, |_| Ok(PriorState::Running))?;
+                active.tasks.spawn(starve(pids));
             }
-            Does::TakesDescriptors => {
-                let limit = |pid| descriptors::limit_of(pid).map(Was::Opening);
-                for pid in self.journal_processes(one, at, limit)? {
+            FaultAction::ExhaustDescriptors => {
+                let limit = |pid| descriptors::limit_of(pid).map(PriorState::Opening);
+                for pid in self.journal_processes(active, at, limit)? {
                     descriptors::exhaust(pid)?;
                 }
             }
-            Does::SetsClock(_) => {
-                clock::possible()?;
+            FaultAction::SkewClock(_) => {
+                clock::check_supported()?;
                 anyhow::ensure!(!self.cluster.processes(at).is_empty(), NOT_HERE);
             }
-            Does::Unplugs => {
-                self.journal_node(one, at)?;
+            FaultAction::Disconnect => {
+                self.journal_node(active, at)?;
                 self.cluster.unplug(at).await?;
             }
-            Does::FillsDisk => self.cluster.fill(at, true)?,
-            Does::Drains => {
-                self.journal_node(one, at)?;
-                self.set(at, Availability::Drain).await?;
+            FaultAction::FillDisk => self.cluster.fill(at, true)?,
+            FaultAction::Drain => {
+                self.journal_node(active, at)?;
+                self.set_availability(at, Availability::Drain).await?;
             }
-            Does::Cuts(_) | Does::Harms(_) | Does::RotatesRoot => {} // not done to single nodes
+            FaultAction::Partition(_) | FaultAction::Impair(_) | FaultAction::RotateRoot => {} // not per-node faults
         }
         Ok(())
     }
 
-    /// Stops or kills a node, which stays down until the fault is taken back.
-    async fn take_down(&mut self, one: &mut Active, node: usize) -> anyhow::Result<()> {
-        self.journal_node(one, node)?;
+    /// Stops or kills a node, which stays down until the fault is reverted.
+    async fn take_down(&mut self, active: &mut ActiveFault, node: usize) -> anyhow::Result<()> {
+        self.journal_node(active, node)?;
         self.down.insert(node);
-        let how = match one.fault.does {
-            Does::Stops => self.cluster.stop(node).await.map(|()| "stopped")?,
+        let how = match active.fault.does {
+            FaultAction::Stop => self.cluster.stop(node).await.map(|()| "stopped")?,
             _ => self.cluster.kill(node).await.map(|()| "killed")?,
         };
         let how = how.to_owned();
-        self.record.event(What::Ends { node, how });
+        self.record.event(EventKind::Ends { node, how });
         Ok(())
     }
 
-    /// Writes into the journal how the fault is taken back at a node, if that has to outlive this program.
-    fn journal_node(&mut self, one: &mut Active, at: usize) -> anyhow::Result<()> {
-        if let Some(undo) = self.cluster.undo(one.fault.does, at)? {
-            one.undo.push(self.journal.before(undo)?);
+    /// Journals how to revert the fault at a node, if the fault would outlive the harness.
+    fn journal_node(&mut self, active: &mut ActiveFault, at: usize) -> anyhow::Result<()> {
+        if let Some(undo) = self.cluster.undo(active.fault.does, at)? {
+            active.undo.push(self.journal.record(undo)?);
         }
         Ok(())
     }
 
-    /// Writes into the journal how each process of a node is now, and returns them.
+    /// Journals the current state of each process of a node, and returns their IDs.
     fn journal_processes(
         &mut self,
-        one: &mut Active,
+        active: &mut ActiveFault,
         at: usize,
-        was: fn(u32) -> anyhow::Result<Was>,
+        was: fn(u32) -> anyhow::Result<PriorState>,
     ) -> anyhow::Result<Vec<u32>> {
         let pids = self.cluster.processes(at);
         anyhow::ensure!(!pids.is_empty(), NOT_HERE);
         for pid in &pids {
-            self.journal_process(one, *pid, was(*pid)?)?;
+            self.journal_process(active, *pid, was(*pid)?)?;
         }
         Ok(pids)
     }
 
-    fn journal_process(&mut self, one: &mut Active, pid: u32, was: Was) -> anyhow::Result<()> {
+    fn journal_process(&mut self, active: &mut ActiveFault, pid: u32, was: PriorState) -> anyhow::Result<()> {
         if let Some(started) = system::started(pid) {
             let undo = Undo::Process { pid, started, was };
-            one.undo.push(self.journal.before(undo)?);
+            active.undo.push(self.journal.record(undo)?);
         }
         Ok(())
     }
 
-    /// The member whose store may be lost now. One at a time, and only while every manager votes, and each that lost its store
-    /// before as another member: without the stores of two of three managers nobody is left who knows what was acknowledged.
-    async fn may_lose_a_store(&mut self, nodes: &[usize]) -> anyhow::Result<u64> {
+    /// Checks that the node may safely lose its store, and returns its member ID. Only one store is lost at a
+    /// time, and only while all managers are voters and every earlier victim has rejoined as a new member. If
+    /// two of three managers lost their stores, acknowledged writes could be lost.
+    async fn check_store_loss_is_safe(&mut self, nodes: &[usize]) -> anyhow::Result<u64> {
         let managers = self.cluster.managers();
         let [node] = *nodes else {
             anyhow::bail!("a cluster cannot recover from losing several stores at once");
@@ -414,53 +427,62 @@ impl<'a> Driver<'a> {
         let names = self.cluster.names(0..self.cluster.nodes.len());
         for at in 0..managers {
             let mut control = self.client.managers.control(at)?;
-            let status = match timeout(CALL, bulkhead_lab::status(&mut control)).await {
+            let status = match timeout(RPC_TIMEOUT, bulkhead_lab::status(&mut control)).await {
                 Ok(Ok(status)) if !status.stale => status,
                 _ => continue,
             };
             let voters = status.members.iter().filter(|member| member.voter);
-            let voters: BTreeMap<&str, u64> = voters.map(|it| (it.name.as_str(), it.member_id)).collect();
+            let voters: BTreeMap<&str, u64> = voters
+                .map(|voter| (voter.name.as_str(), voter.member_id))
+                .collect();
             let votes = voters.len();
-            anyhow::ensure!(votes == managers, "only {votes} of {managers} managers vote now");
+            anyhow::ensure!(
+                votes == managers,
+                "only {votes} of {managers} managers are voters"
+            );
             let member = |at: usize| voters.get(names[at].as_str()).copied();
             for (at, before) in &self.lost {
                 let back = member(*at).is_some_and(|now| now != *before);
-                anyhow::ensure!(back, "{} has not come back as another member yet", names[*at]);
+                anyhow::ensure!(back, "{} has not rejoined as a new member yet", names[*at]);
             }
-            return member(node).with_context(|| format!("{} does not vote", names[node]));
+            return member(node).with_context(|| format!("{} is not a voter", names[node]));
         }
-        anyhow::bail!("no manager says who votes now")
+        anyhow::bail!("no manager reported the current voters")
     }
 
-    async fn set(&mut self, at: usize, availability: Availability) -> anyhow::Result<()> {
-        let request = node_update(&self.cluster.nodes[at].name, availability)?;
-        self.ask(async |control| control.update_node(request.clone()).await)
+    async fn set_availability(&mut self, at: usize, availability: Availability) -> anyhow::Result<()> {
+        let request = update_node_request(&self.cluster.nodes[at].name, availability)?;
+        self.send_to_any_manager(async |control| control.update_node(request.clone()).await)
             .await
     }
 
-    /// Has some manager do it. Each is asked once: other faults wait meanwhile.
-    async fn ask<T>(&mut self, send: impl AsyncFn(&mut Control) -> tonic::Result<T>) -> anyhow::Result<()> {
+    /// Sends a request to each manager until one accepts it. Each is tried only once, because other faults
+    /// wait meanwhile.
+    async fn send_to_any_manager<T>(
+        &mut self,
+        send: impl AsyncFn(&mut Control) -> tonic::Result<T>,
+    ) -> anyhow::Result<()> {
         let mut last = String::new();
         for at in 0..self.client.managers.count() {
-            last = match timeout(CALL, send(&mut self.client.managers.control(at)?)).await {
+            last = match timeout(RPC_TIMEOUT, send(&mut self.client.managers.control(at)?)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => "no answer".to_owned(),
+                Err(_) => "no response".to_owned(),
             };
         }
-        anyhow::bail!("no manager did it: {last}")
+        anyhow::bail!("no manager accepted the request: {last}")
     }
 
-    /// Sets the clocks of its nodes' processes wrong, of those that began meanwhile, too.
-    fn set_clocks(&mut self, one: &mut Active) -> anyhow::Result<()> {
-        let Does::SetsClock(offset) = one.fault.does else {
+    /// Skews the clocks of the target nodes' processes, including those started since the last call.
+    fn set_clocks(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
+        let FaultAction::SkewClock(offset) = active.fault.does else {
             return Ok(());
         };
-        for at in one.nodes.clone() {
-            let offset = offset(self.cluster.nodes[at].manager, self.looks);
+        for at in active.nodes.clone() {
+            let offset = offset(self.cluster.nodes[at].manager, self.polls);
             for pid in self.cluster.processes(at) {
-                if one.clocks.insert(pid) {
-                    self.journal_process(one, pid, Was::OnTime)?;
+                if active.clocks.insert(pid) {
+                    self.journal_process(active, pid, PriorState::OnTime)?;
                 }
                 set_clock(pid, offset)?;
             }
@@ -468,90 +490,100 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Opens a relay for each other node's connections to one manager, which harms what goes through it.
-    async fn detours(&self, one: &mut Active, layout: Layout, harm: Harm) -> anyhow::Result<Cut> {
+    /// Starts a relay for each other node's connections to the target manager. The relays delay or corrupt
+    /// the traffic.
+    async fn start_relays(
+        &self,
+        active: &mut ActiveFault,
+        layout: Layout,
+        harm: Impairment,
+    ) -> anyhow::Result<NetworkFault> {
         let own = self.cluster.own_address();
-        let own = own.context("this program has no address in the nodes' network")?;
+        let own = own.context("the harness has no address on the nodes' network")?;
         let to = layout.target;
-        let mut cut = Cut::default();
-        anyhow::ensure!(to < layout.managers, "only connections to managers can be harmed");
+        let mut cut = NetworkFault::default();
+        anyhow::ensure!(
+            to < layout.managers,
+            "only connections to managers can be delayed or corrupted"
+        );
         let address = (self.cluster.nodes[to].address, PORT).into();
         for from in (0..layout.nodes).filter(|from| *from != to) {
             let listener = TcpListener::bind((own, 0)).await?;
             let through = listener.local_addr()?;
-            let seed = self.client.dice.below(usize::MAX) as u64;
-            one.tasks.spawn(relay::serve(listener, address, harm, seed));
-            cut.detours.push(Detour { from, to, through });
+            let seed = self.client.rng.below(usize::MAX) as u64;
+            active.tasks.spawn(relay::serve(listener, address, harm, seed));
+            cut.redirects.push(Redirect { from, to, through });
         }
         Ok(cut)
     }
 
-    /// Brings the rules of each node's network to what is in force.
+    /// Updates each node's nftables rules to match the active network faults.
     fn apply(&mut self) -> anyhow::Result<()> {
         let addresses: Vec<Ipv4Addr> = self.cluster.nodes.iter().map(|node| node.address).collect();
         for (at, applied) in self.applied.iter_mut().enumerate() {
             let script = links::script(&self.links, at, &addresses);
-            // A container that is down has no network now, and gets the rules with its next one.
-            let has_no_network = self.down.contains(&at) && self.cluster.is_of_containers();
+            // A stopped container has no network namespace. It gets the rules after its restart.
+            let has_no_network = self.down.contains(&at) && self.cluster.is_containerized();
             if script != *applied && !has_no_network {
-                self.cluster.in_network(at, links::NFT, &script)?;
+                self.cluster.run_in_netns(at, links::NFT, &script)?;
                 *applied = script;
             }
         }
         Ok(())
     }
 
-    /// Ends a fault that was done whole.
-    async fn end(&mut self, mut one: Active) -> anyhow::Result<()> {
-        let number = one.number;
-        let does = one.fault.does;
-        let nodes = one.nodes.clone();
+    /// Ends a fault that was fully injected.
+    async fn end(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
+        let number = active.number;
+        let does = active.fault.does;
+        let nodes = active.nodes.clone();
         for &at in &nodes {
             match does {
-                Does::FillsDisk => self.cluster.fill(at, false)?,
-                // A copy that a process made of itself has its clock, too.
-                Does::SetsClock(_) => {
+                FaultAction::FillDisk => self.cluster.fill(at, false)?,
+                // A forked child inherits the skewed clock.
+                FaultAction::SkewClock(_) => {
                     for pid in self.cluster.processes(at) {
                         set_clock(pid, 0)?;
                     }
                 }
-                Does::Drains => {
-                    if self.set(at, Availability::Active).await.is_err() {
-                        // A cluster that is being broken may not answer now.
-                        one.until = Instant::now() + AGAIN;
-                        self.active.push(one);
+                FaultAction::Drain => {
+                    if self.set_availability(at, Availability::Active).await.is_err() {
+                        // The cluster may be unavailable because of other faults. Retry later.
+                        active.until = Instant::now() + RETRY_INTERVAL;
+                        self.active.push(active);
                         return Ok(());
                     }
-                    one.undo
+                    active
+                        .undo
                         .drain(..)
-                        .try_for_each(|undo| self.journal.undone(undo))?;
+                        .try_for_each(|undo| self.journal.mark_reverted(undo))?;
                 }
                 _ => {}
             }
         }
-        self.take_back(one).await?;
-        if matches!(does, Does::Unplugs) {
+        self.revert(active).await?;
+        if matches!(does, FaultAction::Disconnect) {
             for at in nodes {
                 self.cluster.plug(at).await?;
-                self.record.seen().addresses[at] = self.cluster.nodes[at].address;
+                self.record.observations().addresses[at] = self.cluster.nodes[at].address;
             }
         }
         self.done[number - 1].end_us = self.record.now_us();
         Ok(())
     }
 
-    /// Takes back what a fault holds, whether it was done whole or failed half-way: its tasks, its cut, its entries in the
-    /// journal, and the nodes that it took down.
-    async fn take_back(&mut self, mut one: Active) -> anyhow::Result<()> {
-        one.tasks.shutdown().await; // no process is stopped after this
-        if one.fault.is_of_network() {
-            self.links.remove(&one.number);
+    /// Reverts a fully or partly injected fault: stops its tasks, removes its rules, runs its journal entries
+    /// and restarts its nodes.
+    async fn revert(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
+        active.tasks.shutdown().await; // no process gets SIGSTOP after this
+        if active.fault.is_network_fault() {
+            self.links.remove(&active.number);
             self.apply()?;
         }
-        for undo in one.undo {
+        for undo in active.undo {
             self.journal.undo(undo)?;
         }
-        for at in one.nodes {
+        for at in active.nodes {
             if self.down.remove(&at) {
                 self.start(at).await?;
             }
@@ -559,40 +591,43 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Takes back whatever lasts.
+    /// Reverts all active faults.
     pub(super) async fn heal(&mut self) -> anyhow::Result<()> {
-        let end = Instant::now() + HEALS;
+        let end = Instant::now() + HEAL_TIMEOUT;
         loop {
-            for one in std::mem::take(&mut self.active) {
-                self.end(one).await?;
+            for active in std::mem::take(&mut self.active) {
+                self.end(active).await?;
             }
             if self.active.is_empty() {
                 return Ok(());
             }
             anyhow::ensure!(
                 Instant::now() < end,
-                "a worker that was drained cannot be made active again"
+                "could not make a drained worker active again"
             );
-            sleep(AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
 const NOT_HERE: &str = "the node has no process on this machine";
 
-/// Has processes stand still for nine tenths of the time.
+/// Keeps the processes stopped for 90% of the time.
 async fn starve(pids: Vec<u32>) {
     loop {
-        for (signal, time) in [(Signal::SIGSTOP, STANDS), (Signal::SIGCONT, RUNS)] {
+        for (signal, time) in [
+            (Signal::SIGSTOP, STARVE_STOP_TIME),
+            (Signal::SIGCONT, STARVE_RUN_TIME),
+        ] {
             for pid in &pids {
-                send(*pid, signal);
+                send_signal(*pid, signal);
             }
             sleep(time).await;
         }
     }
 }
 
-/// Sets a process's clock; it may have ended meanwhile.
+/// Sets a process's clock offset, unless the process has exited.
 fn set_clock(pid: u32, offset: i32) -> anyhow::Result<()> {
     match clock::set(pid, offset) {
         Err(error) if system::started(pid).is_some() => Err(error),

@@ -1,5 +1,5 @@
-//! The faults that can be injected into a running cluster, and their targets. [`FAULTS`] has one entry for each fault: its name,
-//! which nodes it may strike, and what it does. The driver does that and takes it back.
+//! The faults that can be injected into a running cluster, and their targets. [`FAULTS`] gives each fault's
+//! name, scope and action. The driver injects and reverts them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,151 +7,184 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::links::{self, Cut, Layout};
-use super::relay::Harm;
+use super::links::{self, Layout, NetworkFault};
+use super::relay::Impairment;
 
-/// Whom a kind of fault is for.
+/// The nodes to which a kind of fault applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Whom {
-    /// The whole cluster, so that it has no target.
+pub(super) enum FaultScope {
+    /// The whole cluster. The fault takes no target.
     All,
     Node,
     Manager,
     Worker,
 }
 
-/// What is done. Each lasts for a while, but for those that are over when they are done.
+/// The action of a fault. It lasts until reverted, unless noted otherwise.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Does {
-    /// Every process of it dies at once. It starts again in the end.
-    Kills,
-    /// Its program is asked to end, and starts again in the end.
-    Stops,
-    /// It dies and its replicated store is lost; it starts in the end, and has to come back as a new member.
-    LosesStore,
-    /// Its agent dies alone, and its launcher starts another one. Over at once.
-    KillsAgent,
-    /// Every process of it stands still.
-    Pauses,
-    /// Its network is unplugged, for its clients, too. In a container it may come back with another address.
-    Unplugs,
-    /// Some nodes do not hear others.
-    Cuts(fn(&Layout) -> Cut),
-    /// Connections to it go a way that harms them.
-    Harms(Harm),
-    /// Its disk is full.
-    FillsDisk,
-    /// Its wall clock is wrong by so many seconds, which may depend on whether it is a manager, and on a counter that rises through the whole run.
-    SetsClock(fn(bool, u64) -> i32),
-    /// It can open no more files and connections.
-    TakesDescriptors,
-    /// It stands still for 90 of each 100 ms.
-    Starves,
-    /// The root of the cluster is rotated. Over at once: the cluster carries on by itself.
-    RotatesRoot,
-    /// It takes no tasks.
-    Drains,
+pub(super) enum FaultAction {
+    /// Kills all processes of the node, and restarts the node afterward.
+    Kill,
+    /// Shuts the daemon down gracefully, and restarts it afterward.
+    Stop,
+    /// Kills the manager and deletes its Raft store. After the restart, it must rejoin as a new member.
+    LoseStore,
+    /// Kills only the agent, which the launcher restarts. Instantaneous.
+    KillAgent,
+    /// Pauses all processes of the node.
+    Pause,
+    /// Disconnects the node from the network, including its clients. A container may get a new address
+    /// afterward.
+    Disconnect,
+    /// Drops or rejects packets between some nodes.
+    Partition(fn(&Layout) -> NetworkFault),
+    /// Routes connections to the node through a relay that delays or corrupts them.
+    Impair(Impairment),
+    /// Fills the node's disk.
+    FillDisk,
+    /// Skews the wall clock. The function takes whether the node is a manager and a poll counter, and returns
+    /// the offset in seconds.
+    SkewClock(fn(bool, u64) -> i32),
+    /// Exhausts the node's file descriptors.
+    ExhaustDescriptors,
+    /// Stops the node's processes for 90 of every 100 ms.
+    Starve,
+    /// Starts a root rotation, which the cluster completes on its own. Instantaneous.
+    RotateRoot,
+    /// Drains the worker.
+    Drain,
 }
 
-impl Does {
-    /// What takes it back, for reports.
+impl FaultAction {
+    /// Describes how the fault is reverted, for reports.
     pub(super) fn undone_by(self) -> &'static str {
         match self {
-            Self::Kills | Self::Stops | Self::LosesStore => "a start",
-            Self::KillsAgent => "its launcher",
-            Self::Pauses | Self::Starves => "a signal to go on",
-            Self::Unplugs => "its network plugged in",
-            Self::Cuts(_) | Self::Harms(_) => "rules taken out",
-            Self::FillsDisk => "room on the disk",
-            Self::SetsClock(_) => "the machine's clock",
-            Self::TakesDescriptors => "its limit of open files",
-            Self::RotatesRoot => "nothing: the cluster carries on",
-            Self::Drains => "the worker active again",
+            Self::Kill | Self::Stop | Self::LoseStore => "a restart",
+            Self::KillAgent => "its launcher",
+            Self::Pause | Self::Starve => "SIGCONT",
+            Self::Disconnect => "reconnecting the network",
+            Self::Partition(_) | Self::Impair(_) => "removing the rules",
+            Self::FillDisk => "freeing disk space",
+            Self::SkewClock(_) => "restoring the clock",
+            Self::ExhaustDescriptors => "restoring the open file limit",
+            Self::RotateRoot => "nothing: the rotation completes",
+            Self::Drain => "reactivating the worker",
         }
     }
 }
 
-/// A kind of fault. Scenarios and reports call it by its name.
+/// A kind of fault, identified by name in scenarios and reports.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(transparent)]
 pub(crate) struct Fault {
     name: &'static str,
     #[serde(skip)]
-    pub(super) whom: Whom,
+    pub(super) whom: FaultScope,
     #[serde(skip)]
-    pub(super) does: Does,
+    pub(super) does: FaultAction,
 }
 
-const fn fault(name: &'static str, whom: Whom, does: Does) -> Fault {
+const fn fault(name: &'static str, whom: FaultScope, does: FaultAction) -> Fault {
     Fault { name, whom, does }
 }
 
 const HOUR: i32 = 3_600;
 const DAY: i32 = 24 * HOUR;
-/// What a slow connection adds to each piece, at most.
-const DELAY: Duration = Duration::from_millis(120);
-/// One of so many pieces that a bad connection changes.
-const CORRUPT: usize = 50;
+/// The maximum delay that a slow connection adds to each chunk.
+const MAX_DELAY: Duration = Duration::from_millis(120);
+/// A corrupting connection alters one in this many chunks.
+const CORRUPT_ONE_IN: usize = 50;
 
 static FAULTS: &[Fault] = &[
-    fault("kill", Whom::Node, Does::Kills),
-    fault("stop", Whom::Node, Does::Stops),
-    fault("lose-store", Whom::Manager, Does::LosesStore),
-    fault("kill-agent", Whom::Worker, Does::KillsAgent),
-    fault("pause", Whom::Node, Does::Pauses),
-    fault("disconnect", Whom::Worker, Does::Unplugs),
-    fault("isolate", Whom::Node, Does::Cuts(links::isolate)),
-    fault("deaf", Whom::Node, Does::Cuts(links::deafen)),
-    fault("mute", Whom::Node, Does::Cuts(links::mute)),
-    fault("split", Whom::Manager, Does::Cuts(links::split)),
-    fault("bridge", Whom::Manager, Does::Cuts(links::bridge)),
-    fault("ring", Whom::All, Does::Cuts(links::ring)),
-    fault("loss", Whom::All, Does::Cuts(links::lose)),
-    fault("reset", Whom::Node, Does::Cuts(links::reset)),
-    fault("delay", Whom::Manager, Does::Harms(Harm::Delay(DELAY))),
-    fault("corrupt", Whom::Manager, Does::Harms(Harm::Corrupt(CORRUPT))),
-    fault("disk-full", Whom::Manager, Does::FillsDisk),
+    fault("kill", FaultScope::Node, FaultAction::Kill),
+    fault("stop", FaultScope::Node, FaultAction::Stop),
+    fault("lose-store", FaultScope::Manager, FaultAction::LoseStore),
+    fault("kill-agent", FaultScope::Worker, FaultAction::KillAgent),
+    fault("pause", FaultScope::Node, FaultAction::Pause),
+    fault("disconnect", FaultScope::Worker, FaultAction::Disconnect),
+    fault(
+        "isolate",
+        FaultScope::Node,
+        FaultAction::Partition(links::isolate),
+    ),
+    fault("deaf", FaultScope::Node, FaultAction::Partition(links::deafen)),
+    fault("mute", FaultScope::Node, FaultAction::Partition(links::mute)),
+    fault("split", FaultScope::Manager, FaultAction::Partition(links::split)),
+    fault(
+        "bridge",
+        FaultScope::Manager,
+        FaultAction::Partition(links::bridge),
+    ),
+    fault("ring", FaultScope::All, FaultAction::Partition(links::ring)),
+    fault("loss", FaultScope::All, FaultAction::Partition(links::lose)),
+    fault("reset", FaultScope::Node, FaultAction::Partition(links::reset)),
+    fault(
+        "delay",
+        FaultScope::Manager,
+        FaultAction::Impair(Impairment::Delay(MAX_DELAY)),
+    ),
+    fault(
+        "corrupt",
+        FaultScope::Manager,
+        FaultAction::Impair(Impairment::Corrupt(CORRUPT_ONE_IN)),
+    ),
+    fault("disk-full", FaultScope::Manager, FaultAction::FillDisk),
     fault(
         "clock-ahead",
-        Whom::Node,
-        Does::SetsClock(|manager, _| if manager { HOUR } else { 100 * DAY }),
+        FaultScope::Node,
+        FaultAction::SkewClock(|manager, _| if manager { HOUR } else { 100 * DAY }),
     ),
-    fault("clock-behind", Whom::Node, Does::SetsClock(|_, _| -10 * DAY)),
+    fault(
+        "clock-behind",
+        FaultScope::Node,
+        FaultAction::SkewClock(|_, _| -10 * DAY),
+    ),
     fault(
         "clock-jumps",
-        Whom::Node,
-        Does::SetsClock(|_, turn| if turn.is_multiple_of(2) { HOUR } else { -HOUR }),
+        FaultScope::Node,
+        FaultAction::SkewClock(|_, turn| if turn.is_multiple_of(2) { HOUR } else { -HOUR }),
     ),
-    fault("no-descriptors", Whom::Manager, Does::TakesDescriptors),
-    fault("starve", Whom::Node, Does::Starves),
-    fault("rotate-root", Whom::All, Does::RotatesRoot),
-    fault("drain", Whom::Worker, Does::Drains),
+    fault(
+        "no-descriptors",
+        FaultScope::Manager,
+        FaultAction::ExhaustDescriptors,
+    ),
+    fault("starve", FaultScope::Node, FaultAction::Starve),
+    fault("rotate-root", FaultScope::All, FaultAction::RotateRoot),
+    fault("drain", FaultScope::Worker, FaultAction::Drain),
 ];
 
 impl Fault {
-    /// The one of this name.
+    /// Looks up a fault by name.
     pub(super) fn named(name: &str) -> Option<Self> {
-        FAULTS.iter().find(|it| it.name == name).copied()
+        FAULTS.iter().find(|fault| fault.name == name).copied()
     }
 
-    /// Whether it is over as soon as it was done.
-    pub(super) fn is_over_at_once(self) -> bool {
+    /// Returns whether the fault has no duration.
+    pub(super) fn is_instantaneous(self) -> bool {
         match self.does {
-            Does::KillsAgent | Does::RotatesRoot => true,
-            Does::Kills | Does::Stops | Does::LosesStore | Does::Pauses | Does::Starves => false,
-            Does::Unplugs | Does::Cuts(_) | Does::Harms(_) => false,
-            Does::FillsDisk | Does::SetsClock(_) | Does::TakesDescriptors | Does::Drains => false,
+            FaultAction::KillAgent | FaultAction::RotateRoot => true,
+            FaultAction::Kill
+            | FaultAction::Stop
+            | FaultAction::LoseStore
+            | FaultAction::Pause
+            | FaultAction::Starve => false,
+            FaultAction::Disconnect | FaultAction::Partition(_) | FaultAction::Impair(_) => false,
+            FaultAction::FillDisk
+            | FaultAction::SkewClock(_)
+            | FaultAction::ExhaustDescriptors
+            | FaultAction::Drain => false,
         }
     }
 
-    /// Whether it is a matter of the network between nodes.
-    pub(super) fn is_of_network(self) -> bool {
-        matches!(self.does, Does::Cuts(_) | Does::Harms(_))
+    /// Returns whether the fault affects the network between nodes.
+    pub(super) fn is_network_fault(self) -> bool {
+        matches!(self.does, FaultAction::Partition(_) | FaultAction::Impair(_))
     }
 
-    /// Whether managers need disks that can be filled for it.
+    /// Returns whether the fault requires managers with size-limited disks.
     pub(crate) fn fills_disk(self) -> bool {
-        matches!(self.does, Does::FillsDisk)
+        matches!(self.does, FaultAction::FillDisk)
     }
 }
 
@@ -171,40 +204,40 @@ impl<'de> Deserialize<'de> for Fault {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
         Self::named(&name).ok_or_else(|| {
-            let known = Vec::from_iter(FAULTS.iter().map(|it| it.name)).join(", ");
-            de::Error::custom(format!("there is no fault '{name}': it is one of {known}"))
+            let known = Vec::from_iter(FAULTS.iter().map(|fault| fault.name)).join(", ");
+            de::Error::custom(format!("unknown fault '{name}': expected one of {known}"))
         })
     }
 }
 
-/// Whom a fault is for. Who that is shows when it strikes.
+/// The target of a fault. It is resolved to nodes at injection time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Target {
-    /// The manager that leads.
+    /// The current leader.
     #[default]
     Leader,
-    /// A manager that does not.
+    /// Any manager except the leader.
     Follower,
     /// Any manager.
     Manager,
     /// Any worker.
     Worker,
-    /// Every manager at once.
+    /// All managers simultaneously.
     AllManagers,
-    /// The node of this name.
+    /// The node with this name.
     #[serde(untagged)]
     Node(String),
 }
 
-/// The words for each of them.
+/// The valid targets, for error messages.
 pub(super) const TARGETS: &str = "leader, follower, manager, worker, all-managers, or a node's name";
 
-/// Refuses strikes whose targets are none of these nodes.
+/// Checks that every named target is one of `nodes`.
 ///
 /// # Errors
-/// Where there are any.
-pub(crate) fn must_be_there(strikes: &[Strike], nodes: &[String]) -> anyhow::Result<()> {
+/// Fails with the list of unknown names.
+pub(crate) fn validate_targets(strikes: &[ScheduledFault], nodes: &[String]) -> anyhow::Result<()> {
     let unknown: BTreeSet<&str> = strikes
         .iter()
         .filter_map(|strike| match &strike.target {
@@ -214,8 +247,8 @@ pub(crate) fn must_be_there(strikes: &[Strike], nodes: &[String]) -> anyhow::Res
         .collect();
     anyhow::ensure!(
         unknown.is_empty(),
-        "there is no {}: a target is {TARGETS}; the nodes are {}",
-        Vec::from_iter(unknown).join(", and no "),
+        "unknown target {}: expected {TARGETS}; the nodes are {}",
+        Vec::from_iter(unknown).join(", "),
         nodes.join(", ")
     );
     Ok(())
@@ -223,21 +256,19 @@ pub(crate) fn must_be_there(strikes: &[Strike], nodes: &[String]) -> anyhow::Res
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f) // as scenarios write it
+        self.serialize(f) // the same spelling as in scenario files
     }
 }
 
-/// One fault of a run: when, which, to whom and for how long.
+/// A fault with its start time, target and duration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Strike {
-    /// Since the run began.
+pub(crate) struct ScheduledFault {
+    /// The offset from the start of the run.
     #[serde(serialize_with = "millis")]
     pub(crate) at: Duration,
-    /// What is done.
     pub(crate) fault: Fault,
-    /// To whom.
     pub(crate) target: Target,
-    /// For how long.
+    /// The duration of the fault.
     #[serde(rename = "for", serialize_with = "millis")]
     pub(crate) lasts: Duration,
 }
@@ -251,8 +282,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_that_is_no_node_is_refused() {
-        let strike = |target| Strike {
+    fn unknown_target_node_is_rejected() {
+        let strike = |target| ScheduledFault {
             at: std::time::Duration::ZERO,
             fault: Fault::named("kill").expect("there"),
             target,
@@ -260,29 +291,30 @@ mod tests {
         };
         let nodes = ["manager-1", "worker-1"].map(str::to_owned);
         for target in [Target::Leader, Target::Worker, Target::Node("worker-1".into())] {
-            must_be_there(&[strike(target)], &nodes).expect("there is one");
+            validate_targets(&[strike(target)], &nodes).expect("there is one");
         }
-        let error = must_be_there(&[strike(Target::Node("boss".into()))], &nodes).expect_err("no such node");
+        let error =
+            validate_targets(&[strike(Target::Node("boss".into()))], &nodes).expect_err("no such node");
         let text = error.to_string();
-        for part in ["there is no boss", "leader, follower", "manager-1, worker-1"] {
+        for part in ["unknown target boss", "leader, follower", "manager-1, worker-1"] {
             assert!(text.contains(part), "{text}");
         }
     }
 
     #[test]
-    fn each_fault_has_a_name_of_its_own_by_which_scenarios_call_it() {
+    fn fault_names_are_unique_and_round_trip() {
         let mut names = BTreeSet::new();
         for Fault { name, .. } in FAULTS {
             let fault: Fault = serde_json::from_str(&format!("\"{name}\"")).expect("a name");
             assert_eq!(serde_json::to_value(fault).expect("text"), *name);
-            assert!(names.insert(name), "{name} is there twice");
+            assert!(names.insert(name), "duplicate name {name}");
         }
         let unknown = serde_json::from_str::<Fault>("\"explode\"").expect_err("none");
         assert!(unknown.to_string().contains("rotate-root"), "{unknown}");
     }
 
     #[test]
-    fn a_target_is_a_part_of_the_cluster_or_the_name_of_a_node() {
+    fn target_parses_as_role_or_node_name() {
         let parse = |text: &str| serde_json::from_str::<Target>(&format!("\"{text}\"")).expect("a word");
         assert_eq!(parse("leader"), Target::Leader);
         assert_eq!(parse("all-managers"), Target::AllManagers);

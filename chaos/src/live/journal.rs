@@ -9,84 +9,90 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use bulkhead_lab::namespace::Namespace;
-use bulkhead_lab::{clock, descriptors, remove_claims, remove_groups, send, system, tool};
+use bulkhead_lab::{clock, descriptors, remove_cgroups, remove_claims, send_signal, system, tool};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
 use super::{compose, links};
 
-/// Where journals are, unless another folder is named: gone with a restart of the machine, as are the faults.
-pub(crate) const FOLDER: &str = "/run/bulkhead-chaos";
+/// The default journal directory. A reboot clears it, along with the faults.
+pub(crate) const DIRECTORY: &str = "/run/bulkhead-chaos";
 
-/// How the folder of a cluster begins; no other one is ever removed.
+/// The name prefix of cluster directories. No other directory is ever removed.
 pub(super) const PREFIX: &str = "bulkhead-chaos.";
 
-/// How something is taken back. Each can be done more than once.
+/// An idempotent action that reverts a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "undo")]
 pub(super) enum Undo {
-    /// Ends every program of the cluster in this folder, and removes it.
-    Remove { folder: PathBuf },
-    /// Runs a command. Where it fails and says `unless`, there is nothing to take back any more.
+    /// Kills every process of the cluster in this directory, and removes the directory.
+    Remove { directory: PathBuf },
+    /// Runs a command. A failure whose message contains `unless` means that nothing is left to revert.
     Run {
-        /// What it takes back, for people.
+        /// A description of the change that the command reverts.
         what: String,
         words: Vec<String>,
         unless: Option<String>,
     },
-    /// Takes our rules out of a container's network.
+    /// Removes the harness's nftables rules from a container.
     Rules { container: String },
-    /// Has one process be as it was. When it started says that it is still the same one: numbers come again.
-    Process { pid: u32, started: u64, was: Was },
+    /// Restores the state of a process. The start time guards against PID reuse.
+    Process { pid: u32, started: u64, was: PriorState },
 }
 
-/// How a process was.
+/// The state of a process before a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Was {
+pub(super) enum PriorState {
     Running,
-    /// It could open so many files.
+    /// The process had this open file limit.
     Opening(u64),
-    /// With the machine's wall clock.
+    /// The process used the host's wall clock.
     OnTime,
 }
 
 impl fmt::Display for Undo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Remove { folder } => write!(f, "the cluster in {}", folder.display()),
+            Self::Remove { directory } => write!(f, "the cluster in {}", directory.display()),
             Self::Run { what, .. } => f.write_str(what),
             Self::Rules { container } => write!(f, "the network rules of container {container}"),
             Self::Process { pid, was, .. } => match was {
-                Was::Running => write!(f, "the pause of process {pid}"),
-                Was::Opening(_) => write!(f, "the limit on files of process {pid}"),
-                Was::OnTime => write!(f, "the wrong clock of process {pid}"),
+                PriorState::Running => write!(f, "the pause of process {pid}"),
+                PriorState::Opening(_) => write!(f, "the open file limit of process {pid}"),
+                PriorState::OnTime => write!(f, "the clock skew of process {pid}"),
             },
         }
     }
 }
 
 impl Undo {
-    /// A command that takes something back.
+    /// Creates an entry that runs a command.
     pub(super) fn run(what: impl Into<String>, words: &[&str], unless: Option<&str>) -> Self {
         Self::Run {
             what: what.into(),
-            words: words.iter().map(|it| (*it).to_owned()).collect(),
+            words: words.iter().map(|word| (*word).to_owned()).collect(),
             unless: unless.map(str::to_owned),
         }
     }
 
-    /// Takes it back.
+    /// Reverts the change.
     pub(super) fn perform(&self) -> anyhow::Result<()> {
         match self {
-            Self::Remove { folder } => remove(folder),
+            Self::Remove { directory } => remove(directory),
             Self::Run { words, unless, .. } => match tool::run(tool::command(words), "") {
-                Err(error) if unless.as_ref().is_some_and(|it| error.to_string().contains(it)) => Ok(()),
+                Err(error)
+                    if unless
+                        .as_ref()
+                        .is_some_and(|text| error.to_string().contains(text)) =>
+                {
+                    Ok(())
+                }
                 done => done.map(drop),
             },
             Self::Rules { container } => match compose::pid_of(container)? {
-                0 => Ok(()), // its network went with it
+                0 => Ok(()), // the network namespace is gone with the container
                 pid => Namespace::of(pid)?.tool(links::NFT, &links::no_rules()),
             },
             Self::Process { pid, started, was } => {
@@ -95,53 +101,56 @@ impl Undo {
                     return Ok(());
                 }
                 let done = match was {
-                    Was::Running => {
-                        send(*pid, Signal::SIGCONT);
+                    PriorState::Running => {
+                        send_signal(*pid, Signal::SIGCONT);
                         Ok(())
                     }
-                    Was::Opening(limit) => descriptors::limit(*pid, *limit),
-                    Was::OnTime => clock::set(*pid, 0).map(drop),
+                    PriorState::Opening(limit) => descriptors::limit(*pid, *limit),
+                    PriorState::OnTime => clock::set(*pid, 0).map(drop),
                 };
-                // It may end while this is done.
+                // The process may have exited meanwhile.
                 if is_there() { done } else { Ok(()) }
             }
         }
     }
 }
 
-/// Ends whatever runs for a folder, or holds it, and removes it.
-fn remove(folder: &Path) -> anyhow::Result<()> {
-    if !folder.is_dir() {
+/// Kills the processes that use a cluster directory, releases its cgroups and claims, and removes it.
+fn remove(directory: &Path) -> anyhow::Result<()> {
+    if !directory.is_dir() {
         return Ok(());
     }
-    let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    let path = folder.display();
-    anyhow::ensure!(name.starts_with(PREFIX), "{path} was not made by this program");
-    for pid in system::trees(system::naming(folder).chain(system::supervisors(folder))) {
-        send(pid, Signal::SIGKILL);
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    let path = directory.display();
+    anyhow::ensure!(
+        name.starts_with(PREFIX),
+        "{path} was not created by bulkhead-chaos"
+    );
+    for pid in system::trees(system::processes_with_path(directory).chain(system::supervisors(directory))) {
+        send_signal(pid, Signal::SIGKILL);
     }
-    // Clusters lie below it, and their nodes' folders below them.
-    for cluster in fs::read_dir(folder)?.flatten() {
+    // The directory contains clusters, which contain node directories.
+    for cluster in fs::read_dir(directory)?.flatten() {
         for node in fs::read_dir(cluster.path()).into_iter().flatten().flatten() {
-            remove_groups(&node.path());
+            remove_cgroups(&node.path());
         }
     }
-    remove_claims(folder);
-    fs::remove_dir_all(folder).with_context(|| format!("could not remove {path}"))
+    remove_claims(directory);
+    fs::remove_dir_all(directory).with_context(|| format!("could not remove {path}"))
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Line {
-    /// Who writes this journal: a process, and when it started.
+enum JournalLine {
+    /// The process that writes this journal, and its start time.
     Driver { pid: u32, started: u64 },
-    /// Something is about to be done.
+    /// A change is about to be made.
     Before { number: usize, undo: Undo },
-    /// It was taken back.
+    /// The change was reverted.
     Undone { number: usize },
 }
 
-/// The journal of one run. It is removed when everything in it was taken back.
+/// The journal of one run. It is removed once all its changes are reverted.
 #[derive(Debug)]
 pub(super) struct Journal {
     path: PathBuf,
@@ -150,31 +159,34 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// A new one in this folder.
-    pub(super) fn begin(folder: &Path) -> anyhow::Result<Self> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.with_context(|| format!("no journal can be kept in {}", folder.display()))?;
-        must_be_own(folder)?;
+    /// Creates a journal in `directory`.
+    pub(super) fn begin(directory: &Path) -> anyhow::Result<Self> {
+        let created = fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory);
+        created.with_context(|| format!("cannot create the journal directory {}", directory.display()))?;
+        ensure_private_dir(directory)?;
         let pid = std::process::id();
-        let started = system::started(pid).context("this program is not in /proc")?;
-        // A number comes again, and what another driver left stays.
-        let path = folder.join(format!("{pid}-{started}.jsonl"));
+        let started = system::started(pid).context("this process is not in /proc")?;
+        // PIDs are reused, so include the start time to avoid a clash with another driver's journal.
+        let path = directory.join(format!("{pid}-{started}.jsonl"));
         let file = fs::File::options()
             .create_new(true)
             .write(true)
             .mode(0o600)
             .open(&path)
-            .with_context(|| format!("could not make {}", path.display()))?;
+            .with_context(|| format!("could not create {}", path.display()))?;
         let mut journal = Self {
             path,
             file,
             open: Vec::new(),
         };
-        journal.write(&Line::Driver { pid, started })?;
+        journal.write(&JournalLine::Driver { pid, started })?;
         Ok(journal)
     }
 
-    fn write(&mut self, line: &Line) -> anyhow::Result<()> {
+    fn write(&mut self, line: &JournalLine) -> anyhow::Result<()> {
         let text = serde_json::to_string(line)? + "\n";
         let written = self
             .file
@@ -183,10 +195,10 @@ impl Journal {
         written.with_context(|| format!("could not write {}", self.path.display()))
     }
 
-    /// Says what is about to be done, by how it is taken back; its number.
-    pub(super) fn before(&mut self, undo: Undo) -> anyhow::Result<usize> {
+    /// Records how to revert a change that is about to be made. Returns the entry's number.
+    pub(super) fn record(&mut self, undo: Undo) -> anyhow::Result<usize> {
         let number = self.open.len();
-        self.write(&Line::Before {
+        self.write(&JournalLine::Before {
             number,
             undo: undo.clone(),
         })?;
@@ -194,25 +206,25 @@ impl Journal {
         Ok(number)
     }
 
-    /// Takes it back.
+    /// Reverts the change with this number.
     pub(super) fn undo(&mut self, number: usize) -> anyhow::Result<()> {
         if let Some(Some(undo)) = self.open.get(number) {
-            undo.perform()?; // what fails stays in the journal
-            self.undone(number)?;
+            undo.perform()?; // a failed revert stays in the journal
+            self.mark_reverted(number)?;
         }
         Ok(())
     }
 
-    /// It was taken back otherwise.
-    pub(super) fn undone(&mut self, number: usize) -> anyhow::Result<()> {
+    /// Records that a change has been reverted.
+    pub(super) fn mark_reverted(&mut self, number: usize) -> anyhow::Result<()> {
         if self.open.get_mut(number).and_then(Option::take).is_some() {
-            self.write(&Line::Undone { number })?;
+            self.write(&JournalLine::Undone { number })?;
         }
         Ok(())
     }
 
-    /// Takes back all that is left, the newest first, and forgets it. What cannot be taken back stays in the journal, and
-    /// keeps nothing else from being tried.
+    /// Reverts all remaining changes, newest first, and removes the journal. A failed revert stays in the
+    /// journal and does not prevent the others.
     pub(super) fn end(mut self) -> anyhow::Result<()> {
         let mut first = Ok(());
         for number in (0..self.open.len()).rev() {
@@ -223,53 +235,54 @@ impl Journal {
     }
 }
 
-/// What is written in it is done as root: nobody else may write there.
-fn must_be_own(folder: &Path) -> anyhow::Result<()> {
+/// Checks that only the current user can write to `directory`, because journal entries are executed as root.
+fn ensure_private_dir(directory: &Path) -> anyhow::Result<()> {
     let found =
-        fs::symlink_metadata(folder).with_context(|| format!("could not read {}", folder.display()))?;
+        fs::symlink_metadata(directory).with_context(|| format!("could not read {}", directory.display()))?;
     anyhow::ensure!(
         found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o022 == 0,
-        "{} is not a folder that this program's user alone can write: name another one with --state",
-        folder.display()
+        "{} must be a directory that only the current user can write to: choose another with --state",
+        directory.display()
     );
     Ok(())
 }
 
-/// Takes back what drivers that are gone left, and says what: one line for each.
+/// Reverts the changes that dead drivers left behind, and prints one line for each.
 ///
 /// # Errors
-/// Where the folder or a journal cannot be read, or something cannot be taken back: then its journal stays.
-pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Result<()> {
-    let shown = folder.display();
-    let entries = match fs::read_dir(folder) {
+/// Fails if the directory or a journal cannot be read, or if a change cannot be reverted. That journal is
+/// then kept.
+pub(crate) fn clean_up(directory: &Path, out: &mut impl io::Write) -> anyhow::Result<()> {
+    let shown = directory.display();
+    let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(writeln!(out, "nothing to clean up: {shown} is not there")?);
+            return Ok(writeln!(out, "nothing to clean up: {shown} does not exist")?);
         }
         entries => entries.with_context(|| format!("could not read {shown}"))?,
     };
-    must_be_own(folder)?;
+    ensure_private_dir(directory)?;
     let (mut failed, mut cleaned) = (0, 0);
     for path in entries.flatten().map(|entry| entry.path()) {
-        if path.extension().is_none_or(|it| it != "jsonl") {
+        if path.extension().is_none_or(|extension| extension != "jsonl") {
             continue;
         }
         let shown = path.display();
         let text = fs::read_to_string(&path).with_context(|| format!("could not read {shown}"))?;
-        let (driver, undos) = left(&text);
+        let (driver, undos) = parse_journal(&text);
         if let Some((pid, started)) = driver
             && system::started(pid) == Some(started)
         {
-            let why = "still runs, and will clean up by itself";
+            let why = "is still running and will clean up itself";
             writeln!(out, "{shown}: process {pid} {why}")?;
             continue;
         }
         let mut all = true;
         for undo in undos.iter().rev() {
             match undo.perform() {
-                Ok(()) => writeln!(out, "taken back: {undo}")?,
+                Ok(()) => writeln!(out, "reverted: {undo}")?,
                 Err(error) => {
                     all = false;
-                    writeln!(out, "not taken back: {undo}: {error:#}")?;
+                    writeln!(out, "could not revert {undo}: {error:#}")?;
                 }
             }
         }
@@ -283,20 +296,21 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
     writeln!(out, "{cleaned} journals done")?;
     anyhow::ensure!(
         failed == 0,
-        "{failed} journals have something left: mend it by hand, and run this again"
+        "{failed} journals still have entries: fix the errors above manually and run this command again"
     );
     Ok(())
 }
 
-/// Who wrote a journal, and what is left of it. A last line that was cut off says nothing: what it was about was not done.
-fn left(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
+/// Parses a journal into its writer and its unreverted entries. A truncated last line is ignored, because its
+/// change was never made.
+fn parse_journal(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
     let mut driver = None;
     let mut open = BTreeMap::new();
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
         match line {
-            Line::Driver { pid, started } => driver = Some((pid, started)),
-            Line::Before { number, undo } => drop(open.insert(number, undo)),
-            Line::Undone { number } => drop(open.remove(&number)),
+            JournalLine::Driver { pid, started } => driver = Some((pid, started)),
+            JournalLine::Before { number, undo } => drop(open.insert(number, undo)),
+            JournalLine::Undone { number } => drop(open.remove(&number)),
         }
     }
     (driver, open.into_values().collect())
@@ -306,30 +320,30 @@ fn left(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
 mod tests {
     use super::*;
 
-    fn place() -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let cluster = folder.path().join("bulkhead-chaos.x");
+    fn temp_cluster() -> (tempfile::TempDir, PathBuf) {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let cluster = directory.path().join("bulkhead-chaos.x");
         fs::create_dir_all(cluster.join("worker-1")).expect("made");
-        (folder, cluster)
+        (directory, cluster)
     }
 
     #[test]
-    fn what_a_dead_driver_left_is_taken_back_once() {
-        let (folder, cluster) = place();
-        let state = folder.path().join("state");
+    fn cleanup_reverts_changes_of_dead_driver_once() {
+        let (directory, cluster) = temp_cluster();
+        let state = directory.path().join("state");
         let mut journal = Journal::begin(&state).expect("a journal");
         let done = journal
-            .before(Undo::Remove {
-                folder: folder.path().join("never"),
+            .record(Undo::Remove {
+                directory: directory.path().join("never"),
             })
             .expect("written");
-        journal.undone(done).expect("written");
+        journal.mark_reverted(done).expect("written");
         journal
-            .before(Undo::Remove {
-                folder: cluster.clone(),
+            .record(Undo::Remove {
+                directory: cluster.clone(),
             })
             .expect("written");
-        // As a driver that was killed: another one has its number now.
+        // Simulate a killed driver whose PID has been reused.
         let text = fs::read_to_string(&journal.path).expect("there");
         let own = format!(
             "\"started\":{}",
@@ -338,7 +352,7 @@ mod tests {
         assert!(text.contains(&own), "{text}");
         let mut out = Vec::new();
         clean_up(&state, &mut out).expect("skipped");
-        assert!(String::from_utf8_lossy(&out).contains("still runs") && cluster.is_dir());
+        assert!(String::from_utf8_lossy(&out).contains("still running") && cluster.is_dir());
         fs::write(
             &journal.path,
             text.replace(&own, "\"started\":1") + "{\"before\":{\"num",
@@ -347,16 +361,16 @@ mod tests {
         clean_up(&state, &mut out).expect("cleaned");
         assert!(!cluster.exists() && !journal.path.exists());
         let out = String::from_utf8_lossy(&out).into_owned();
-        assert_eq!(out.matches("taken back").count(), 1, "{out}");
+        assert_eq!(out.matches("reverted").count(), 1, "{out}");
     }
 
     #[test]
-    fn a_driver_that_ends_takes_back_everything_itself() {
-        let (folder, cluster) = place();
-        let mut journal = Journal::begin(&folder.path().join("state")).expect("a journal");
+    fn ending_the_journal_reverts_everything() {
+        let (directory, cluster) = temp_cluster();
+        let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
         journal
-            .before(Undo::Remove {
-                folder: cluster.clone(),
+            .record(Undo::Remove {
+                directory: cluster.clone(),
             })
             .expect("written");
         let path = journal.path.clone();
@@ -365,61 +379,61 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_back_stays_and_keeps_nothing_else_from_it() {
-        let (folder, cluster) = place();
-        let others = folder.path().join("others");
+    fn failed_revert_is_kept_and_does_not_block_others() {
+        let (directory, cluster) = temp_cluster();
+        let others = directory.path().join("others");
         fs::create_dir(&others).expect("made");
-        let mut journal = Journal::begin(&folder.path().join("state")).expect("a journal");
-        for folder in [&cluster, &others] {
+        let mut journal = Journal::begin(&directory.path().join("state")).expect("a journal");
+        for directory in [&cluster, &others] {
             journal
-                .before(Undo::Remove {
-                    folder: folder.clone(),
+                .record(Undo::Remove {
+                    directory: directory.clone(),
                 })
                 .expect("written");
         }
         let path = journal.path.clone();
         let error = journal.end().expect_err("one of them is not ours");
         assert!(
-            error.to_string().contains("was not made by this program"),
+            error.to_string().contains("was not created by bulkhead-chaos"),
             "{error}"
         );
         assert!(!cluster.exists() && others.is_dir());
-        let (_, open) = left(&fs::read_to_string(path).expect("kept"));
-        assert_eq!(open, [Undo::Remove { folder: others }]);
+        let (_, open) = parse_journal(&fs::read_to_string(path).expect("kept"));
+        assert_eq!(open, [Undo::Remove { directory: others }]);
     }
 
     #[test]
-    fn a_folder_that_others_can_write_keeps_no_journal_and_is_not_believed() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let state = folder.path().join("state");
+    fn world_writable_journal_directory_is_rejected() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let state = directory.path().join("state");
         fs::create_dir(&state).expect("made");
         fs::set_permissions(&state, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("ours");
         assert!(Journal::begin(&state).is_err());
         assert!(clean_up(&state, &mut Vec::new()).is_err());
-        let link = folder.path().join("link");
+        let link = directory.path().join("link");
         std::os::unix::fs::symlink("/", &link).expect("made");
         assert!(clean_up(&link, &mut Vec::new()).is_err());
     }
 
     #[test]
-    fn a_process_that_stands_goes_on() {
+    fn undo_resumes_stopped_process() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()
             .expect("a process");
         let pid = child.id();
-        send(pid, Signal::SIGSTOP);
+        send_signal(pid, Signal::SIGSTOP);
         let state = || fs::read_to_string(format!("/proc/{pid}/stat")).expect("runs");
         while !state().contains(") T ") {}
         let started = system::started(pid).expect("runs");
         let undo = |started| Undo::Process {
             pid,
             started,
-            was: Was::Running,
+            was: PriorState::Running,
         };
-        undo(started + 1).perform().expect("another one");
+        undo(started + 1).perform().expect("a reused PID is ignored");
         assert!(state().contains(") T "));
-        undo(started).perform().expect("it");
+        undo(started).perform().expect("resume the process");
         while state().contains(") T ") {}
         child.kill().expect("ended");
         child.wait().expect("ended");

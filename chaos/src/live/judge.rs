@@ -1,209 +1,232 @@
-//! Checks a finished run against the rules and the expectations of its scenario. It does no I/O: the same run gets the same verdict.
+//! Checks a finished run against the invariants and its scenario's expectations. It does no I/O, so the
+//! verdict is deterministic.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use bulkhead_lab::capture::Captured;
+use bulkhead_lab::capture::CaptureSummary;
 use serde::Serialize;
 
 use super::cluster::Node;
-use super::fault::{Does, Fault, Target};
+use super::fault::{Fault, FaultAction, Target};
 use super::micros;
-use super::record::{Seen, What};
+use super::record::{EventKind, Observations};
 use super::scenario::Expect;
-use crate::counts::{Counts, Tried};
-use crate::history::Did;
+use crate::counts::{Counter, Counts};
+use crate::history::HistoryData;
 use crate::rules::{Rule, Violation};
 
-/// For so long after a fault of its node a task may still end for its sake: the node is called down, comes back, and
-/// hears that another task has taken the place.
+/// How long after a fault on its node a task may still stop because of it: the node is marked down, rejoins,
+/// and learns that the task was replaced.
 const GRACE_US: u64 = 45_000_000;
-/// For so long after its disk had room again a manager may still end for its sake.
-const FULL_US: u64 = 5_000_000;
+/// How long after its disk space is freed a manager may still exit because of the full disk.
+const DISK_FULL_GRACE_US: u64 = 5_000_000;
 
-/// A panic ends a Rust program with this.
+/// The exit statuses of a Rust process that panicked.
 const PANICKED: [&str; 2] = ["exit status: 101", "signal: 6 (SIGABRT)"];
 
-/// A fault as it was done.
+/// The record of an injected or skipped fault.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Done {
-    /// From 1.
+pub(super) struct FaultRecord {
+    /// The sequence number, starting at 1.
     pub(super) number: usize,
     pub(super) fault: Fault,
-    /// Whom it was for.
+    /// The requested target.
     pub(super) target: Target,
-    /// Who that was: names of nodes. Nobody: the cluster.
+    /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
     pub(super) nodes: Vec<String>,
-    /// Who was on its side of a split.
+    /// The nodes on the target's side of a partition.
     pub(super) beside: Vec<String>,
-    /// Workers that it could reach: their tasks may end.
+    /// The workers whose tasks the fault may stop.
     pub(super) workers: BTreeSet<String>,
     pub(super) start_us: u64,
-    /// When it was done: what it is of was struck between its start and this.
+    /// The time when injection finished. The fault took effect between `start_us` and this time.
     pub(super) struck_us: u64,
     pub(super) end_us: u64,
-    /// Why it was not done; nothing: it was.
+    /// The reason why the fault was skipped, if it was.
     pub(super) skipped: Option<String>,
-    /// How it was taken back.
+    /// How the fault was reverted.
     pub(super) undo: &'static str,
-    /// The longest time without an answer to a write, of those that it can have begun: from its start on, until one was answered
-    /// after it was done. Nothing: none was.
+    /// The longest gap between acknowledged writes, from `start_us` to the first acknowledgment after
+    /// `struck_us`. `None` if there was no such acknowledgment.
     pub(super) gap_us: Option<u64>,
 }
 
-impl Done {
-    /// Its nodes, for people: `manager-1, with worker-2`.
-    pub(super) fn whom(&self) -> String {
+impl FaultRecord {
+    /// Formats the affected nodes, such as `manager-1, with worker-2`.
+    pub(super) fn describe_nodes(&self) -> String {
         let nodes = self.nodes.join(", ");
-        match self.beside.is_empty() {
-            true => nodes,
-            false => format!("{nodes}, with {}", self.beside.join(", ")),
+        if self.beside.is_empty() {
+            nodes
+        } else {
+            format!("{nodes}, with {}", self.beside.join(", "))
         }
     }
 }
 
-/// A run that is over: what was done and seen, and what the rules say of it.
+/// A finished run: its faults, observations and violations.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct RunResult {
     pub(super) nodes: Vec<Node>,
     pub(super) elapsed_us: u64,
-    pub(super) done: Vec<Done>,
-    pub(super) seen: Seen,
+    pub(super) faults: Vec<FaultRecord>,
+    pub(super) observed: Observations,
     pub(super) counts: Counts,
-    /// What passed between the nodes, where that was looked at.
-    pub(super) captured: Option<Captured>,
-    /// Control groups of the cluster, which must be gone with it.
-    pub(super) groups: Vec<PathBuf>,
-    pub(super) broken: Vec<Violation>,
-    /// Rules that nothing in the run could have broken.
+    /// The result of the packet capture, if there was one.
+    pub(super) captured: Option<CaptureSummary>,
+    /// The cluster's cgroups, which must be removed with it.
+    pub(super) cgroups: Vec<PathBuf>,
+    pub(super) violations: Vec<Violation>,
+    /// The invariants that the run did not exercise.
     pub(super) untested: BTreeSet<Rule>,
 }
 
-impl Run {
-    /// The faults that were not left out.
-    pub(super) fn struck(&self) -> impl Iterator<Item = &Done> {
-        self.done.iter().filter(|it| it.skipped.is_none())
+impl RunResult {
+    /// Returns the faults that were not skipped.
+    pub(super) fn injected(&self) -> impl Iterator<Item = &FaultRecord> {
+        self.faults.iter().filter(|fault| fault.skipped.is_none())
     }
 
-    /// Notes a broken rule that showed at the end.
-    pub(super) fn broke(&mut self, rule: Rule, evidence: String) {
-        self.broken.push(Violation::new(rule, self.elapsed_us, evidence));
+    /// Records a violation found at the end of the run.
+    pub(super) fn record_violation(&mut self, rule: Rule, evidence: String) {
+        self.violations
+            .push(Violation::new(rule, self.elapsed_us, evidence));
     }
 
     pub(super) fn untested_if(&mut self, condition: bool, rules: &[Rule]) {
         self.untested.extend(rules.iter().filter(|_| condition));
     }
 
-    /// Holds what was seen, what clients did, and the names of the secrets that were there in the end against the rules.
-    pub(super) fn judge(&mut self, did: &Did, secrets: anyhow::Result<BTreeSet<String>>) {
-        let mut answers: Vec<u64> = did.acks.iter().map(|ack| ack.done_us).collect();
-        answers.sort_unstable();
-        for one in self.done.iter_mut().filter(|one| one.skipped.is_none()) {
-            one.gap_us = gap(&answers, one.start_us, one.struck_us);
+    /// Checks the observations, the client history and the final list of secrets against the invariants.
+    pub(super) fn check_invariants(
+        &mut self,
+        history: &HistoryData,
+        secrets: anyhow::Result<BTreeSet<String>>,
+    ) {
+        let mut ack_times: Vec<u64> = history.acks.iter().map(|ack| ack.done_us).collect();
+        ack_times.sort_unstable();
+        for fault in self.faults.iter_mut().filter(|fault| fault.skipped.is_none()) {
+            fault.gap_us = longest_write_gap(&ack_times, fault.start_us, fault.struck_us);
         }
-        self.counts = did.counts.clone();
-        let judged = did.contended.judge();
-        self.broken
-            .extend(did.broken.iter().cloned().chain(judged.broken));
+        self.counts = history.counts.clone();
+        let judged = history.contended.check();
+        self.violations
+            .extend(history.violations.iter().cloned().chain(judged.violations));
         let mut at_end = Vec::new();
-        for (term, leaders) in self.seen.leaders.iter().filter(|(_, it)| it.len() > 1) {
+        for (term, leaders) in self
+            .observed
+            .leaders
+            .iter()
+            .filter(|(_, members)| members.len() > 1)
+        {
             let evidence = format!("term {term} was led by members {leaders:?}");
             at_end.push((Rule::OneLeaderPerTerm, evidence));
         }
-        for (sequence, hashes) in self.seen.audit.iter().filter(|(_, it)| it.len() > 1) {
+        for (sequence, hashes) in self
+            .observed
+            .audit
+            .iter()
+            .filter(|(_, distinct)| distinct.len() > 1)
+        {
             let evidence = format!("record {sequence} of the audit log has {} hashes", hashes.len());
             at_end.push((Rule::OneStatePerIndex, evidence));
         }
         match &secrets {
-            Ok(secrets) => at_end.extend(did.against(secrets)),
-            Err(why) => at_end.push((
-                Rule::ServesAgain,
-                format!("the secrets cannot be listed: {why:#}"),
-            )),
+            Ok(secrets) => at_end.extend(history.check_final_state(secrets)),
+            Err(why) => at_end.push((Rule::ServesAgain, format!("could not list the secrets: {why:#}"))),
         }
         for (rule, evidence) in at_end {
-            self.broke(rule, evidence);
+            self.record_violation(rule, evidence);
         }
-        self.broken.extend([self.ended(), self.restarted()].concat());
+        self.violations
+            .extend([self.unexpected_exits(), self.unexpected_task_stops()].concat());
 
-        let no_tasks = self.seen.runs.is_empty();
-        let no_refusal = did.counts[Tried::Refused] == 0;
-        let struck_nobody = self.struck().all(|it| it.nodes.is_empty());
-        let rotated = self.struck().any(|it| matches!(it.fault.does, Does::RotatesRoot));
+        let no_tasks = self.observed.runs.is_empty();
+        let no_refusal = history.counts[Counter::Refused] == 0;
+        let no_node_faults = self.injected().all(|fault| fault.nodes.is_empty());
+        let rotated = self
+            .injected()
+            .any(|record| matches!(record.fault.does, FaultAction::RotateRoot));
         self.untested_if(judged.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
-        self.untested_if(judged.unclear > 0, &[Rule::Linearizable]);
+        self.untested_if(judged.inconclusive > 0, &[Rule::Linearizable]);
         self.untested_if(secrets.is_err(), &[Rule::AcknowledgedIsKept]);
         self.untested_if(secrets.is_err() || no_refusal, &[Rule::RefusedNeverAppears]);
         self.untested_if(no_tasks, &[Rule::TasksRunOn, Rule::WhatIsAskedForRuns]);
-        self.untested_if(struck_nobody, &[Rule::EveryoneComesBack]);
+        self.untested_if(no_node_faults, &[Rule::EveryoneComesBack]);
         self.untested_if(!rotated, &[Rule::RotationEnds]);
     }
 
-    /// Holds the judged run against what its scenario expects.
-    pub(super) fn compare(&mut self, expect: &Expect) {
+    /// Checks the run against its scenario's expectations.
+    pub(super) fn check_expectations(&mut self, expect: &Expect) {
         self.untested_if(*expect == Expect::default(), &[Rule::Expected]);
-        if let Some(wanted) = expect.answered {
-            let all = self.counts[Tried::Requests];
-            let answered = all - self.counts[Tried::Unanswered];
-            if all == 0 || (answered as f64 / all as f64) < wanted.share() {
-                let evidence = format!("{answered} of {all} requests were answered, {wanted} expected");
-                self.broke(Rule::Expected, evidence);
+        if let Some(expected) = expect.answered {
+            let all = self.counts[Counter::Requests];
+            let answered = all - self.counts[Counter::Unanswered];
+            if all == 0 || (answered as f64 / all as f64) < expected.share() {
+                let evidence = format!("{answered} of {all} requests were answered, {expected} expected");
+                self.record_violation(Rule::Expected, evidence);
             }
         }
-        if let Some(wanted) = expect.recovery {
-            for one in self.done.iter().filter(|it| it.skipped.is_none()) {
-                let gap = match one.gap_us {
-                    Some(gap) if gap <= micros(wanted.0) => continue,
+        if let Some(expected) = expect.recovery {
+            for record in self.faults.iter().filter(|fault| fault.skipped.is_none()) {
+                let gap = match record.gap_us {
+                    Some(gap) if gap <= micros(expected.0) => continue,
                     Some(gap) => format!("for {} ms", gap / 1_000),
-                    None => "any more".to_owned(),
+                    None => "afterward".to_owned(),
                 };
-                let evidence = format!("#{} {}: no write was acknowledged {gap}", one.number, one.fault);
-                self.broken
-                    .push(Violation::new(Rule::Expected, one.start_us, evidence));
+                let evidence = format!(
+                    "#{} {}: no write was acknowledged {gap}",
+                    record.number, record.fault
+                );
+                self.violations
+                    .push(Violation::new(Rule::Expected, record.start_us, evidence));
             }
         }
-        let ended = self.seen.runs.values().filter_map(|run| run.gone_us).count();
-        if let Some(wanted) = expect.restarts.filter(|wanted| ended as u64 > *wanted) {
-            let evidence = format!("{ended} tasks ended, {wanted} expected at most");
-            self.broke(Rule::Expected, evidence);
+        let ended = self.observed.runs.values().filter_map(|run| run.gone_us).count();
+        if let Some(expected) = expect.restarts.filter(|expected| ended as u64 > *expected) {
+            let evidence = format!("{ended} tasks stopped, expected at most {expected}");
+            self.record_violation(Rule::Expected, evidence);
         }
     }
 
-    /// Programs that panicked, or ended by themselves otherwise, but for managers that could not write their log a moment ago: on a
-    /// full disk, or where they could open no new part of it.
-    fn ended(&self) -> Vec<Violation> {
+    /// Returns a violation for each daemon that panicked or exited on its own. A manager may exit if it
+    /// recently could not write its Raft log, because of a full disk or exhausted file descriptors.
+    fn unexpected_exits(&self) -> Vec<Violation> {
         let mut found = Vec::new();
-        for event in &self.seen.events {
-            let What::Ends { node, how } = &event.what else {
+        for event in &self.observed.events {
+            let EventKind::Ends { node, how } = &event.what else {
                 continue;
             };
             let name = &self.nodes[*node].name;
             let at_us = event.at_us;
-            let cannot_write = self.done.iter().any(|it| {
-                matches!(it.fault.does, Does::FillsDisk | Does::TakesDescriptors)
-                    && it.nodes.contains(name)
-                    && (it.start_us..it.end_us.saturating_add(FULL_US)).contains(&at_us)
+            let cannot_write = self.faults.iter().any(|record| {
+                matches!(
+                    record.fault.does,
+                    FaultAction::FillDisk | FaultAction::ExhaustDescriptors
+                ) && record.nodes.contains(name)
+                    && (record.start_us..record.end_us.saturating_add(DISK_FULL_GRACE_US)).contains(&at_us)
             });
             if PANICKED.contains(&how.as_str()) {
-                let evidence = format!("{name} ended by a panic: its log says more");
+                let evidence = format!("{name} panicked: see its log");
                 found.push(Violation::new(Rule::NoPanic, at_us, evidence));
             } else if !["killed", "stopped", "exit status: 0"].contains(&how.as_str()) && !cannot_write {
-                let evidence = format!("{name} ended by itself: {how}");
+                let evidence = format!("{name} exited unexpectedly: {how}");
                 found.push(Violation::new(Rule::StartsAgain, at_us, evidence));
             }
         }
         found
     }
 
-    /// Tasks that ended although nothing that they need was struck.
-    fn restarted(&self) -> Vec<Violation> {
+    /// Returns a violation for each task that stopped although no fault affected its node.
+    fn unexpected_task_stops(&self) -> Vec<Violation> {
         let mut found = Vec::new();
-        for run in self.seen.runs.values() {
+        for run in self.observed.runs.values() {
             let Some(gone) = run.gone_us else { continue };
-            let mut at_its_node = self.struck().filter(|it| it.workers.contains(&run.node));
-            if !at_its_node.any(|it| it.start_us <= gone && run.seen_us <= it.end_us.saturating_add(GRACE_US))
+            let mut at_its_node = self.injected().filter(|fault| fault.workers.contains(&run.node));
+            if !at_its_node
+                .any(|fault| fault.start_us <= gone && run.seen_us <= fault.end_us.saturating_add(GRACE_US))
             {
-                let evidence = format!("a task of {} on {} ended", run.service, run.node);
+                let evidence = format!("a task of {} on {} stopped", run.service, run.node);
                 found.push(Violation::new(Rule::TasksRunOn, gone, evidence));
             }
         }
@@ -211,12 +234,13 @@ impl Run {
     }
 }
 
-/// A program lives on for a moment after it was decided to kill it, and writes that it answers then say nothing of the fault.
-fn gap(answers: &[u64], start_us: u64, struck_us: u64) -> Option<u64> {
+/// Returns the longest write gap that a fault may have caused. A process survives briefly after the decision
+/// to kill it, so writes acknowledged before `struck_us` do not count as recovery.
+fn longest_write_gap(ack_times: &[u64], start_us: u64, struck_us: u64) -> Option<u64> {
     let (mut longest, mut last) = (0, start_us);
-    for answer in &answers[answers.partition_point(|at| *at < start_us)..] {
-        longest = longest.max(answer - last);
-        last = *answer;
+    for ack_time in &ack_times[ack_times.partition_point(|at| *at < start_us)..] {
+        longest = longest.max(ack_time - last);
+        last = *ack_time;
         if last > struck_us {
             return Some(longest);
         }
@@ -227,18 +251,18 @@ fn gap(answers: &[u64], start_us: u64, struck_us: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::{Action, Told};
+    use crate::check::{Action, OperationOutcome};
     use crate::live::record::{Event, TaskRun};
     use crate::live::scenario::Time;
 
-    fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> Done {
-        Done {
+    fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> FaultRecord {
+        FaultRecord {
             number: 1,
             fault: Fault::named(fault).expect("there"),
             target: Target::Leader,
             nodes: Vec::new(),
             beside: Vec::new(),
-            workers: workers.iter().map(|it| (*it).to_owned()).collect(),
+            workers: workers.iter().map(|name| (*name).to_owned()).collect(),
             start_us,
             struck_us: start_us,
             end_us,
@@ -248,55 +272,55 @@ mod tests {
         }
     }
 
-    /// The rules that a run has broken.
-    fn rules(run: &mut Run, did: &Did, done: &[Done]) -> Vec<Rule> {
-        (run.done, run.broken) = (done.to_vec(), Vec::new());
-        run.judge(did, Ok(BTreeSet::new()));
-        run.broken.iter().map(|it| it.rule).collect()
+    /// Checks the run and returns the violated invariants.
+    fn rules(run: &mut RunResult, did: &HistoryData, done: &[FaultRecord]) -> Vec<Rule> {
+        (run.faults, run.violations) = (done.to_vec(), Vec::new());
+        run.check_invariants(did, Ok(BTreeSet::new()));
+        run.violations.iter().map(|violation| violation.rule).collect()
     }
 
     #[test]
-    fn a_task_may_end_for_a_fault_of_its_own_node_alone() {
-        let (mut run, did) = (Run::default(), Did::default());
+    fn task_may_stop_only_after_fault_on_its_node() {
+        let (mut run, did) = (RunResult::default(), HistoryData::default());
         let task = TaskRun {
             service: "web".into(),
             node: "worker-1".into(),
             seen_us: 50,
             gone_us: Some(60),
         };
-        run.seen.runs.insert(vec![1], task);
+        run.observed.runs.insert(vec![1], task);
         assert_eq!(rules(&mut run, &did, &[]), [Rule::TasksRunOn]);
         let mut killed = |worker, start, end| rules(&mut run, &did, &[done("kill", &[worker], start, end)]);
         assert_eq!(killed("worker-2", 10, 70), [Rule::TasksRunOn]);
         assert_eq!(killed("worker-1", 61, 70), [Rule::TasksRunOn]);
         assert_eq!(killed("worker-1", 55, 70), []);
         assert_eq!(killed("worker-1", 10, 20), []);
-        run.seen.runs.values_mut().for_each(|run| run.gone_us = None);
+        run.observed.runs.values_mut().for_each(|run| run.gone_us = None);
         assert_eq!(rules(&mut run, &did, &[]), []);
     }
 
     #[test]
-    fn a_cluster_that_cannot_be_looked_at_does_not_serve() {
-        let mut run = Run::default();
-        run.judge(&Did::default(), Err(anyhow::anyhow!("nobody answers")));
-        assert_eq!(run.broken[0].rule, Rule::ServesAgain);
+    fn unreachable_cluster_is_a_violation() {
+        let mut run = RunResult::default();
+        run.check_invariants(&HistoryData::default(), Err(anyhow::anyhow!("no response")));
+        assert_eq!(run.violations[0].rule, Rule::ServesAgain);
         assert!(run.untested.contains(&Rule::AcknowledgedIsKept));
     }
 
     #[test]
-    fn a_program_ends_by_itself_on_a_full_disk_alone() {
-        let (mut run, did) = (Run::default(), Did::default());
+    fn daemon_may_exit_only_when_it_cannot_write() {
+        let (mut run, did) = (RunResult::default(), HistoryData::default());
         for (at_us, how) in [
             (10, "killed"),
             (20, "exit status: 0"),
             (30, "exit status: 74"),
             (31, "exit status: 101"),
         ] {
-            let what = What::Ends {
+            let what = EventKind::Ends {
                 node: 0,
                 how: how.into(),
             };
-            run.seen.events.push(Event { at_us, what });
+            run.observed.events.push(Event { at_us, what });
         }
         run.nodes.push(Node {
             name: "manager-1".into(),
@@ -313,24 +337,24 @@ mod tests {
             assert_eq!(
                 rules(&mut run, &did, &[one]),
                 [Rule::NoPanic],
-                "{fault} excuses no panic"
+                "{fault} does not excuse a panic"
             );
         }
     }
 
     #[test]
-    fn two_leaders_of_a_term_two_states_and_a_stale_read_are_seen() {
-        let mut run = Run::default();
-        run.seen.leaders.insert(3, BTreeSet::from([1, 2]));
-        run.seen.leaders.insert(4, BTreeSet::from([2]));
-        run.seen.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
-        let mut did = Did::default();
+    fn split_brain_divergence_and_stale_read_are_detected() {
+        let mut run = RunResult::default();
+        run.observed.leaders.insert(3, BTreeSet::from([1, 2]));
+        run.observed.leaders.insert(4, BTreeSet::from([2]));
+        run.observed.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
+        let mut did = HistoryData::default();
         for (called, from, to) in [(1, None, 1), (3, Some(1), 2)] {
-            let number = did.contended.called(0, called, Action::Swap { from, to });
-            let answer = Some((Told::Done, Some(4 + to)));
-            did.contended.returned(0, number, called + 1, answer);
+            let number = did.contended.record_call(0, called, Action::Swap { from, to });
+            let answer = Some((OperationOutcome::Done, Some(4 + to)));
+            did.contended.record_response(0, number, called + 1, answer);
         }
-        did.contended.looked(0, (5, 6), Some(1), 5);
+        did.contended.record_read(0, (5, 6), Some(1), 5);
         let found = BTreeSet::from_iter(rules(&mut run, &did, &[]));
         let wanted = [
             Rule::OneLeaderPerTerm,
@@ -342,15 +366,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_scenario_expects_is_held_against_what_was_seen() {
-        let mut run = Run::default();
-        run.counts.count(Tried::Requests, 1_000);
-        run.counts.count(Tried::Unanswered, 11);
-        run.done.push(done("kill", &[], 10, 20));
-        run.done[0].gap_us = Some(2_000_001);
+    fn expectations_are_checked_against_observations() {
+        let mut run = RunResult::default();
+        run.counts.count(Counter::Requests, 1_000);
+        run.counts.count(Counter::Unanswered, 11);
+        run.faults.push(done("kill", &[], 10, 20));
+        run.faults[0].gap_us = Some(2_000_001);
         let mut broken = |expect| {
-            run.compare(&expect);
-            std::mem::take(&mut run.broken).len()
+            run.check_expectations(&expect);
+            std::mem::take(&mut run.violations).len()
         };
         let answered = |text: &str| Expect {
             answered: serde_json::from_str(text).ok(),
@@ -362,23 +386,31 @@ mod tests {
         };
         assert_eq!((broken(answered("\"98%\"")), broken(answered("\"99%\""))), (0, 1));
         assert_eq!((broken(recovery(3)), broken(recovery(2))), (0, 1));
-        let mut nobody_asked = Run::default();
-        nobody_asked.compare(&answered("\"1%\""));
-        assert_eq!(nobody_asked.broken.len(), 1, "no request is no success");
+        let mut no_requests = RunResult::default();
+        no_requests.check_expectations(&answered("\"1%\""));
+        assert_eq!(
+            no_requests.violations.len(),
+            1,
+            "a run without requests does not meet the expectation"
+        );
     }
 
     #[test]
-    fn a_gap_is_the_longest_silence_that_a_fault_can_have_begun() {
+    fn write_gap_covers_the_injection_period() {
         for (struck, answers, wanted) in [
             (10, &[5, 31, 90][..], Some(21)),
-            // Struck after 24: what was answered before is no recovery.
+            // Injected at 25: earlier acknowledgments do not count as recovery.
             (25, &[5, 12, 24, 80, 200], Some(56)),
-            // Known to be struck at 60; it was after 24, and another one led by then.
+            // Injection finished at 60, but took effect after 24, and there was a new leader by 50.
             (60, &[5, 12, 24, 50, 61, 200], Some(26)),
             (25, &[5, 12, 24], None),
             (25, &[], None),
         ] {
-            assert_eq!(gap(answers, 10, struck), wanted, "{struck} {answers:?}");
+            assert_eq!(
+                longest_write_gap(answers, 10, struck),
+                wanted,
+                "{struck} {answers:?}"
+            );
         }
     }
 }

@@ -8,35 +8,35 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bulkhead_lab::PORT;
 
-/// Of a hundred frames so many are lost.
+/// The packet loss rate of the `loss` fault.
 const LOST_PERCENT: u32 = 20;
-/// The table of our rules; what else a namespace has stays as it is.
+/// The harness's nftables table. Other tables are left unchanged.
 const TABLE: &str = "bulkhead_chaos";
 
-/// Every connection from one node to the managers' port of another goes to another address in place of it.
+/// Redirects one node's connections to another node's manager port through a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Detour {
+pub(super) struct Redirect {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) through: SocketAddr,
 }
 
-/// What one fault does to the network. Nodes are numbers, managers first.
+/// The effect of one fault on the network. Nodes are indexes, with managers first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Cut {
-    /// From whom whom nothing reaches.
+pub(super) struct NetworkFault {
+    /// The `(from, to)` pairs whose packets are dropped.
     pub(super) drops: BTreeSet<(usize, usize)>,
-    /// Whom some frames do not reach.
-    pub(super) loses: BTreeSet<usize>,
-    /// Who answers with a reset.
+    /// The nodes that lose some incoming packets.
+    pub(super) lossy: BTreeSet<usize>,
+    /// The nodes that respond with TCP resets.
     pub(super) resets: BTreeSet<usize>,
-    /// Which connections go elsewhere.
-    pub(super) detours: Vec<Detour>,
+    /// The connections that go through a relay.
+    pub(super) redirects: Vec<Redirect>,
 }
 
-impl Cut {
-    /// Whom a node still hears, and is heard by.
-    pub(super) fn beside(&self, node: usize, nodes: usize) -> Vec<usize> {
+impl NetworkFault {
+    /// Returns the nodes that can still communicate with `node` in both directions.
+    pub(super) fn connected_to(&self, node: usize, nodes: usize) -> Vec<usize> {
         let apart = |other: usize| self.drops.contains(&(node, other)) || self.drops.contains(&(other, node));
         (0..nodes)
             .filter(|other| *other != node && !apart(*other))
@@ -44,7 +44,7 @@ impl Cut {
     }
 }
 
-/// Who is there when a fault strikes, and whom it strikes.
+/// The cluster size and the target node of a fault.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Layout {
     pub(super) target: usize,
@@ -53,128 +53,133 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Nothing passes from one node to another where these are apart.
-    fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> Cut {
+    /// Drops all packets from one node to another if `apart` is true for the pair.
+    fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> NetworkFault {
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
-        Cut {
+        NetworkFault {
             drops: pairs
                 .filter(|(from, to)| from != to && apart(*from, *to))
                 .collect(),
-            ..Cut::default()
+            ..NetworkFault::default()
         }
     }
 
-    /// How many managers are in the smaller half of a split.
-    fn few(&self) -> usize {
+    /// Returns the number of managers on the minority side of a split.
+    fn minority_size(&self) -> usize {
         ((self.managers - 1) / 2).max(1)
     }
 
-    /// Whether a node is on the smaller side: the target and some managers after it, and every other worker.
-    fn is_of_few(&self, node: usize) -> bool {
+    /// Returns whether a node is on the minority side: the target, the managers that follow it, and every
+    /// second worker.
+    fn is_in_minority(&self, node: usize) -> bool {
         match node < self.managers {
-            true => (node + self.managers - self.target % self.managers) % self.managers < self.few(),
+            true => {
+                (node + self.managers - self.target % self.managers) % self.managers < self.minority_size()
+            }
             false => (node - self.managers) % 2 == 1,
         }
     }
 }
 
-/// Nothing comes to the target from other nodes, and nothing from it to them.
-pub(super) fn isolate(layout: &Layout) -> Cut {
+/// Drops all packets between the target and the other nodes.
+pub(super) fn isolate(layout: &Layout) -> NetworkFault {
     layout.cut(|from, to| from == layout.target || to == layout.target)
 }
 
-/// It hears no other node; they hear it.
-pub(super) fn deafen(layout: &Layout) -> Cut {
+/// Drops packets to the target, but not from it.
+pub(super) fn deafen(layout: &Layout) -> NetworkFault {
     layout.cut(|_, to| to == layout.target)
 }
 
-/// No other node hears it; it hears them.
-pub(super) fn mute(layout: &Layout) -> Cut {
+/// Drops packets from the target, but not to it.
+pub(super) fn mute(layout: &Layout) -> NetworkFault {
     layout.cut(|from, _| from == layout.target)
 }
 
-/// Two halves of the nodes do not hear each other; the target is in the smaller one.
-pub(super) fn split(layout: &Layout) -> Cut {
-    layout.cut(|from, to| layout.is_of_few(from) != layout.is_of_few(to))
+/// Splits the nodes into two sides, with the target in the minority.
+pub(super) fn split(layout: &Layout) -> NetworkFault {
+    layout.cut(|from, to| layout.is_in_minority(from) != layout.is_in_minority(to))
 }
 
-/// As a split, but for the manager after the smaller half, which hears both sides and is heard.
-pub(super) fn bridge(layout: &Layout) -> Cut {
-    let middle = (layout.target % layout.managers + layout.few()) % layout.managers;
-    layout.cut(|from, to| layout.is_of_few(from) != layout.is_of_few(to) && from != middle && to != middle)
+/// Like [`split`], but the first manager after the minority stays connected to both sides.
+pub(super) fn bridge(layout: &Layout) -> NetworkFault {
+    let middle = (layout.target % layout.managers + layout.minority_size()) % layout.managers;
+    layout.cut(|from, to| {
+        layout.is_in_minority(from) != layout.is_in_minority(to) && from != middle && to != middle
+    })
 }
 
-/// Each manager hears its two neighbours alone.
-pub(super) fn ring(layout: &Layout) -> Cut {
+/// Connects each manager only to its two neighbors.
+pub(super) fn ring(layout: &Layout) -> NetworkFault {
     layout.cut(|from, to| {
         let distance = from.abs_diff(to);
         from.max(to) < layout.managers && distance != 1 && distance != layout.managers - 1
     })
 }
 
-/// Some frames to each node are lost.
-pub(super) fn lose(layout: &Layout) -> Cut {
-    Cut {
-        loses: (0..layout.nodes).collect(),
-        ..Cut::default()
+/// Drops a share of the packets to each node.
+pub(super) fn lose(layout: &Layout) -> NetworkFault {
+    NetworkFault {
+        lossy: (0..layout.nodes).collect(),
+        ..NetworkFault::default()
     }
 }
 
-/// Connections to the target are reset as soon as something is sent over them.
-pub(super) fn reset(layout: &Layout) -> Cut {
-    Cut {
+/// Resets connections to the target as soon as they carry data.
+pub(super) fn reset(layout: &Layout) -> NetworkFault {
+    NetworkFault {
         resets: BTreeSet::from([layout.target]),
-        ..Cut::default()
+        ..NetworkFault::default()
     }
 }
 
-/// The cuts that are in force, each by the number of its strike.
-pub(super) type Links = BTreeMap<usize, Cut>;
+/// The active network faults, by fault number.
+pub(super) type Links = BTreeMap<usize, NetworkFault>;
 
 /// The command that applies a script in a node's network namespace.
 pub(super) const NFT: &str = "nft -f -";
 
-/// A script that removes our rules, whether there are any or not.
+/// Returns a script that removes the harness's rules, if there are any.
 pub(super) fn no_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-/// The script for the namespace of a node: the whole of our rules there, in place of those before.
+/// Returns the script that replaces all of the harness's rules in a node's namespace.
 pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> String {
     let from = |nodes: &BTreeSet<usize>, verdict: &str| {
         let list: Vec<String> = nodes.iter().map(|at| addresses[*at].to_string()).collect();
         format!("    ip saddr {{ {} }} {verdict}\n", list.join(", "))
     };
-    let others: BTreeSet<usize> = (0..addresses.len()).filter(|it| *it != node).collect();
+    let others: BTreeSet<usize> = (0..addresses.len()).filter(|other| *other != node).collect();
     let drops = links.values().flat_map(|cut| &cut.drops);
-    let unheard: BTreeSet<usize> = drops.filter(|(_, to)| *to == node).map(|it| it.0).collect();
+    let blocked: BTreeSet<usize> = drops.filter(|(_, to)| *to == node).map(|pair| pair.0).collect();
     let mut input = String::new();
-    let mut turns = String::new();
+    let mut dnat = String::new();
     let mut stale = String::new();
-    if !unheard.is_empty() {
-        input += &from(&unheard, "drop");
+    if !blocked.is_empty() {
+        input += &from(&blocked, "drop");
     }
-    if links.values().any(|cut| cut.loses.contains(&node)) {
+    if links.values().any(|cut| cut.lossy.contains(&node)) {
         input += &from(&others, &format!("numgen random mod 100 < {LOST_PERCENT} drop"));
     }
     if links.values().any(|cut| cut.resets.contains(&node)) {
         input += &from(&others, "tcp flags & (syn | rst) == 0 reject with tcp reset");
     }
-    let detours = links.values().flat_map(|cut| &cut.detours);
-    for detour in detours.filter(|it| it.from == node) {
+    let detours = links.values().flat_map(|cut| &cut.redirects);
+    for detour in detours.filter(|redirect| redirect.from == node) {
         let to = format!("    ip daddr {} tcp dport {PORT}", addresses[detour.to]);
-        turns += &format!("{to} dnat ip to {}\n", detour.through);
-        // What was connected before ends, so that it comes back by the detour.
+        dnat += &format!("{to} dnat ip to {}\n", detour.through);
+        // Reset existing connections, so that they reconnect through the relay.
         stale += &format!("{to} reject with tcp reset\n");
     }
-    if input.is_empty() && turns.is_empty() {
+    if input.is_empty() && dnat.is_empty() {
         return no_rules();
     }
     let chain =
         |name, kind, rules| format!("  chain {name} {{\n    type {kind}; policy accept;\n{rules}  }}\n");
     let mut chains = chain("in", "filter hook input priority 0", input);
-    if !turns.is_empty() {
-        chains += &chain("turn", "nat hook output priority -100", turns);
+    if !dnat.is_empty() {
+        chains += &chain("turn", "nat hook output priority -100", dnat);
         chains += &chain("out", "filter hook output priority 0", stale);
     }
     format!("{}table inet {TABLE} {{\n{chains}}}\n", no_rules())
@@ -184,7 +189,7 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
 mod tests {
     use super::*;
 
-    fn at(cut: fn(&Layout) -> Cut, target: usize, managers: usize, nodes: usize) -> Cut {
+    fn at(cut: fn(&Layout) -> NetworkFault, target: usize, managers: usize, nodes: usize) -> NetworkFault {
         cut(&Layout {
             target,
             managers,
@@ -192,12 +197,12 @@ mod tests {
         })
     }
 
-    fn reaches(cut: &Cut, from: usize, to: usize) -> bool {
+    fn reaches(cut: &NetworkFault, from: usize, to: usize) -> bool {
         !cut.drops.contains(&(from, to))
     }
 
     #[test]
-    fn one_direction_is_cut_alone() {
+    fn one_way_faults_cut_only_one_direction() {
         let deaf = at(deafen, 1, 3, 5);
         assert!((0..5).all(|other| other == 1 || (!reaches(&deaf, other, 1) && reaches(&deaf, 1, other))));
         let mute = at(mute, 1, 3, 5);
@@ -207,14 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn a_split_leaves_a_quorum_without_its_target() {
+    fn split_leaves_quorum_without_target() {
         for managers in [3, 5, 7] {
             for target in 0..managers {
                 let split = at(split, target, managers, managers + 3);
                 let with = (0..managers).filter(|other| *other == target || reaches(&split, target, *other));
                 let with: Vec<usize> = with.collect();
                 assert!(with.len() * 2 < managers, "{managers} {target} {with:?}");
-                let quorum: Vec<usize> = (0..managers).filter(|it| !with.contains(it)).collect();
+                let quorum: Vec<usize> = (0..managers).filter(|manager| !with.contains(manager)).collect();
                 for one in &quorum {
                     assert!(
                         quorum
@@ -227,17 +232,17 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_hears_both_sides_and_a_ring_its_neighbours() {
+    fn bridge_reaches_both_sides_and_ring_reaches_neighbors() {
         for target in 0..3 {
             let bridge = at(bridge, target, 3, 3);
-            assert_eq!(bridge.beside(target, 3), [(target + 1) % 3]);
+            assert_eq!(bridge.connected_to(target, 3), [(target + 1) % 3]);
             let middle = (target + 1) % 3;
             let other = (target + 2) % 3;
             assert!(!reaches(&bridge, target, other) && !reaches(&bridge, other, target));
             assert!(
                 [target, other]
                     .iter()
-                    .all(|it| reaches(&bridge, *it, middle) && reaches(&bridge, middle, *it))
+                    .all(|node| reaches(&bridge, *node, middle) && reaches(&bridge, middle, *node))
             );
         }
         let ring = at(ring, 0, 5, 7);
@@ -247,11 +252,11 @@ mod tests {
                 .count();
             assert_eq!(hears, 2, "{at}");
         }
-        assert!(reaches(&ring, 6, 0), "workers are in no ring");
+        assert!(reaches(&ring, 6, 0), "workers are not part of the ring");
     }
 
     #[test]
-    fn rules_are_those_of_all_cuts_and_gone_with_them() {
+    fn script_combines_active_faults_and_clears_reverted_ones() {
         let addresses: Vec<Ipv4Addr> = (1..=3).map(|host| Ipv4Addr::new(10, 77, 0, host)).collect();
         let mut links = Links::default();
         links.insert(1, at(deafen, 0, 3, 3));
@@ -259,13 +264,13 @@ mod tests {
         let through = SocketAddr::from(([10, 77, 0, 254], 4_000));
         links.insert(
             3,
-            Cut {
-                detours: vec![Detour {
+            NetworkFault {
+                redirects: vec![Redirect {
                     from: 0,
                     to: 2,
                     through,
                 }],
-                ..Cut::default()
+                ..NetworkFault::default()
             },
         );
         let script = super::script(&links, 0, &addresses);

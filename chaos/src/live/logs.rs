@@ -1,4 +1,4 @@
-//! Keeps the nodes' logs beside the report, and reads off them which handshakes between nodes failed.
+//! Saves the nodes' logs next to the report, and extracts the failed TLS handshakes between nodes.
 
 use std::fs;
 use std::path::Path;
@@ -8,38 +8,39 @@ use anyhow::Context as _;
 
 use super::cluster::{Cluster, Node};
 use super::micros;
-use super::record::{Event, What};
+use super::record::{Event, EventKind};
 
-/// Of a log so many bytes are kept, the last ones.
-const LOG_BYTES: usize = 16 << 20;
-/// Of all errors in it these many bytes, the first ones.
-const ERROR_BYTES: usize = 1 << 20;
+/// Only this many bytes at the end of a log are saved.
+const MAX_LOG_BYTES: usize = 16 << 20;
+/// Only the first errors of a log are saved, up to this many bytes.
+const MAX_ERROR_BYTES: usize = 1 << 20;
 
-/// Writes the log of each node into a folder, and returns the failed handshakes that they tell of, with times since `began`.
-pub(super) async fn keep(
+/// Saves each node's log in `directory`, and returns the failed handshakes in them, with times relative to
+/// `began`.
+pub(super) async fn save(
     cluster: &Cluster,
     nodes: &[Node],
-    folder: &Path,
+    directory: &Path,
     began: jiff::Timestamp,
 ) -> anyhow::Result<Vec<Event>> {
-    fs::create_dir_all(folder).with_context(|| format!("could not make {}", folder.display()))?;
+    fs::create_dir_all(directory).with_context(|| format!("could not create {}", directory.display()))?;
     let mut events = Vec::new();
     for (node, Node { name, .. }) in nodes.iter().enumerate() {
-        // Of a cluster on other machines there is none to be had.
+        // Logs of remote nodes are not available.
         let Ok(log) = cluster.log(node).await else {
             continue;
         };
-        let tail = &log[log.len().saturating_sub(LOG_BYTES)..];
-        fs::write(folder.join(format!("{name}.log")), tail)?;
-        // Why a program ended is said once, and may be far back.
-        let errors = errors(&String::from_utf8_lossy(&log), ERROR_BYTES);
-        fs::write(folder.join(format!("{name}.errors.log")), errors)?;
-        for (at, address) in refused(&String::from_utf8_lossy(tail)) {
-            // Clients come and go as they like.
-            if let Some(other) = nodes.iter().find(|it| it.address.to_string() == address) {
+        let tail = &log[log.len().saturating_sub(MAX_LOG_BYTES)..];
+        fs::write(directory.join(format!("{name}.log")), tail)?;
+        // The reason for an exit is logged once and may precede the saved tail.
+        let errors = errors(&String::from_utf8_lossy(&log), MAX_ERROR_BYTES);
+        fs::write(directory.join(format!("{name}.errors.log")), errors)?;
+        for (at, address) in failed_handshakes(&String::from_utf8_lossy(tail)) {
+            // Ignore clients that are not nodes.
+            if let Some(other) = nodes.iter().find(|peer| peer.address.to_string() == address) {
                 let at_us = micros(Duration::try_from(at.duration_since(began)).unwrap_or_default());
                 let with = other.name.clone();
-                let what = What::HandshakeFailed { node, with };
+                let what = EventKind::HandshakeFailed { node, with };
                 events.push(Event { at_us, what });
             }
         }
@@ -47,13 +48,17 @@ pub(super) async fn keep(
     Ok(events)
 }
 
-/// The lines of a log that are errors, or said before or after it was one, up to so many bytes.
+/// Returns the error lines of a log and the lines without a level, up to `most` bytes.
 fn errors(log: &str, most: usize) -> String {
     let ordinary = [" INFO ", " WARN ", " DEBUG ", " TRACE "];
     let mut errors = String::new();
     for line in log.lines() {
-        let level: String = line.chars().skip_while(|it| *it != ' ').take(8).collect();
-        let is_ordinary = ordinary.iter().any(|it| level.contains(it));
+        let level: String = line
+            .chars()
+            .skip_while(|character| *character != ' ')
+            .take(8)
+            .collect();
+        let is_ordinary = ordinary.iter().any(|marker| level.contains(marker));
         if !is_ordinary && errors.len() + line.len() < most {
             errors.push_str(line);
             errors.push('\n');
@@ -62,13 +67,13 @@ fn errors(log: &str, most: usize) -> String {
     errors
 }
 
-/// Handshakes that a node refused, or was refused, for a certificate's sake: when, and who was at the other end.
-fn refused(log: &str) -> Vec<(jiff::Timestamp, String)> {
+/// Returns the time and peer address of each handshake that failed because of a certificate.
+fn failed_handshakes(log: &str) -> Vec<(jiff::Timestamp, String)> {
     let of_line = |line: &str| {
-        let rest = line.split_once("handshake refused address=")?.1;
+        let rest = line.split_once("handshake rejected address=")?.1;
         let certificate = ["UnknownCA", "UnknownIssuer", "certificate"]
             .iter()
-            .any(|it| rest.contains(it));
+            .any(|marker| rest.contains(marker));
         let at = line.split(' ').next()?.parse().ok()?;
         let address = rest.split(' ').next()?.rsplit_once(':')?.0;
         certificate.then(|| (at, address.to_owned()))
@@ -81,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_from_what_is_ordinary() {
+    fn error_lines_are_extracted() {
         let log = "2026-11-29T02:47:16.8Z  INFO audit: an ERROR that is none\n\
                    2026-11-29T02:47:17.8Z ERROR raft: it stopped\n\
                    2026-11-29T02:47:18.8Z  WARN raft: late\n\
@@ -95,11 +100,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_handshake_is_read_off_a_log() {
-        let log = "2026-11-29T02:47:16.8Z  INFO audit: handshake refused address=10.77.0.6:41030 error=received fatal alert: UnknownCA\n\
-                   2026-11-29T02:47:17.8Z  INFO audit: handshake refused address=10.77.0.6:41030 error=connection reset\n\
+    fn failed_handshake_is_parsed_from_log() {
+        let log = "2026-11-29T02:47:16.8Z  INFO audit: handshake rejected address=10.77.0.6:41030 error=received fatal alert: UnknownCA\n\
+                   2026-11-29T02:47:17.8Z  INFO audit: handshake rejected address=10.77.0.6:41030 error=connection reset\n\
                    2026-11-29T02:47:18.8Z  INFO other: UnknownCA\n";
-        let found = refused(log);
+        let found = failed_handshakes(log);
         assert_eq!(found.len(), 1);
         assert_eq!(
             (found[0].0.to_string().as_str(), found[0].1.as_str()),

@@ -1,7 +1,9 @@
-//! Campaigns that break clusters of real programs: in network namespaces of this machine, in containers, or behind a context.
+//! Fault injection campaigns against real clusters: in local network namespaces, in containers, or named by a
+//! context.
 //!
-//! All three have the same faults, clients, rules and report. The faults are drawn from a seed ([`Plan`]) or written in a
-//! [`Scenario`]; their exact timing depends on the machine. `campaign` is the place to begin reading.
+//! All three share the same faults, clients, invariants and report. Faults are generated from a seed
+//! ([`Plan`]) or listed in a [`Scenario`]; their exact timing depends on the machine. Start reading at
+//! `campaign`.
 
 mod campaign;
 mod canary;
@@ -24,11 +26,11 @@ mod watch;
 mod workload;
 
 pub(crate) use campaign::Campaign;
-pub(crate) use cluster::Ground;
-pub(crate) use fault::must_be_there;
-pub(crate) use journal::{FOLDER, clean_up};
+pub(crate) use cluster::ClusterKind;
+pub(crate) use fault::validate_targets;
+pub(crate) use journal::{DIRECTORY, clean_up};
 pub(crate) use plan::Plan;
-pub(crate) use scenario::Nodes;
+pub(crate) use scenario::ClusterSize;
 pub use scenario::Scenario;
 
 fn micros(time: std::time::Duration) -> u64 {

@@ -1,7 +1,7 @@
-//! Plans decide which faults strike when. They draw all strikes from a seed before the run begins.
+//! Plans generate a fault schedule from a seed before the run starts.
 //!
-//! Managers get one fault at a time, so that a plan does not cost three managers their quorum by accident. Workers and the cluster's
-//! root each get their own faults beside that, so up to three overlap.
+//! Managers get one fault at a time, so that a plan does not accidentally cost three managers their quorum.
+//! Workers and the root CA have independent schedules, so up to three faults overlap.
 
 use std::time::Duration;
 
@@ -10,38 +10,39 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
-use super::fault::{Fault, Strike, Target};
+use super::fault::{Fault, ScheduledFault, Target};
 
-/// What a campaign is about.
+/// The focus of a campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Plan {
-    /// All faults of nodes and networks. Scarce resources and wrong clocks have plans of their own.
+    /// All node and network faults. Resource exhaustion and clock skew have their own plans.
     Mixed,
-    /// The leader dies, is stopped, stands still.
+    /// Kill, stop and pause the leader.
     Leader,
-    /// The network is cut in all ways.
+    /// All kinds of network faults.
     Partition,
-    /// The root is rotated again and again while nodes die and the network is cut.
+    /// Repeated root rotations during crashes and partitions.
     Rotation,
-    /// Managers lose their stores, run out of disk space, descriptors or processor time, and die.
+    /// Managers lose their stores, run out of disk space, file descriptors or CPU, and crash.
     Disk,
-    /// Wall clocks of single nodes are wrong, or jump.
+    /// Skewed or jumping wall clocks on single nodes.
     Clock,
-    /// More managers fail at once than the cluster can lose.
+    /// More simultaneous manager failures than the quorum tolerates.
     Quorum,
 }
 
 impl std::fmt::Display for Plan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f) // as `--plan` takes it
+        self.serialize(f) // the same spelling as `--plan`
     }
 }
 
-/// Before the first strike and after the last one the cluster is left alone.
-const QUIET: Duration = Duration::from_secs(4);
+/// The fault-free period at the start and at the end of a run.
+const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
-/// What strikes one part of the cluster: kinds with their targets, and how long the gaps between them are.
+/// An independent fault schedule for one part of the cluster: the candidates, and the ranges of gaps and
+/// durations in milliseconds.
 struct Lane {
     choices: Vec<(Fault, Target)>,
     gap: (u64, u64),
@@ -49,9 +50,9 @@ struct Lane {
 }
 
 impl Lane {
-    /// Choices are faults by their names, each for any of these targets.
+    /// Each choice pairs space-separated fault names with the targets that they may have.
     fn new(choices: &[(&str, &[Target])], gap: (u64, u64), lasts: (u64, u64)) -> Self {
-        let named = |name| Fault::named(name).expect("a fault of the table");
+        let named = |name| Fault::named(name).expect("the name is in FAULTS");
         let each = choices.iter().flat_map(|(names, targets)| {
             let faults = names.split(' ').map(named);
             faults.flat_map(|fault| targets.iter().map(move |target| (fault, target.clone())))
@@ -114,14 +115,14 @@ impl Plan {
         }
     }
 
-    /// The strikes of a run of this length, in order.
-    pub(crate) fn strikes(self, seed: u64, length: Duration) -> Vec<Strike> {
+    /// Generates the faults for a run of the given length, sorted by time.
+    pub(crate) fn schedule(self, seed: u64, length: Duration) -> Vec<ScheduledFault> {
         let mut random = SmallRng::seed_from_u64(seed);
-        let end = length.saturating_sub(QUIET);
+        let end = length.saturating_sub(QUIET_PERIOD);
         let mut strikes = Vec::new();
         for lane in self.lanes() {
-            let mut at = QUIET;
-            // Each kind once before any comes again, as far as the time goes.
+            let mut at = QUIET_PERIOD;
+            // Use every candidate once before repeating any.
             let mut left: Vec<(Fault, Target)> = Vec::new();
             loop {
                 at += Duration::from_millis(random.random_range(lane.gap.0..lane.gap.1));
@@ -135,8 +136,8 @@ impl Plan {
                 let Some((fault, target)) = left.choose(&mut random).cloned() else {
                     break;
                 };
-                left.retain(|it| *it != (fault, target.clone()));
-                strikes.push(Strike {
+                left.retain(|choice| *choice != (fault, target.clone()));
+                strikes.push(ScheduledFault {
                     at,
                     fault,
                     target,
@@ -157,16 +158,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_is_that_of_its_seed_and_leaves_quiet_at_both_ends() {
+    fn schedule_is_deterministic_and_respects_quiet_periods() {
         let length = Duration::from_secs(120);
         for plan in Plan::value_variants() {
-            let strikes = plan.strikes(7, length);
+            let strikes = plan.schedule(7, length);
             assert!(strikes.len() > 8, "{plan:?}: {}", strikes.len());
-            assert_eq!(strikes, plan.strikes(7, length));
-            assert_ne!(strikes, plan.strikes(8, length));
+            assert_eq!(strikes, plan.schedule(7, length));
+            assert_ne!(strikes, plan.schedule(8, length));
             for strike in &strikes {
                 assert!(
-                    strike.at >= QUIET && strike.at + strike.lasts <= length - QUIET,
+                    strike.at >= QUIET_PERIOD && strike.at + strike.lasts <= length - QUIET_PERIOD,
                     "{strike:?}"
                 );
             }
@@ -175,10 +176,12 @@ mod tests {
 
     #[test]
     fn managers_have_one_fault_at_a_time() {
-        let of_managers = |it: &&Strike| it.target != Target::Worker && it.fault.to_string() != "rotate-root";
+        let of_managers = |strike: &&ScheduledFault| {
+            strike.target != Target::Worker && strike.fault.to_string() != "rotate-root"
+        };
         for seed in 0..50 {
-            let strikes = Plan::Mixed.strikes(seed, Duration::from_secs(300));
-            let theirs: Vec<&Strike> = strikes.iter().filter(of_managers).collect();
+            let strikes = Plan::Mixed.schedule(seed, Duration::from_secs(300));
+            let theirs: Vec<&ScheduledFault> = strikes.iter().filter(of_managers).collect();
             for pair in theirs.windows(2) {
                 assert!(pair[0].at + pair[0].lasts < pair[1].at, "{pair:?}");
             }
@@ -186,10 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_comes_before_any_comes_twice() {
-        let strikes = Plan::Leader.strikes(3, Duration::from_secs(60));
-        let first: std::collections::BTreeSet<_> =
-            strikes.iter().take(3).map(|it| it.fault.to_string()).collect();
+    fn every_fault_is_used_before_any_repeats() {
+        let strikes = Plan::Leader.schedule(3, Duration::from_secs(60));
+        let first: std::collections::BTreeSet<_> = strikes
+            .iter()
+            .take(3)
+            .map(|strike| strike.fault.to_string())
+            .collect();
         assert_eq!(first.len(), 3);
     }
 }

@@ -1,4 +1,4 @@
-//! The record of a run in progress: what clients did, and what the watchers saw of the cluster.
+//! The record of a run in progress: the client history and the watchers' observations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -14,43 +14,43 @@ use crate::history::History;
 /// A request to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Request {
-    /// The node that was asked, by number; nobody: the service ran nowhere.
+    /// The index of the node that got the request, or `None` if the service had no running task.
     pub(super) node: Option<usize>,
     pub(super) at_us: u64,
     pub(super) answered: bool,
 }
 
-/// A task of one of the run's services, and until when it was seen to run.
+/// A task of one of the run's services, and when it was last seen running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TaskRun {
     pub(super) service: String,
-    /// The name of its node.
+    /// The name of the task's node.
     pub(super) node: String,
-    /// Last seen.
+    /// When the task was last seen running.
     pub(super) seen_us: u64,
-    /// When it was seen to run no more.
+    /// When the task was first seen to have stopped.
     pub(super) gone_us: Option<u64>,
 }
 
-/// What happened that a picture shows.
+/// A kind of event on the timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
-pub(super) enum What {
-    /// A node's program runs.
+pub(super) enum EventKind {
+    /// A node's daemon started.
     Runs { node: usize },
-    /// It does not: it was ended, or ended by itself.
+    /// A node's daemon exited or was killed.
     Ends { node: usize, how: String },
-    /// A manager says that it leads.
+    /// A manager reports that it is the leader.
     Leads { node: usize, term: u64 },
-    /// It does not any more.
+    /// A manager is no longer the leader.
     Follows { node: usize },
-    /// A root signs, by the key's id.
+    /// A new root is issuing certificates, identified by its key ID.
     Issuer { root: String },
-    /// So many tasks run on a worker.
+    /// The number of running tasks on a worker changed.
     Tasks { node: usize, count: usize },
-    /// A manager and whoever came from this address did not believe each other.
+    /// A TLS handshake between two nodes failed certificate verification.
     HandshakeFailed { node: usize, with: String },
-    /// All faults are taken back.
+    /// All faults are reverted.
     AllIsWell,
 }
 
@@ -58,10 +58,10 @@ pub(super) enum What {
 pub(super) struct Event {
     pub(super) at_us: u64,
     #[serde(flatten)]
-    pub(super) what: What,
+    pub(super) what: EventKind,
 }
 
-/// What a process takes.
+/// A sample of a node's resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Sample {
     pub(super) at_us: u64,
@@ -70,52 +70,52 @@ pub(super) struct Sample {
     pub(super) threads: u64,
 }
 
-/// All of it.
+/// Everything observed about the cluster during a run.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     pub(super) requests: Vec<Request>,
-    /// Tasks, by their ids.
+    /// Tasks, by ID.
     pub(super) runs: BTreeMap<Vec<u8>, TaskRun>,
     pub(super) events: Vec<Event>,
-    /// Of each term, the members that were said to lead it.
+    /// The members that were reported as leader, by term.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,
-    /// Of each place in the audit log, the hashes that managers had there.
+    /// The hashes that managers reported, by audit log sequence number.
     pub(super) audit: BTreeMap<u64, BTreeSet<Vec<u8>>>,
-    /// Of each node, what its processes took.
+    /// Resource usage, by node.
     pub(super) samples: BTreeMap<usize, Vec<Sample>>,
-    /// Of each service, the nodes on which tasks of it were seen to run last.
-    pub(super) places: BTreeMap<String, Vec<usize>>,
-    /// Where each node is now: a container may get another address.
+    /// The nodes on which each service last had running tasks.
+    pub(super) backends: BTreeMap<String, Vec<usize>>,
+    /// Each node's current address. A container's address can change.
     pub(super) addresses: Vec<Ipv4Addr>,
-    /// When a manager answered last.
-    pub(super) answered_us: u64,
-    /// The manager that leads, by number, and its term.
+    /// The time of the latest response from any manager.
+    pub(super) last_response_us: u64,
+    /// The leader's node index and term.
     pub(super) leader: Option<(usize, u64)>,
 }
 
-/// The record of a run, which all that run in it share.
+/// The record of a run, shared by all its clients and watchers.
 #[derive(Debug)]
 pub(super) struct Record {
     /// When the run began.
     pub(super) start: Instant,
-    /// The nodes as they were then.
+    /// The nodes at the start of the run.
     pub(super) nodes: Vec<Node>,
-    /// What clients of the cluster did.
+    /// The operations of the control API clients.
     pub(super) history: History,
-    seen: Mutex<Seen>,
+    observed: Mutex<Observations>,
 }
 
 impl Record {
     pub(super) fn begin(nodes: &[Node]) -> Self {
-        let seen = Seen {
+        let seen = Observations {
             addresses: nodes.iter().map(|node| node.address).collect(),
-            ..Seen::default()
+            ..Observations::default()
         };
         Self {
             nodes: nodes.to_vec(),
             start: Instant::now(),
             history: History::new(Arc::new(SystemClock::start())),
-            seen: Mutex::new(seen),
+            observed: Mutex::new(seen),
         }
     }
 
@@ -124,12 +124,12 @@ impl Record {
         self.history.now_us()
     }
 
-    pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn event(&self, what: What) {
+    pub(super) fn event(&self, what: EventKind) {
         let at_us = self.now_us();
-        self.seen().events.push(Event { at_us, what });
+        self.observations().events.push(Event { at_us, what });
     }
 }

@@ -1,4 +1,5 @@
-//! A TCP relay between two nodes that delays or corrupts what passes through it. The kernel may lack a device that does this.
+//! A TCP relay that delays or corrupts traffic between two nodes. It runs in user space because the kernel
+//! may lack netem.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,61 +10,61 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::sim::dice::Dice;
+use crate::sim::dice::SimRng;
 
-/// What happens to what goes through.
+/// The damage that a relay does to traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harm {
-    /// Each piece comes later by up to this.
+pub(super) enum Impairment {
+    /// Delays each chunk by up to this duration.
     Delay(Duration),
-    /// One of so many pieces has a byte changed.
+    /// Flips a bit in one of this many chunks.
     Corrupt(usize),
 }
 
-/// Connections at once through one way; a node has few.
-const CONNECTIONS: usize = 256;
-const PIECE_BYTES: usize = 16 << 10;
+/// The limit on concurrent connections per relay. A node opens only a few.
+const MAX_CONNECTIONS: usize = 256;
+const CHUNK_BYTES: usize = 16 << 10;
 
-/// Passes each connection on to one address. Dropping the future ends all that goes through it.
-pub(super) async fn serve(listener: TcpListener, to: SocketAddr, harm: Harm, seed: u64) {
+/// Forwards each connection to `to`. Dropping the future closes all connections.
+pub(super) async fn serve(listener: TcpListener, to: SocketAddr, harm: Impairment, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
-        while connections.len() >= CONNECTIONS {
+        while connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
         let Ok((mut one, _)) = listener.accept().await else {
-            sleep(Duration::from_millis(10)).await; // out of descriptors for a moment
+            sleep(Duration::from_millis(10)).await; // temporarily out of file descriptors
             continue;
         };
         while connections.try_join_next().is_some() {}
-        let dice = Dice::new(seed, number);
+        let rng = SimRng::new(seed, number);
         connections.spawn(async move {
             let Ok(mut other) = TcpStream::connect(to).await else {
                 return;
             };
-            let _flat = (one.set_nodelay(true), other.set_nodelay(true)); // slower, otherwise
+            let _flat = (one.set_nodelay(true), other.set_nodelay(true)); // a failure only makes the relay slower
             let ((from_one, to_one), (from_other, to_other)) = (one.split(), other.split());
-            // The first direction that ends takes the other one with it: to both ends it is one connection.
+            // When either direction closes, close both, as a direct connection would.
             tokio::select! {
-                () = pass(from_one, to_other, harm, &dice) => {}
-                () = pass(from_other, to_one, harm, &dice) => {}
+                () = forward(from_one, to_other, harm, &rng) => {}
+                () = forward(from_other, to_one, harm, &rng) => {}
             }
         });
     }
 }
 
-async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Harm, dice: &Dice) {
-    let mut piece = vec![0; PIECE_BYTES];
-    while let Ok(read @ 1..) = from.read(&mut piece).await {
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Impairment, rng: &SimRng) {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while let Ok(read @ 1..) = from.read(&mut chunk).await {
         match harm {
-            Harm::Delay(most) => sleep(most.mul_f64(dice.below(1_000) as f64 / 1_000.0)).await,
-            Harm::Corrupt(of) => {
-                if dice.below(of) == 0 {
-                    piece[dice.below(read)] ^= 1 << dice.below(8);
+            Impairment::Delay(most) => sleep(most.mul_f64(rng.below(1_000) as f64 / 1_000.0)).await,
+            Impairment::Corrupt(of) => {
+                if rng.below(of) == 0 {
+                    chunk[rng.below(read)] ^= 1 << rng.below(8);
                 }
             }
         }
-        if to.write_all(&piece[..read]).await.is_err() {
+        if to.write_all(&chunk[..read]).await.is_err() {
             return;
         }
     }
@@ -73,20 +74,20 @@ async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Harm, dice: &
 mod tests {
     use super::*;
 
-    async fn through(harm: Harm) -> (Vec<u8>, Vec<u8>) {
+    async fn through(harm: Impairment) -> (Vec<u8>, Vec<u8>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let to = listener.local_addr().expect("its own");
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = relay.local_addr().expect("its own");
         tokio::spawn(serve(relay, to, harm, 1));
-        let sent: Vec<u8> = (0..200_000_u32).map(|it| it.to_le_bytes()[0]).collect();
+        let sent: Vec<u8> = (0..200_000_u32).map(|number| number.to_le_bytes()[0]).collect();
         let mut client = TcpStream::connect(address).await.expect("connected");
         let copy = sent.clone();
         let writer = tokio::spawn(async move {
             client.write_all(&copy).await.expect("sent");
             client.shutdown().await.expect("ended");
             let mut rest = Vec::new();
-            let _read = client.read_to_end(&mut rest).await; // until the other side ends
+            let _read = client.read_to_end(&mut rest).await; // until the peer closes
         });
         let (mut server, _) = listener.accept().await.expect("connected");
         let mut got = Vec::new();
@@ -97,14 +98,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_late_comes_whole() {
-        let (sent, got) = through(Harm::Delay(Duration::from_millis(2))).await;
+    async fn delayed_data_arrives_intact() {
+        let (sent, got) = through(Impairment::Delay(Duration::from_millis(2))).await;
         assert!(sent == got);
     }
 
     #[tokio::test]
-    async fn what_is_changed_is_changed_a_little() {
-        let (sent, got) = through(Harm::Corrupt(2)).await;
+    async fn corruption_changes_only_a_few_bytes() {
+        let (sent, got) = through(Impairment::Corrupt(2)).await;
         assert_eq!(sent.len(), got.len());
         let differ = sent.iter().zip(&got).filter(|(one, other)| one != other).count();
         assert!((1..100).contains(&differ), "{differ}");

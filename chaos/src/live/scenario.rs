@@ -1,4 +1,5 @@
-//! Scenarios: the services, faults and expectations of a run. Users write them in YAML, and plans draw them from a seed.
+//! Scenarios: the services, faults and expectations of a run. Users write them in YAML, and plans generate
+//! them from a seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,52 +12,54 @@ use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::Plan;
-use super::fault::{Does, Fault, Strike, TARGETS, Target, Whom};
+use super::fault::{Fault, FaultAction, FaultScope, ScheduledFault, TARGETS, Target};
 
-/// Bytes of a scenario's file.
-const FILE_BYTES: u64 = 1 << 20;
-/// A run is no longer than a day.
-const LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
-/// Strikes of one run.
-const STRIKES: usize = 100_000;
-const FAULTS: usize = 1_000;
-const SERVICES: usize = 32;
-const REPLICAS: u32 = 1_000;
-const NODES: std::ops::RangeInclusive<u8> = 1..=9;
-const WORKERS: std::ops::RangeInclusive<u8> = 0..=32;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_SCHEDULED_FAULTS: usize = 100_000;
+const MAX_FAULT_ENTRIES: usize = 1_000;
+const MAX_SERVICES: usize = 32;
+const MAX_REPLICAS: u32 = 1_000;
+const MANAGER_RANGE: std::ops::RangeInclusive<u8> = 1..=9;
+const WORKER_RANGE: std::ops::RangeInclusive<u8> = 0..=32;
 
-/// Reads a text as one value; what is none is refused with an example of one.
-fn read<'de, D: Deserializer<'de>, T>(
+/// Deserializes a string and parses it with `value`. On failure, `expected` describes the valid form.
+fn parse_string<'de, D: Deserializer<'de>, T>(
     deserializer: D,
     value: impl FnOnce(&str) -> Option<T>,
-    refusal: &str,
+    expected: &str,
 ) -> Result<T, D::Error> {
     let text = String::deserialize(deserializer)?;
-    value(&text).ok_or_else(|| de::Error::custom(format!("'{text}' is no {refusal}")))
+    value(&text).ok_or_else(|| de::Error::custom(format!("'{text}' is not a valid {expected}")))
 }
 
-/// A time as people write it: `500ms`, `10s`, `1m 30s`.
+/// A human-readable duration: `500ms`, `10s`, `1m 30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) struct Time(pub(super) Duration);
 
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let time = |text: &str| Duration::try_from(text.parse::<jiff::SignedDuration>().ok()?).ok();
-        read(deserializer, time, "time: write one like 500ms, 10s or 2m").map(Self)
+        parse_string(
+            deserializer,
+            time,
+            "duration: expected a value like 500ms, 10s or 2m",
+        )
+        .map(Self)
     }
 }
 
-/// The number before a percent sign.
+/// Parses the number before a percent sign.
 fn percent(text: &str) -> Option<f64> {
     text.strip_suffix('%')?.trim().parse().ok()
 }
 
-/// A share: `99.5%`.
+/// A percentage: `99.5%`.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd, Serialize)]
 pub(crate) struct Percent(f64);
 
 impl Percent {
-    /// The share, from 0 to 1.
+    /// Returns the value as a fraction from 0 to 1.
     pub(super) fn share(self) -> f64 {
         self.0 / 100.0
     }
@@ -70,71 +73,76 @@ impl fmt::Display for Percent {
 
 impl<'de> Deserialize<'de> for Percent {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let share = |text: &str| percent(text).filter(|it| (0.0..=100.0).contains(it));
-        read(deserializer, share, "share: write one like 99% or 99.9%").map(Self)
+        let share = |text: &str| percent(text).filter(|value| (0.0..=100.0).contains(value));
+        parse_string(
+            deserializer,
+            share,
+            "percentage: expected a value like 99% or 99.9%",
+        )
+        .map(Self)
     }
 }
 
-/// Of a strike: `0.5`, or `50%`.
+/// The probability of a fault: `0.5` or `50%`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Chance(f64);
+struct Probability(f64);
 
-impl<'de> Deserialize<'de> for Chance {
+impl<'de> Deserialize<'de> for Probability {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let chance = |text: &str| {
-            let share = percent(text).map(|it| it / 100.0);
+            let share = percent(text).map(|value| value / 100.0);
             let chance = share.or_else(|| text.parse().ok());
-            chance.filter(|it| *it > 0.0 && *it <= 1.0)
+            chance.filter(|value| *value > 0.0 && *value <= 1.0)
         };
-        let refusal = "probability: write one like 0.5 or 50%, above 0 and at most 1";
-        read(deserializer, chance, refusal).map(Self)
+        let expected = "probability: expected a value like 0.5 or 50%, above 0 and at most 1";
+        parse_string(deserializer, chance, expected).map(Self)
     }
 }
 
-/// A port that something can listen at.
+/// A nonzero port number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Port(pub(super) u16);
 
 impl<'de> Deserialize<'de> for Port {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let port = |text: &str| text.parse().ok().filter(|port| *port > 0);
-        read(deserializer, port, "port: 1 to 65535").map(Self)
+        parse_string(deserializer, port, "port: expected 1 to 65535").map(Self)
     }
 }
 
-/// What runs in a cluster, what is done to it, and what is expected then. It is read from a file, or drawn from a plan.
+/// The services, faults and expectations of a run, read from a file or generated from a plan.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
     pub(super) name: String,
-    /// The size of the cluster, where one is made for it.
+    /// The size of the cluster, if a new one is created.
     #[serde(default)]
-    pub(crate) cluster: Nodes,
-    /// What is left to chance is drawn from this.
+    pub(crate) cluster: ClusterSize,
+    /// The seed for all random choices.
     #[serde(default)]
     pub(super) seed: u64,
     pub(super) length: Time,
     #[serde(default)]
     pub(super) services: Vec<Service>,
-    /// Faults as the file has them; `strikes` follows from these.
+    /// The fault entries from the file, from which `strikes` is computed.
     #[serde(default)]
     faults: Vec<FaultEntry>,
-    /// What is done, in order.
+    /// The fault schedule, sorted by time.
     #[serde(skip)]
-    pub(crate) strikes: Vec<Strike>,
+    pub(crate) strikes: Vec<ScheduledFault>,
     #[serde(default)]
     pub(super) expect: Expect,
 }
 
-/// How many nodes a cluster has.
+/// The number of nodes in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Nodes {
+pub(crate) struct ClusterSize {
     pub(crate) managers: u8,
     pub(crate) workers: u8,
 }
 
-impl Default for Nodes {
+impl Default for ClusterSize {
     fn default() -> Self {
         Self {
             managers: 3,
@@ -143,39 +151,38 @@ impl Default for Nodes {
     }
 }
 
-/// A service of a run. What is not named is as [`Service::probe`] has it.
+/// A service in a scenario.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Service {
     pub(crate) name: String,
     pub(super) image: Image,
-    /// How many of it run.
     #[serde(default = "one")]
     pub(crate) replicas: u32,
-    /// The port of each node with a replica, if it is to be reached; requests are made to it during the run.
+    /// The port to publish on each node with a replica. If set, clients send requests to it during the run.
     pub(crate) publish: Option<Port>,
-    /// The path that is asked for.
+    /// The HTTP path that clients request.
     #[serde(default = "first_page")]
     pub(super) path: String,
-    /// The services that it calls, and those that may call it.
+    /// The upstream services that this service connects to.
     #[serde(default)]
     pub(super) calls: Vec<String>,
-    /// See `calls`.
+    /// The services that may connect to this service.
     #[serde(default)]
     pub(super) allow_from: Vec<String>,
-    /// The port that the program listens at.
+    /// The port on which the application listens.
     #[serde(default = "http")]
     pub(super) port: Port,
     /// NAME=value.
     #[serde(default)]
     pub(super) environment: Vec<String>,
-    /// What runs in place of the image's own command.
+    /// Overrides the image's command.
     #[serde(default)]
     pub(super) command: Vec<String>,
-    /// Whether it uses a secret whose value is looked for afterwards.
+    /// Whether the service uses a canary secret.
     #[serde(skip)]
     pub(super) canary: bool,
-    /// Whether it runs on the first worker alone.
+    /// Whether the service runs only on the first worker.
     #[serde(skip)]
     pub(crate) pinned: bool,
 }
@@ -193,7 +200,7 @@ fn http() -> Port {
 }
 
 impl Service {
-    /// The web server that comes with this program, with a secret.
+    /// Returns a service that runs the built-in web server with a canary secret.
     fn probe(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -212,17 +219,17 @@ impl Service {
     }
 }
 
-/// Where a service's image comes from.
+/// The source of a service's image.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "ImageWords")]
 pub(super) enum Image {
-    /// A web server that comes with this program.
+    /// The built-in web server.
     Probe,
-    /// One that the cluster has.
+    /// An image that the cluster already has.
     Stored(String),
-    /// An OCI layout, folder or tar.
+    /// An OCI layout, as a directory or tar archive.
     Archive(PathBuf),
-    /// A static program.
+    /// A statically linked binary.
     Program(PathBuf),
 }
 
@@ -237,7 +244,7 @@ impl TryFrom<ImageWords> for Image {
     type Error = String;
 
     fn try_from(words: ImageWords) -> Result<Self, Self::Error> {
-        const FORMS: &str = "write {stored: NAME} for one that the cluster has, {archive: FILE} for an OCI layout, {program: FILE} for a static program";
+        const FORMS: &str = "use {stored: NAME} for an image in the cluster, {archive: FILE} for an OCI layout, or {program: FILE} for a static binary";
         match words {
             ImageWords::Name(name) if name == "probe" => Ok(Self::Probe),
             ImageWords::Name(name) => Err(format!("the only built-in image is probe, not '{name}': {FORMS}")),
@@ -245,7 +252,9 @@ impl TryFrom<ImageWords> for Image {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
                 [(kind, what)] if kind == "program" => Ok(Self::Program(what.into())),
-                _ => Err(format!("an image is probe or comes from one place: {FORMS}")),
+                _ => Err(format!(
+                    "an image must be probe or have exactly one source: {FORMS}"
+                )),
             },
         }
     }
@@ -259,26 +268,27 @@ struct FaultEntry {
     at: Option<Time>,
     every: Option<Time>,
     from: Option<Time>,
-    probability: Option<Chance>,
+    probability: Option<Probability>,
     #[serde(rename = "for")]
     lasts: Option<Time>,
 }
 
-/// What a scenario expects, beyond the rules that always hold.
+/// A scenario's expectations, in addition to the invariants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expect {
-    /// Of all requests to its services at least this share is answered.
+    /// The minimum share of successful requests to the services.
     pub(super) answered: Option<Percent>,
-    /// No fault keeps writes unacknowledged for longer.
+    /// The maximum time for which a fault may block writes.
     pub(super) recovery: Option<Time>,
-    /// So many tasks of its services end during the run, at most.
+    /// The maximum number of tasks that may stop during the run.
     pub(super) restarts: Option<u64>,
 }
 
 impl Scenario {
-    /// The scenario of a plan: its strikes, a published web server, and a service whose secret only the first worker may have.
-    pub(crate) fn drawn(plan: Plan, seed: u64, length: Duration) -> Self {
+    /// Generates the scenario of a plan: its faults, a published web server, and a service whose secret only
+    /// the first worker may hold.
+    pub(crate) fn generate(plan: Plan, seed: u64, length: Duration) -> Self {
         let mut vault = Service::probe("vault");
         (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
         Self {
@@ -286,189 +296,207 @@ impl Scenario {
             seed,
             length: Time(length),
             services: vec![Service::probe("web"), vault],
-            strikes: plan.strikes(seed, length),
+            strikes: plan.schedule(seed, length),
             ..Self::default()
         }
     }
 
     pub(super) fn service_names(&self) -> Vec<String> {
-        self.services.iter().map(|it| it.name.clone()).collect()
+        self.services.iter().map(|service| service.name.clone()).collect()
     }
 
-    /// How many tasks run when all is well.
+    /// Returns the total number of desired tasks.
     pub(super) fn replicas(&self) -> usize {
-        self.services.iter().map(|it| it.replicas as usize).sum()
+        self.services
+            .iter()
+            .map(|service| service.replicas as usize)
+            .sum()
     }
 
-    /// Reads a file; paths in it are from its own folder.
+    /// Reads a scenario file. Paths in it are relative to its directory.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let shown = path.display();
         let unreadable = || format!("could not read {shown}");
         let length = std::fs::metadata(path).with_context(unreadable)?.len();
-        anyhow::ensure!(length <= FILE_BYTES, "{shown} has more than {FILE_BYTES} bytes");
+        anyhow::ensure!(
+            length <= MAX_FILE_BYTES,
+            "{shown} is larger than {} bytes",
+            MAX_FILE_BYTES
+        );
         let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
-        let missing = |it: &Service| match &it.image {
+        let missing = |service: &Service| match &service.image {
             Image::Archive(image) | Image::Program(image) if !image.exists() => {
-                let name = &it.name;
+                let name = &service.name;
                 let image = image.display();
-                Some(format!("services: the image of {name}: no {image}"))
+                Some(format!("services: the image of {name} was not found: {image}"))
             }
             _ => None,
         };
-        let mistakes: Vec<String> = scenario.services.iter().filter_map(missing).collect();
-        anyhow::ensure!(mistakes.is_empty(), "{shown}: {}", mistakes.join("; "));
+        let errors: Vec<String> = scenario.services.iter().filter_map(missing).collect();
+        anyhow::ensure!(errors.is_empty(), "{shown}: {}", errors.join("; "));
         Ok(scenario)
     }
 
-    /// Reads the text of a file.
+    /// Parses the contents of a scenario file.
     ///
     /// # Errors
-    /// It is no YAML, has keys or values that are not known, or says what cannot be: all that is wrong is named.
+    /// Fails on invalid YAML, unknown keys or values, or invalid settings. All validation errors are reported
+    /// together.
     pub fn parse(text: &str, path: &Path) -> anyhow::Result<Self> {
         let file: Result<Self, _> = serde_saphyr::from_str(text);
         let mut file = file.map_err(|error| anyhow::anyhow!("{}: {error}", path.display()))?;
-        let mistakes = mistakes(&file);
-        anyhow::ensure!(mistakes.is_empty(), "{}: {}", path.display(), mistakes.join("; "));
-        let folder = path.parent().unwrap_or(Path::new("."));
+        let errors = validate(&file);
+        anyhow::ensure!(errors.is_empty(), "{}: {}", path.display(), errors.join("; "));
+        let directory = path.parent().unwrap_or(Path::new("."));
         for service in &mut file.services {
             if let Image::Archive(image) | Image::Program(image) = &mut service.image {
-                *image = folder.join(&*image);
+                *image = directory.join(&*image);
             }
         }
-        file.strikes = strikes(&file);
+        file.strikes = build_schedule(&file);
         Ok(file)
     }
 }
 
-fn mistakes(file: &Scenario) -> Vec<String> {
+fn validate(file: &Scenario) -> Vec<String> {
     let mut all = Vec::new();
     let length = file.length.0;
-    if length < Duration::from_secs(1) || length > LENGTH {
-        all.push("length: from 1s to 24h".to_owned());
+    if length < Duration::from_secs(1) || length > MAX_LENGTH {
+        all.push("length: must be between 1s and 24h".to_owned());
     }
-    if !NODES.contains(&file.cluster.managers) {
-        all.push(format!("cluster: {} to {} managers", NODES.start(), NODES.end()));
+    if !MANAGER_RANGE.contains(&file.cluster.managers) {
+        all.push(format!(
+            "cluster: must have {} to {} managers",
+            MANAGER_RANGE.start(),
+            MANAGER_RANGE.end()
+        ));
     }
-    if !WORKERS.contains(&file.cluster.workers) {
-        all.push(format!("cluster: at most {} workers", WORKERS.end()));
+    if !WORKER_RANGE.contains(&file.cluster.workers) {
+        all.push(format!("cluster: at most {} workers", WORKER_RANGE.end()));
     }
-    if file.services.len() > SERVICES {
-        all.push(format!("services: at most {SERVICES}"));
+    if file.services.len() > MAX_SERVICES {
+        all.push(format!("services: at most {}", MAX_SERVICES));
     }
-    if file.faults.len() > FAULTS {
-        all.push(format!("faults: at most {FAULTS}"));
+    if file.faults.len() > MAX_FAULT_ENTRIES {
+        all.push(format!("faults: at most {}", MAX_FAULT_ENTRIES));
     }
-    all.extend(mistakes_of_services(&file.services));
-    if file.expect.answered.is_some() && file.services.iter().all(|it| it.publish.is_none()) {
+    all.extend(validate_services(&file.services));
+    if file.expect.answered.is_some() && file.services.iter().all(|service| service.publish.is_none()) {
         all.push(
             "expect: answered counts requests to published ports, and no service publishes one".to_owned(),
         );
     }
-    for (number, one) in (1..).zip(&file.faults) {
-        let wrong = |what: String| format!("faults: number {number}, {}: {what}", one.fault);
-        all.extend(mistakes_of_fault(one, length).into_iter().map(wrong));
+    for (number, entry) in (1..).zip(&file.faults) {
+        let wrong = |what: String| format!("faults: number {number}, {}: {what}", entry.fault);
+        all.extend(validate_fault(entry, length).into_iter().map(wrong));
     }
     all
 }
 
-fn mistakes_of_services(services: &[Service]) -> Vec<String> {
+fn validate_services(services: &[Service]) -> Vec<String> {
     let mut all = Vec::new();
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for one in services {
-        let name = &one.name;
+    for service in services {
+        let name = &service.name;
         let mut wrong = |what: String| all.push(format!("services: {what}"));
         if !names.insert(name) {
-            wrong(format!("two are called {name}"));
+            wrong(format!("duplicate name {name}"));
         }
         if name.starts_with("chaos-") {
-            wrong(format!("{name} begins with chaos-, which this program reserves"));
+            wrong(format!("{name} begins with chaos-, which is reserved"));
         }
-        if one.publish.is_some_and(|port| !ports.insert(port)) {
-            wrong(format!("{name} publishes a port that another one has"));
+        if service.publish.is_some_and(|port| !ports.insert(port)) {
+            wrong(format!("{name} publishes a port that another service uses"));
         }
-        if one.replicas == 0 || one.replicas > REPLICAS {
-            wrong(format!("{name} has 1 to {REPLICAS} replicas"));
+        if service.replicas == 0 || service.replicas > MAX_REPLICAS {
+            wrong(format!("{name} must have 1 to {} replicas", MAX_REPLICAS));
         }
-        if !one.path.starts_with('/') || one.path.contains(char::is_whitespace) {
+        if !service.path.starts_with('/') || service.path.contains(char::is_whitespace) {
             wrong(format!(
-                "the path of {name} must begin with / and have no blanks, like /health"
+                "the path of {name} must begin with / and contain no spaces, like /health"
             ));
         }
-        if one.environment.iter().any(|it| !it.contains('=')) {
+        if service.environment.iter().any(|variable| !variable.contains('=')) {
             wrong(format!("the environment of {name} must be a list of NAME=value"));
         }
     }
     all
 }
 
-fn mistakes_of_fault(one: &FaultEntry, length: Duration) -> Vec<String> {
+fn validate_fault(entry: &FaultEntry, length: Duration) -> Vec<String> {
     let mut all = Vec::new();
     let mut wrong = |what: &str| all.push(what.to_owned());
-    match (one.at, one.every) {
-        (None, None) | (Some(_), Some(_)) => wrong("it comes either `at` a time or `every` so often"),
-        (Some(at), None) if at.0 >= length => wrong("it comes after the end"),
+    match (entry.at, entry.every) {
+        (None, None) | (Some(_), Some(_)) => wrong("requires exactly one of `at` and `every`"),
+        (Some(at), None) if at.0 >= length => wrong("`at` is after the end of the scenario"),
         (None, Some(every)) if every.0 < Duration::from_millis(100) => {
             wrong("`every` must be at least 100ms")
         }
         _ => {}
     }
-    match (one.from, one.every) {
-        (Some(_), None) => wrong("`from` goes with `every`"),
+    match (entry.from, entry.every) {
+        (Some(_), None) => wrong("`from` requires `every`"),
         (from, Some(every)) if from.unwrap_or(every).0 >= length => {
-            wrong("the first one comes after the end")
+            wrong("the first occurrence is after the end of the scenario")
         }
         _ => {}
     }
-    match (one.lasts, one.fault.is_over_at_once()) {
-        (Some(_), true) => wrong("it is over at once, so it has no `for`"),
-        (None, false) => wrong("it lasts `for` some time"),
-        (Some(lasts), false) if lasts.0 > length => wrong("it lasts longer than the scenario"),
+    match (entry.lasts, entry.fault.is_instantaneous()) {
+        (Some(_), true) => wrong("is instantaneous and takes no `for`"),
+        (None, false) => wrong("requires `for`"),
+        (Some(lasts), false) if lasts.0 > length => wrong("`for` is longer than the scenario"),
         _ => {}
     }
-    match (&one.target, one.fault.whom) {
-        (Some(_), Whom::All) => wrong("it strikes the whole cluster, so it has no target"),
-        (None, Whom::All) => {}
-        (None, _) => wrong(&format!("it has a target: {TARGETS}")),
-        (Some(Target::Worker), Whom::Manager) => wrong("it is for managers"),
+    match (&entry.target, entry.fault.whom) {
+        (Some(_), FaultScope::All) => wrong("affects the whole cluster and takes no target"),
+        (None, FaultScope::All) => {}
+        (None, _) => wrong(&format!("requires a target: {TARGETS}")),
+        (Some(Target::Worker), FaultScope::Manager) => wrong("applies only to managers"),
         (Some(Target::Node(_) | Target::Worker), _) => {}
-        (Some(_), Whom::Worker) => wrong("it is for workers"),
-        (Some(Target::AllManagers), _) if one.fault.is_of_network() => {
-            wrong("a fault of the network has one node as its target");
+        (Some(_), FaultScope::Worker) => wrong("applies only to workers"),
+        (Some(Target::AllManagers), _) if entry.fault.is_network_fault() => {
+            wrong("a network fault must target a single node");
         }
-        (Some(Target::AllManagers), _) if matches!(one.fault.does, Does::LosesStore) => {
-            wrong("no cluster comes back from the loss of every store: it has one manager as its target");
+        (Some(Target::AllManagers), _) if matches!(entry.fault.does, FaultAction::LoseStore) => {
+            wrong("must target a single manager: no cluster recovers from the loss of every store");
         }
         (Some(_), _) => {}
     }
     let often = |every: Time| length.as_nanos() / every.0.as_nanos().max(1);
-    if one.every.is_some_and(|every| often(every) > STRIKES as u128) {
-        wrong("it comes too often");
+    if entry
+        .every
+        .is_some_and(|every| often(every) > MAX_SCHEDULED_FAULTS as u128)
+    {
+        wrong("occurs too often");
     }
     all
 }
 
-fn strikes(file: &Scenario) -> Vec<Strike> {
+fn build_schedule(file: &Scenario) -> Vec<ScheduledFault> {
     let mut random = SmallRng::seed_from_u64(file.seed);
     let length = file.length.0;
     let mut all = Vec::new();
-    for one in &file.faults {
-        let lasts = one.lasts.map_or(Duration::ZERO, |it| it.0);
-        let first = one.at.or(one.from).or(one.every).map(|it| it.0);
-        let times = std::iter::successors(first, |at| at.checked_add(one.every?.0));
+    for entry in &file.faults {
+        let lasts = entry.lasts.map_or(Duration::ZERO, |time| time.0);
+        let first = entry.at.or(entry.from).or(entry.every).map(|time| time.0);
+        let times = std::iter::successors(first, |at| at.checked_add(entry.every?.0));
         for at in times.take_while(|at| *at < length) {
-            if one.probability.is_none_or(|it| random.random_bool(it.0)) {
-                all.push(Strike {
+            if entry
+                .probability
+                .is_none_or(|probability| random.random_bool(probability.0))
+            {
+                all.push(ScheduledFault {
                     at,
-                    fault: one.fault,
-                    target: one.target.clone().unwrap_or_default(),
-                    // What lasts until after the end is taken back at the end.
+                    fault: entry.fault,
+                    target: entry.target.clone().unwrap_or_default(),
+                    // A fault that would outlast the run is reverted at the end.
                     lasts: lasts.min(length.saturating_sub(at)),
                 });
             }
         }
     }
     all.sort_by_key(|strike| strike.at);
-    all.truncate(STRIKES);
+    all.truncate(MAX_SCHEDULED_FAULTS);
     all
 }
 
@@ -479,7 +507,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> anyhow::Result<Scenario> {
-        Scenario::parse(text, Path::new("folder/scenario.yml"))
+        Scenario::parse(text, Path::new("directory/scenario.yml"))
     }
 
     const WHOLE: &str = "
@@ -498,27 +526,31 @@ expect: {answered: 99.5%, recovery: 2s, restarts: 0}
 ";
 
     #[test]
-    fn a_whole_scenario_is_what_it_says() {
+    fn complete_scenario_parses() {
         let scenario = parse(WHOLE).expect("sound");
         assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
         assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
             scenario.services[1].image,
-            Image::Archive("folder/own.tar".into())
+            Image::Archive("directory/own.tar".into())
         );
         assert_eq!(scenario.expect.answered.map(Percent::share), Some(0.995));
         let kinds = |name| {
             let strikes = scenario.strikes.iter();
-            strikes.filter(|it| it.fault.to_string() == name).count()
+            strikes.filter(|strike| strike.fault.to_string() == name).count()
         };
         assert_eq!((kinds("kill"), kinds("rotate-root")), (1, 1));
         assert!((1..6).contains(&kinds("pause")), "{:?}", scenario.strikes);
-        assert_eq!(scenario, parse(WHOLE).expect("sound"), "chance is the seed's");
-        assert!(scenario.strikes.is_sorted_by_key(|it| it.at));
+        assert_eq!(
+            scenario,
+            parse(WHOLE).expect("sound"),
+            "the schedule depends only on the seed"
+        );
+        assert!(scenario.strikes.is_sorted_by_key(|strike| strike.at));
     }
 
     #[test]
-    fn every_mistake_is_said_at_once() {
+    fn all_validation_errors_are_reported_together() {
         let error = parse(
             "
 name: wrong
@@ -538,47 +570,50 @@ faults:
         );
         let text = error.expect_err("wrong").to_string();
         for part in [
-            "length: from 1s",
+            "length: must be between 1s",
             "1 to 9 managers",
             "begins with chaos-",
-            "two are called a",
+            "duplicate name a",
             "publishes a port",
-            "either `at`",
-            "it is for workers",
-            "it is for managers",
-            "so it has no `for`",
-            "so it has no target",
-            "it lasts `for`",
-            "the first one comes after the end",
+            "exactly one of `at`",
+            "applies only to workers",
+            "applies only to managers",
+            "takes no `for`",
+            "takes no target",
+            "requires `for`",
+            "the first occurrence is after the end",
             "the loss of every store",
-            "b has 1 to 1000 replicas",
+            "b must have 1 to 1000 replicas",
         ] {
             assert!(text.contains(part), "{part} is not in {text}");
         }
     }
 
     #[test]
-    fn requests_are_expected_only_where_some_are_made() {
+    fn answered_expectation_requires_published_port() {
         let wanted = |services| {
             parse(&format!(
                 "{{name: x, length: 5s, services: [{services}], expect: {{answered: 99%}}}}"
             ))
         };
-        let error = wanted("{name: a, image: probe}").expect_err("nobody is asked");
+        let error = wanted("{name: a, image: probe}").expect_err("no port is published");
         assert!(error.to_string().contains("expect: answered"), "{error}");
         wanted("{name: a, image: probe, publish: 80}").expect("sound");
     }
 
     #[test]
-    fn what_is_not_known_is_refused_with_its_place() {
+    fn invalid_value_is_rejected_with_its_line() {
         for (text, part) in [
             ("name: x\nlength: 5s\nfaulst: []\n", "faulst"),
-            ("name: x\nlength: 5 parsecs\n", "no time"),
+            ("name: x\nlength: 5 parsecs\n", "not a valid duration"),
             (
                 "name: x\nlength: 5s\nfaults: [{at: 1s, fault: explode, for: 1s}]\n",
                 "explode",
             ),
-            ("name: x\nlength: 5s\nexpect: {answered: 101%}\n", "no share"),
+            (
+                "name: x\nlength: 5s\nexpect: {answered: 101%}\n",
+                "not a valid percentage",
+            ),
             ("name: x\nname: y\nlength: 5s\n", "name"),
             (
                 "name: x\nlength: 5s\nservices: [{name: a, image: nginx}]\n",
@@ -590,7 +625,7 @@ faults:
             ),
             (
                 "name: x\nlength: 5s\nfaults: [{every: 1s, fault: pause, target: leader, for: 1s, probability: 150%}]\n",
-                "no probability",
+                "not a valid probability",
             ),
         ] {
             let error = parse(text).expect_err(text).to_string();
@@ -600,12 +635,12 @@ faults:
 
     proptest! {
         #[test]
-        fn any_text_is_refused_or_read(text in "\\PC{0,400}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,400}") {
             let _read = parse(&text); // neither panics nor takes long
         }
 
         #[test]
-        fn a_changed_scenario_is_refused_or_read(at in 0..WHOLE.len(), byte in any::<u8>()) {
+        fn mutated_scenario_does_not_panic(at in 0..WHOLE.len(), byte in any::<u8>()) {
             let mut bytes = WHOLE.as_bytes().to_vec();
             bytes[at] = byte;
             if let Ok(text) = String::from_utf8(bytes) {

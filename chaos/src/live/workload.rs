@@ -1,79 +1,83 @@
-//! What a run puts into the cluster: images, secrets and services, and the clients that use them meanwhile.
+//! The workload of a run: its images, secrets and services, and the clients that use them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::patiently;
+use bulkhead_lab::client::retry_unavailable;
 use bulkhead_lab::{nodes, pack_probe};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
-    Call, Constraint, Kind, ListRequest, Listed, PublishedPort, Resources, Secret, SecretReference,
-    ServiceSpec, Task,
+    Constraint, Kind, ListItem, ListRequest, PublishedPort, Resources, Secret, SecretReference, ServiceSpec,
+    Task, Upstream,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::campaign::Stop;
-use super::canary::{Canary, secret_of};
+use super::campaign::StopFlag;
+use super::canary::{Canary, secret_name};
 use super::cluster::Cluster;
 use super::record::Record;
 use super::scenario::{Image, Scenario, Service};
 use super::{load, watch};
-use crate::client::{Client, IMAGE, creation, removal};
-use crate::settled::{runs, tasks_of};
+use crate::client::{Client, IMAGE, create_service_request, remove_request};
+use crate::settled::{is_running, tasks_of};
 
-/// An object is made or removed, and all tasks run, within this time.
-const PREPARES: Duration = Duration::from_secs(60);
-/// Between two looks at what is waited for.
-pub(super) const PAUSE: Duration = Duration::from_millis(100);
-/// A manager answers with a page of a list within this time, also on a busy machine.
-const LISTS: Duration = Duration::from_secs(5);
-/// One client makes objects, and so many change some that others change, too.
+/// The time allowed to create or remove an object, or for all tasks to start.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time allowed for one page of a list, even on a busy machine.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of clients that compete for conditional updates. One more client creates objects.
 const CONTENDERS: u64 = 3;
-/// Of each of them, between two operations.
-const BETWEEN: Duration = Duration::from_millis(20);
-/// Clients of each service.
-const ASKERS: usize = 2;
+/// The delay between one client's operations.
+const OPERATION_INTERVAL: Duration = Duration::from_millis(20);
+const CLIENTS_PER_SERVICE: usize = 2;
 
-/// What a run made in a cluster, by kinds and names; a cluster that stays gets rid of these and of nothing else.
-pub(super) type Made = Vec<(Kind, String)>;
+/// The kinds and names of the objects that a run created. Only these are removed from an existing cluster.
+pub(super) type CreatedObjects = Vec<(Kind, String)>;
 
 /// Stores the probe as an image.
-pub(super) async fn store_probe(cluster: &Cluster, made: &mut Made) -> anyhow::Result<()> {
-    pack_probe(&cluster.words, &cluster.probe, IMAGE).await?;
-    made.push((Kind::Image, IMAGE.to_owned()));
+pub(super) async fn store_probe(cluster: &Cluster, created: &mut CreatedObjects) -> anyhow::Result<()> {
+    pack_probe(&cluster.cli_command, &cluster.probe, IMAGE).await?;
+    created.push((Kind::Image, IMAGE.to_owned()));
     Ok(())
 }
 
-/// Stores the secrets and the other images of these services, and creates them.
+/// Creates the services, with their secrets and remaining images.
 pub(super) async fn deploy(
     cluster: &Cluster,
     services: &[Service],
     canaries: &[Canary],
-    made: &mut Made,
+    objects: &mut CreatedObjects,
 ) -> anyhow::Result<()> {
     let mut control = cluster.control()?;
     for Canary { request, .. } in canaries {
-        made.push((Kind::Secret, request.name.clone()));
-        patiently(PREPARES, async || control.create_secret(request.clone()).await).await?;
+        objects.push((Kind::Secret, request.name.clone()));
+        retry_unavailable(SETUP_TIMEOUT, async || {
+            control.create_secret(request.clone()).await
+        })
+        .await?;
     }
-    let first = cluster.nodes.get(cluster.managers()).map(|it| &it.name);
+    let first = cluster.nodes.get(cluster.managers()).map(|node| &node.name);
     let all = nodes(&mut control).await?;
     let first = all.iter().find(|node| Some(&node.name) == first);
     let first = first.and_then(|node| NodeId::try_from(&node.id[..]).ok());
     for service in services {
-        let request = creation(spec(service, image(cluster, service, made).await?, first))?;
-        let created = patiently(PREPARES, async || control.create_service(request.clone()).await).await;
-        created.with_context(|| format!("service {} cannot be made", service.name))?;
-        made.push((Kind::Service, service.name.clone()));
+        let request = create_service_request(spec(service, image(cluster, service, objects).await?, first))?;
+        let created = retry_unavailable(SETUP_TIMEOUT, async || {
+            control.create_service(request.clone()).await
+        })
+        .await;
+        created.with_context(|| format!("could not create service {}", service.name))?;
+        objects.push((Kind::Service, service.name.clone()));
     }
     Ok(())
 }
 
-/// The name of a service's image, once it is stored.
-async fn image(cluster: &Cluster, service: &Service, made: &mut Made) -> anyhow::Result<String> {
+/// Stores a service's image if necessary, and returns its name.
+async fn image(cluster: &Cluster, service: &Service, created: &mut CreatedObjects) -> anyhow::Result<String> {
     let (verb, path) = match &service.image {
         Image::Probe => return Ok(IMAGE.to_owned()),
         Image::Stored(name) => return Ok(name.clone()),
@@ -82,12 +86,12 @@ async fn image(cluster: &Cluster, service: &Service, made: &mut Made) -> anyhow:
     };
     let tag = format!("bulkhead-chaos:{}", service.name);
     cluster.bulkhead(&["image", verb, &path, "-t", &tag]).await?;
-    made.push((Kind::Image, tag.clone()));
+    created.push((Kind::Image, tag.clone()));
     Ok(tag)
 }
 
 fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> ServiceSpec {
-    let secret = secret_of(service).map(|name| SecretReference {
+    let secret = secret_name(service).map(|name| SecretReference {
         name,
         ..SecretReference::default()
     });
@@ -102,10 +106,10 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
         target: service.port.0.into(),
         ..PublishedPort::default()
     });
-    // On any of its ports.
-    let calls = service.calls.iter().map(|called| Call {
+    // Allow all ports of each upstream.
+    let calls = service.calls.iter().map(|called| Upstream {
         service: called.clone(),
-        ..Call::default()
+        ..Upstream::default()
     });
     ServiceSpec {
         name: service.name.clone(),
@@ -116,8 +120,8 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
         secrets: secret.into_iter().collect(),
         constraints: constraint.into_iter().collect(),
         ports: port.into_iter().collect(),
-        calls: calls.collect(),
-        callers: service.allow_from.clone(),
+        upstreams: calls.collect(),
+        allow_from: service.allow_from.clone(),
         limit: Some(Resources {
             memory_bytes: 64 << 20,
             ..Resources::default()
@@ -127,37 +131,41 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
 }
 
 /// Waits until all tasks of the scenario run.
-pub(super) async fn until_running(cluster: &Cluster, scenario: &Scenario, stop: &Stop) -> anyhow::Result<()> {
+pub(super) async fn until_running(
+    cluster: &Cluster,
+    scenario: &Scenario,
+    stop: &StopFlag,
+) -> anyhow::Result<()> {
     let names = scenario.service_names();
     let wanted = scenario.replicas();
     let mut control = cluster.control()?;
-    let end = Instant::now() + PREPARES;
+    let end = Instant::now() + SETUP_TIMEOUT;
     loop {
         let tasks = tasks_of(&mut control, &names).await.unwrap_or_default();
-        let running = tasks.iter().filter(|it| runs(it)).count();
+        let running = tasks.iter().filter(|task| is_running(task)).count();
         if running >= wanted {
             return Ok(());
         }
         stop.check()?;
         if Instant::now() > end {
-            let message = |it: &Listed| Some(it.of::<Task>()?.status.as_ref()?.message.clone());
+            let message = |task: &ListItem| Some(task.of::<Task>()?.status.as_ref()?.message.clone());
             let why: BTreeSet<String> = tasks
                 .iter()
                 .filter_map(message)
-                .filter(|it| !it.is_empty())
+                .filter(|message| !message.is_empty())
                 .collect();
             let why = match why.is_empty() {
-                true => "the cluster does not say why".to_owned(),
+                true => "the cluster reports no reason".to_owned(),
                 false => Vec::from_iter(why).join("; "),
             };
-            let seconds = PREPARES.as_secs();
-            anyhow::bail!("{running} of {wanted} tasks run after {seconds} s: {why}");
+            let seconds = SETUP_TIMEOUT.as_secs();
+            anyhow::bail!("{running} of {wanted} tasks are running after {seconds} s: {why}");
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Starts the clients of the cluster and of its services, and those that watch it. They run until the set is dropped.
+/// Starts the API clients, the service clients and the watchers. They run until the set is dropped.
 pub(super) fn clients(
     cluster: &Cluster,
     scenario: &Scenario,
@@ -172,7 +180,7 @@ pub(super) fn clients(
                     0 => drop(client.write().await),
                     _ => Box::pin(client.contend()).await,
                 }
-                sleep(BETWEEN).await;
+                sleep(OPERATION_INTERVAL).await;
             }
         });
     }
@@ -181,25 +189,29 @@ pub(super) fn clients(
     }
     let names = scenario.service_names();
     clients.spawn(watch::tasks(cluster.client()?, names, record.clone()));
-    for (service, port) in scenario.services.iter().filter_map(|it| Some((it, it.publish?))) {
-        for _ in 0..ASKERS {
-            clients.spawn(load::ask(service.clone(), port.0, record.clone()));
+    for (service, port) in scenario
+        .services
+        .iter()
+        .filter_map(|service| Some((service, service.publish?)))
+    {
+        for _ in 0..CLIENTS_PER_SERVICE {
+            clients.spawn(load::send_requests(service.clone(), port.0, record.clone()));
         }
     }
     Ok(clients)
 }
 
-/// The names of all secrets in the cluster.
+/// Returns the names of all secrets in the cluster.
 pub(super) async fn secrets(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
     let mut control = cluster.control()?;
     let mut request = ListRequest::of(Kind::Secret);
     let mut secrets = BTreeSet::new();
     loop {
-        let page = timeout(LISTS, control.list_objects(request.clone()))
+        let page = timeout(LIST_TIMEOUT, control.list_objects(request.clone()))
             .await??
             .into_inner();
-        let found = page.objects.iter().filter_map(Listed::of::<Secret>);
-        secrets.extend(found.map(|it| it.name.clone()));
+        let found = page.objects.iter().filter_map(ListItem::of::<Secret>);
+        secrets.extend(found.map(|secret| secret.name.clone()));
         if page.next.is_empty() {
             return Ok(secrets);
         }
@@ -207,20 +219,21 @@ pub(super) async fn secrets(cluster: &Cluster) -> anyhow::Result<BTreeSet<String
     }
 }
 
-/// Takes what this run made out of a cluster that stays: services first, whose tasks use the rest until they ended.
-pub(super) async fn tidy(cluster: &Cluster, mut made: Made) -> anyhow::Result<()> {
+/// Removes the run's objects from an existing cluster. Services go first, because their tasks use the other
+/// objects until they stop.
+pub(super) async fn remove_created(cluster: &Cluster, mut created: CreatedObjects) -> anyhow::Result<()> {
     let mut control = cluster.control()?;
-    made.sort_by_key(|(kind, _)| *kind != Kind::Service);
-    for (kind, name) in made {
-        let request = removal(kind, &name)?;
-        let end = Instant::now() + PREPARES;
+    created.sort_by_key(|(kind, _)| *kind != Kind::Service);
+    for (kind, name) in created {
+        let request = remove_request(kind, &name)?;
+        let end = Instant::now() + SETUP_TIMEOUT;
         while let Err(error) = control.remove_object(request.clone()).await
             && error.code() != tonic::Code::NotFound
         {
             if Instant::now() > end {
-                return Err(error).with_context(|| format!("{name} is left in the cluster"));
+                return Err(error).with_context(|| format!("could not remove {name} from the cluster"));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())

@@ -1,12 +1,12 @@
-//! The report as a page of Markdown: the tables that all reports have, and the page of a simulation.
+//! The Markdown report: the tables common to all reports, and the page of a simulation.
 
-use super::{Covered, Document, Held, Judged};
-use crate::counts::Tried;
+use super::{CoverageItem, Document, RuleResult, RuleStatus};
+use crate::counts::Counter;
 
-/// So many pieces of evidence of a rule are on the page; the JSON has all.
-const EVIDENCE: usize = 20;
+/// The number of violations listed per invariant. The JSON report has all of them.
+const MAX_EVIDENCE_LINES: usize = 20;
 
-/// The paragraphs of a simulation's page.
+/// Returns the paragraphs of a simulation's report.
 pub(super) fn page(document: &Document) -> Vec<String> {
     let head = &document.head;
     let seeds = &document.seeds;
@@ -23,7 +23,7 @@ pub(super) fn page(document: &Document) -> Vec<String> {
         )
     });
     let mut page = vec![
-        format!("# {}: {}", head.level, head.verdict.says()),
+        format!("# {}: {}", head.level, head.verdict.description()),
         format!(
             "Seeds {} to {}, {} of them failed. {:.0} s of simulated time in {:.1} s ({:.0} times as fast as real time).",
             seeds.from,
@@ -33,69 +33,70 @@ pub(super) fn page(document: &Document) -> Vec<String> {
             seeds.took_s,
             seeds.simulated_s / seeds.took_s.max(0.001)
         ),
-        head.program.says(),
+        head.program.description(),
         rules(&document.rules),
         format!(
-            "Operations: {} writes acknowledged, {} refused, {} of unknown outcome; {} conditional writes won; {} reads.",
-            counts[Tried::Accepted],
-            counts[Tried::Refused],
-            counts[Tried::Unknown],
-            counts[Tried::Swaps],
-            counts[Tried::Reads]
+            "Operations: {} writes acknowledged, {} rejected, {} of unknown outcome; {} successful \
+             conditional writes; {} reads.",
+            counts[Counter::Accepted],
+            counts[Counter::Refused],
+            counts[Counter::Unknown],
+            counts[Counter::Swaps],
+            counts[Counter::Reads]
         ),
     ];
     page.extend((!document.coverage.is_empty()).then(|| covered(&document.coverage)));
     page.extend([
         format!("## Seed {}", shown.plan.seed),
-        format!("Trace digest {}. To run it again:", shown.digest),
+        format!("Trace digest {}. To reproduce:", shown.digest),
         quoted([&shown.replay]),
         "![a lane for each member, with its faults](timeline.svg)".to_owned(),
-        table("strike | fault | at | from | to | ended by", faults),
+        table("# | fault | member | from | to | ended by", faults),
     ]);
     if !shown.violations.is_empty() {
-        page.extend(["What broke:".to_owned(), quoted(&shown.violations)]);
+        page.extend(["Violations:".to_owned(), quoted(&shown.violations)]);
         page.extend(["The last lines:".to_owned(), quoted(&shown.last_lines)]);
     }
     page
 }
 
-/// The table of rules.
-pub(crate) fn rules(rules: &[Judged]) -> String {
-    let row = |rule: &Judged| {
+/// Formats the table of invariants.
+pub(crate) fn rules(rules: &[RuleResult]) -> String {
+    let row = |rule: &RuleResult| {
         let held = match rule.held {
-            Held::Pass => "yes",
-            Held::Fail => "**no**",
-            Held::Unknown => "not put to the test",
+            RuleStatus::Pass => "yes",
+            RuleStatus::Fail => "**no**",
+            RuleStatus::Unknown => "not exercised",
         };
-        let mut said = rule.evidence[..rule.evidence.len().min(EVIDENCE)].join("<br>");
-        if rule.evidence.len() > EVIDENCE {
-            said += &format!("<br>and {} more", rule.evidence.len() - EVIDENCE);
+        let mut evidence = rule.evidence[..rule.evidence.len().min(MAX_EVIDENCE_LINES)].join("<br>");
+        if rule.evidence.len() > MAX_EVIDENCE_LINES {
+            evidence += &format!("<br>and {} more", rule.evidence.len() - MAX_EVIDENCE_LINES);
         }
-        format!("{} | {held} | {}", rule.says, said.replace('|', "\\|"))
+        format!("{} | {held} | {}", rule.says, evidence.replace('|', "\\|"))
     };
     table("rule | held | evidence", rules.iter().map(row))
 }
 
-/// The table of what was tried.
-pub(crate) fn covered(coverage: &[Covered]) -> String {
-    let row = |it: &Covered| format!("{} | {} | {}", it.what, it.count, it.least);
-    table("tried | times | at least", coverage.iter().map(row))
+/// Formats the coverage table.
+pub(crate) fn covered(coverage: &[CoverageItem]) -> String {
+    let row = |item: &CoverageItem| format!("{} | {} | {}", item.what, item.count, item.least);
+    table("event | count | minimum", coverage.iter().map(row))
 }
 
-/// A table. In its head and in each row, cells are set apart by ` | `.
+/// Formats a table. Cells in `head` and in each row are separated by ` | `.
 pub(crate) fn table(head: &str, rows: impl Iterator<Item = String>) -> String {
     let ruler = "---|".repeat(head.split('|').count());
     let rows: String = rows.map(|row| format!("\n| {row} |")).collect();
     format!("| {head} |\n|{ruler}{rows}")
 }
 
-/// Lines that are shown as they are.
+/// Formats lines as an indented code block.
 pub(crate) fn quoted(lines: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     let lines: Vec<String> = lines.into_iter().map(|line| format!("    {line}")).collect();
     lines.join("\n")
 }
 
-/// Microseconds as whole milliseconds, with the unit.
+/// Formats microseconds as whole milliseconds, with the unit.
 pub(crate) fn millis(micros: u64) -> String {
     format!("{} ms", micros / 1_000)
 }

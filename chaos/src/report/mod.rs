@@ -1,4 +1,4 @@
-//! The report of a run: a folder with `report.json`, `report.md`, `timeline.svg` and `timeline.png`.
+//! The report of a run: a directory with `report.json`, `report.md`, `timeline.svg` and `timeline.png`.
 
 pub(crate) mod markdown;
 pub(crate) mod picture;
@@ -18,105 +18,106 @@ use sha2::{Digest as _, Sha256};
 use spans::{Span, spans};
 use timeline::Timeline;
 
-use crate::counts::{Counts, Tried};
+use crate::counts::{Counter, Counts};
 use crate::rules::{CORE, Rule, Violation, WIRE};
 use crate::sim::record::{Event, Report};
 use crate::sim::{Level, Plan};
 
-/// The format of `report.json`. It rises when a field changes its meaning or goes; new fields may come without.
+/// The schema version of `report.json`. Increment it when a field is removed or changes its meaning, but not
+/// for new fields.
 const SCHEMA: u32 = 1;
 
-/// How a run ended. The numbers are the program's exit codes.
+/// The result of a run. The discriminants are the exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {
-    /// Every rule held, and enough was tried.
+    /// All invariants held, with sufficient coverage.
     Pass = 0,
-    /// A rule was broken.
+    /// An invariant was violated.
     Violation = 1,
-    /// Every rule held, but too little was tried for that to mean much.
+    /// All invariants held, but coverage was insufficient.
     Coverage = 2,
 }
 
 impl Verdict {
-    /// The program's exit code.
+    /// Returns the process exit code.
     pub(crate) fn exit_code(self) -> u8 {
         self as u8
     }
 
-    /// The verdict in words.
-    pub(crate) fn says(self) -> &'static str {
+    /// Returns a one-line description.
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Pass => "pass: every rule held",
-            Self::Violation => "violation: a rule was broken",
-            Self::Coverage => "coverage not reached: every rule held, but too little was tried",
+            Self::Violation => "violation: a rule was violated",
+            Self::Coverage => {
+                "coverage not reached: every rule held, but too few faults or operations occurred"
+            }
         }
     }
 }
 
-/// Whether a rule held.
+/// The status of an invariant after a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Held {
-    /// It did.
+pub(crate) enum RuleStatus {
     Pass,
-    /// It did not.
     Fail,
-    /// It was not put to the test.
+    /// The run did not exercise the invariant.
     Unknown,
 }
 
-/// A rule, whether it held, and what shows it.
+/// An invariant with its status and the evidence of any violations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Judged {
+pub(crate) struct RuleResult {
     pub(crate) rule: Rule,
     pub(crate) says: &'static str,
-    pub(crate) held: Held,
+    pub(crate) held: RuleStatus,
     pub(crate) evidence: Vec<String>,
 }
 
-impl Judged {
-    /// A rule with what broke it; whether it was put to the test is of weight only where nothing did.
+impl RuleResult {
+    /// Derives the status from the evidence. `tried` matters only if there is no evidence of a violation.
     pub(crate) fn new(rule: Rule, tried: bool, evidence: Vec<String>) -> Self {
         Self {
             rule,
-            says: rule.says(),
+            says: rule.description(),
             held: match (evidence.is_empty(), tried) {
-                (false, _) => Held::Fail,
-                (true, true) => Held::Pass,
-                (true, false) => Held::Unknown,
+                (false, _) => RuleStatus::Fail,
+                (true, true) => RuleStatus::Pass,
+                (true, false) => RuleStatus::Unknown,
             },
             evidence,
         }
     }
 }
 
-/// What every report begins with.
+/// The header common to all reports.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Head {
+pub(crate) struct ReportHeader {
     schema: u32,
     pub(crate) level: &'static str,
-    pub(crate) program: Program,
+    pub(crate) program: BuildInfo,
     pub(crate) verdict: Verdict,
 }
 
-impl Head {
-    /// The verdict follows from whether a rule was broken, and from what was tried.
+impl ReportHeader {
+    /// Derives the verdict from the violations and the coverage.
     ///
     /// # Errors
-    /// Where this program's own file cannot be read.
-    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[Covered]) -> io::Result<Self> {
+    /// Fails if the running executable cannot be read.
+    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[CoverageItem]) -> io::Result<Self> {
         let mut hash = Sha256::new();
         io::copy(&mut fs::File::open("/proc/self/exe")?, &mut hash)?;
         Ok(Self {
             schema: SCHEMA,
             level,
-            program: Program {
+            program: BuildInfo {
                 version: env!("CARGO_PKG_VERSION"),
                 commit: env!("BULKHEAD_COMMIT"),
                 sha256: HEXLOWER.encode(&hash.finalize()),
             },
-            verdict: match (broken, coverage.iter().any(|it| it.count < it.least)) {
+            verdict: match (broken, coverage.iter().any(|item| item.count < item.least)) {
                 (true, _) => Verdict::Violation,
                 (false, true) => Verdict::Coverage,
                 (false, false) => Verdict::Pass,
@@ -125,67 +126,67 @@ impl Head {
     }
 }
 
-/// Writes the files of a report, whose page has these paragraphs; those of one before are replaced.
+/// Writes the report files, replacing any previous ones. `page` holds the Markdown paragraphs.
 pub(crate) fn write(
-    folder: &Path,
+    directory: &Path,
     json: &impl Serialize,
     page: &[String],
     timeline: &Timeline,
 ) -> io::Result<()> {
     let picture = timeline.draw();
-    fs::create_dir_all(folder)?;
-    fs::write(folder.join("report.json"), serde_json::to_vec_pretty(json)?)?;
-    fs::write(folder.join("report.md"), page.join("\n\n") + "\n")?;
-    fs::write(folder.join("timeline.svg"), picture.svg())?;
-    fs::write(folder.join("timeline.png"), picture.png()?)
+    fs::create_dir_all(directory)?;
+    fs::write(directory.join("report.json"), serde_json::to_vec_pretty(json)?)?;
+    fs::write(directory.join("report.md"), page.join("\n\n") + "\n")?;
+    fs::write(directory.join("timeline.svg"), picture.svg())?;
+    fs::write(directory.join("timeline.png"), picture.png()?)
 }
 
-/// How often something was tried, and how often it had to be.
+/// The actual and the required count of one kind of event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Covered {
-    /// What.
+pub(crate) struct CoverageItem {
+    /// The label of the event.
     pub(crate) what: &'static str,
-    /// How often it was.
+    /// The actual count.
     pub(crate) count: u64,
-    /// How often it must be.
+    /// The required count.
     pub(crate) least: u64,
 }
 
-/// Which program ran.
+/// Identifies the binary that produced a report.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Program {
+pub(crate) struct BuildInfo {
     version: &'static str,
     commit: &'static str,
     sha256: String,
 }
 
-impl Program {
-    /// The program in a sentence.
-    pub(crate) fn says(&self) -> String {
+impl BuildInfo {
+    /// Returns a one-line description.
+    pub(crate) fn description(&self) -> String {
         let version = self.version;
         let commit = self.commit;
         let sha256 = &self.sha256;
-        format!("Program: version {version}, commit {commit}, SHA-256 {sha256}.")
+        format!("Binary: version {version}, commit {commit}, SHA-256 {sha256}.")
     }
 }
 
-/// The seeds of a set of runs, and what came of them.
+/// A range of seeds and a summary of their runs.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Seeds {
-    /// The first.
+    /// The first seed.
     pub(crate) from: u64,
-    /// How many.
+    /// The number of seeds.
     pub(crate) count: u64,
-    /// Those that broke a rule.
+    /// The seeds that violated an invariant.
     pub(crate) failed: Vec<u64>,
-    /// Simulated time of all, in seconds.
+    /// Total simulated time, in seconds.
     pub(crate) simulated_s: f64,
-    /// What it took, in seconds.
+    /// Wall-clock time, in seconds.
     pub(crate) took_s: f64,
 }
 
 impl Seeds {
-    /// So many from the first one on, which broke this, and took so long.
+    /// Summarizes `count` runs, starting at seed `from`.
     pub(crate) fn new(
         (from, count): (u64, u64),
         broken: &[(u64, Violation)],
@@ -203,9 +204,9 @@ impl Seeds {
     }
 }
 
-/// One run in full: the shrunk one that fails, or the last.
+/// The details of one run: the shrunk failing run, or else the last one.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Shown {
+pub(crate) struct RunDetails {
     plan: Plan,
     digest: String,
     elapsed_us: u64,
@@ -217,13 +218,13 @@ pub(crate) struct Shown {
     replay: String,
 }
 
-/// Lines of a run that a report quotes.
-const LINES: usize = 60;
+/// The number of trailing trace lines that a report quotes.
+const QUOTED_LINES: usize = 60;
 
-impl Shown {
-    /// A run of a plan. `replay` is the command that runs it again.
+impl RunDetails {
+    /// Collects the details of a run. `replay` is the command that reproduces it.
     pub(crate) fn new(plan: Plan, report: Report, replay: String) -> Self {
-        let from = report.lines.len().saturating_sub(LINES);
+        let from = report.lines.len().saturating_sub(QUOTED_LINES);
         Self {
             faults: spans(&report.events, report.elapsed_us),
             digest: report.digest,
@@ -238,34 +239,36 @@ impl Shown {
     }
 }
 
-/// A report.
+/// The report of a simulation.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Document {
     #[serde(flatten)]
-    head: Head,
+    head: ReportHeader,
     seeds: Seeds,
-    rules: Vec<Judged>,
+    rules: Vec<RuleResult>,
     counts: Counts,
-    coverage: Vec<Covered>,
-    shown: Shown,
+    coverage: Vec<CoverageItem>,
+    shown: RunDetails,
 }
 
 impl Document {
-    /// What came of these seeds.
+    /// Builds the report for a range of seeds.
     pub(crate) fn new(
         seeds: Seeds,
         counts: Counts,
-        coverage: Vec<Covered>,
+        coverage: Vec<CoverageItem>,
         broken: &[(u64, Violation)],
-        shown: Shown,
+        shown: RunDetails,
     ) -> io::Result<Self> {
-        let (level, place) = match shown.plan.level {
+        let (level, levels) = match shown.plan.level {
             Level::Core => ("core simulation", CORE),
-            Level::Wire => ("whole programs in simulation", WIRE),
+            Level::Wire => ("simulation of complete daemons", WIRE),
         };
         Ok(Self {
-            head: Head::new(level, !seeds.failed.is_empty(), &coverage)?,
-            rules: Rule::of(place).map(|rule| judge(rule, &counts, broken)).collect(),
+            head: ReportHeader::new(level, !seeds.failed.is_empty(), &coverage)?,
+            rules: Rule::for_levels(levels)
+                .map(|rule| evaluate_rule(rule, &counts, broken))
+                .collect(),
             seeds,
             counts,
             coverage,
@@ -273,43 +276,46 @@ impl Document {
         })
     }
 
-    /// How the runs ended.
+    /// Returns the overall verdict.
     pub(crate) fn verdict(&self) -> Verdict {
         self.head.verdict
     }
 
-    /// Writes the folder; files of a report before are replaced.
+    /// Writes the report to `directory`, replacing any previous one.
     ///
     /// # Errors
-    /// Where the folder or a file cannot be written.
-    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
+    /// Fails if the directory or a file cannot be written.
+    pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
         let timeline = timeline::of_simulation(&self.shown);
-        write(folder, self, &markdown::page(self), &timeline)
+        write(directory, self, &markdown::page(self), &timeline)
     }
 }
 
-/// A rule that nothing in the runs could have broken was not put to the test.
-fn judge(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> Judged {
-    let ended = counts[Tried::Kills] + counts[Tried::PowerLosses] > 0;
+/// Evaluates an invariant. It counts as not exercised if nothing in the runs could have violated it.
+fn evaluate_rule(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> RuleResult {
+    let ended = counts[Counter::Kills] + counts[Counter::PowerLosses] > 0;
     let tried = match rule {
-        Rule::AcknowledgedIsKept => counts[Tried::Accepted] > 0 && ended,
-        Rule::RefusedNeverAppears => counts[Tried::Refused] > 0,
-        Rule::OneSuccessor => counts[Tried::Swaps] > 0,
-        Rule::FreshReads => counts[Tried::Reads] > 0,
-        Rule::Linearizable => counts[Tried::Checked] > 0 && counts[Tried::Unclear] == 0,
+        Rule::AcknowledgedIsKept => counts[Counter::Accepted] > 0 && ended,
+        Rule::RefusedNeverAppears => counts[Counter::Refused] > 0,
+        Rule::OneSuccessor => counts[Counter::Swaps] > 0,
+        Rule::FreshReads => counts[Counter::Reads] > 0,
+        Rule::Linearizable => counts[Counter::Checked] > 0 && counts[Counter::Unclear] == 0,
         Rule::StartsAgain => ended,
-        Rule::OneLeaderPerTerm => counts[Tried::Terms] > 0,
-        Rule::RootKeyOpens | Rule::NothingOfADroppedRoot | Rule::RotationEnds => counts[Tried::Rotations] > 0,
-        Rule::EveryoneComesBack | Rule::WhatIsAskedForRuns => counts[Tried::Settled] > 0,
-        Rule::PlacedWhereItMay => counts[Tried::Placed] > 0,
+        Rule::OneLeaderPerTerm => counts[Counter::Terms] > 0,
+        Rule::RootKeyOpens | Rule::NothingOfADroppedRoot | Rule::RotationEnds => {
+            counts[Counter::Rotations] > 0
+        }
+        Rule::EveryoneComesBack | Rule::WhatIsAskedForRuns => counts[Counter::Settled] > 0,
+        Rule::PlacedWhereItMay => counts[Counter::Placed] > 0,
         _ => true,
     };
-    let of_it = broken.iter().filter(|(_, it)| it.rule == rule);
-    let evidence = of_it.map(|(seed, it)| format!("seed {seed}, {} us: {}", it.at_us, it.evidence));
-    Judged::new(rule, tried, evidence.collect())
+    let violations = broken.iter().filter(|(_, violation)| violation.rule == rule);
+    let evidence = violations
+        .map(|(seed, violation)| format!("seed {seed}, {} us: {}", violation.at_us, violation.evidence));
+    RuleResult::new(rule, tried, evidence.collect())
 }
 
-/// Where in sorted figures the smallest one is that so many in a hundred do not exceed.
+/// Returns the index of the nearest-rank percentile in a sorted list of `count` values.
 pub(crate) fn rank(count: usize, percent: usize) -> usize {
     (count * percent).div_ceil(100).max(1) - 1
 }
@@ -318,18 +324,18 @@ pub(crate) fn rank(count: usize, percent: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn document(coverage: Vec<Covered>, broken: &[(u64, Violation)]) -> Document {
-        let plan = Plan::of_replicas(3);
+    fn document(coverage: Vec<CoverageItem>, broken: &[(u64, Violation)]) -> Document {
+        let plan = Plan::for_core(3);
         let report = plan.clone().run();
         let seeds = Seeds::new((3, 1), broken, report.elapsed_us, Duration::from_millis(100));
         let counts = report.counts.clone();
-        let shown = Shown::new(plan, report, "bulkhead-chaos sim --replay 3".into());
-        Document::new(seeds, counts, coverage, broken, shown).expect("this program")
+        let shown = RunDetails::new(plan, report, "bulkhead-chaos sim --replay 3".into());
+        Document::new(seeds, counts, coverage, broken, shown).expect("read the test executable")
     }
 
     #[test]
-    fn a_report_says_what_was_run_and_how_it_ended_in_each_of_its_forms() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn every_report_format_has_the_run_and_its_verdict() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let broken = Violation {
             rule: Rule::FreshReads,
             at_us: 7,
@@ -337,18 +343,23 @@ mod tests {
         };
         let document = document(Vec::new(), &[(3, broken)]);
         assert_eq!(document.verdict(), Verdict::Violation);
-        document.write(folder.path()).expect("written");
-        let text = fs::read_to_string(folder.path().join("report.json")).expect("there");
+        document.write(directory.path()).expect("written");
+        let text = fs::read_to_string(directory.path().join("report.json")).expect("there");
         let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(json["schema"], SCHEMA);
         assert_eq!(json["program"]["sha256"].as_str().expect("text").len(), 64);
         assert_eq!(json["shown"]["replay"], "bulkhead-chaos sim --replay 3");
         let rules = json["rules"].as_array().expect("a list");
-        let held =
-            |rule: &str| rules.iter().find(|it| it["rule"] == rule).expect("each rule")["held"].clone();
+        let held = |rule: &str| {
+            rules
+                .iter()
+                .find(|entry| entry["rule"] == rule)
+                .expect("each rule")["held"]
+                .clone()
+        };
         assert_eq!(held("fresh-reads"), "fail");
         assert_eq!(held("one-leader-per-term"), "pass");
-        let page = fs::read_to_string(folder.path().join("report.md")).expect("there");
+        let page = fs::read_to_string(directory.path().join("report.md")).expect("there");
         for part in [
             "violation",
             "missed the write at 3",
@@ -357,19 +368,19 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part} is not in {page}");
         }
-        let svg = fs::read_to_string(folder.path().join("timeline.svg")).expect("there");
+        let svg = fs::read_to_string(directory.path().join("timeline.svg")).expect("there");
         assert!(svg.contains(">m3</text>"), "a lane for each member");
         assert!(
-            fs::read(folder.path().join("timeline.png"))
+            fs::read(directory.path().join("timeline.png"))
                 .expect("there")
                 .starts_with(b"\x89PNG")
         );
     }
 
     #[test]
-    fn too_little_that_was_tried_is_no_pass() {
+    fn insufficient_coverage_does_not_pass() {
         let covered = |least| {
-            vec![Covered {
+            vec![CoverageItem {
                 what: "kills",
                 count: 2,
                 least,

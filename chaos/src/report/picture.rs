@@ -13,24 +13,24 @@ use embedded_graphics::prelude::{
 use embedded_graphics::primitives::Rectangle;
 use embedded_graphics::text::{Baseline, Text};
 
-/// Pixels of one letter in both drawings.
-pub(crate) const LETTER: (u32, u32) = (7, 13);
+/// The width and height of a character in pixels, in both formats.
+pub(crate) const GLYPH_SIZE: (u32, u32) = (7, 13);
 
-/// A colour: red, green, blue.
-pub(crate) type Colour = [u8; 3];
+/// An RGB color.
+pub(crate) type Color = [u8; 3];
 
-/// A picture on white. Later shapes cover earlier ones.
+/// An image with a white background. Later shapes cover earlier ones.
 #[derive(Debug)]
 pub(crate) struct Picture {
     size: Size,
-    /// The elements of the SVG, one a line.
+    /// The SVG elements, one per line.
     elements: String,
-    /// The colours of the PNG, row by row.
-    pixels: Vec<Colour>,
+    /// The PNG pixels, row by row.
+    pixels: Vec<Color>,
 }
 
 impl Picture {
-    /// Nothing drawn yet.
+    /// Creates a blank image.
     pub(crate) fn new(width: u32, height: u32) -> Self {
         Self {
             size: Size::new(width, height),
@@ -39,8 +39,8 @@ impl Picture {
         }
     }
 
-    /// A filled box; one without width is drawn one pixel wide.
-    pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), colour: Colour) {
+    /// Draws a filled rectangle that is at least one pixel wide and high.
+    pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), colour: Color) {
         let width = width.max(1);
         let height = height.max(1);
         let hex = HEXLOWER.encode(&colour);
@@ -50,21 +50,21 @@ impl Picture {
         let Ok(()) = self.fill_solid(&area, rgb(colour));
     }
 
-    /// Words from their upper left corner; what is no ASCII is a question mark.
-    pub(crate) fn words(&mut self, (x, y): (u32, u32), words: &str, colour: Colour) {
+    /// Draws text with its upper left corner at `(x, y)`. Non-ASCII characters become question marks.
+    pub(crate) fn text(&mut self, (x, y): (u32, u32), words: &str, colour: Color) {
         let words = words.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
         let escaped = words
             .replace('&', "&amp;")
             .replace('<', "&lt;")
             .replace('>', "&gt;");
-        let baseline = y + LETTER.1 - 3;
+        let baseline = y + GLYPH_SIZE.1 - 3;
         let hex = HEXLOWER.encode(&colour);
         self.elements += &format!("<text x=\"{x}\" y=\"{baseline}\" fill=\"#{hex}\">{escaped}</text>\n");
         let style = MonoTextStyle::new(&FONT_7X13, rgb(colour));
         let Ok(_) = Text::with_baseline(&words, point(x, y), style, Baseline::Top).draw(self);
     }
 
-    /// The picture as SVG 1.1.
+    /// Renders the image as SVG 1.1.
     pub(crate) fn svg(&self) -> String {
         let (Size { width, height }, elements) = (self.size, &self.elements);
         format!(
@@ -73,10 +73,10 @@ impl Picture {
         )
     }
 
-    /// The picture as PNG.
+    /// Renders the image as PNG.
     ///
     /// # Errors
-    /// Where it is too large to encode.
+    /// Fails if the image is too large to encode.
     pub(crate) fn png(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let mut encoder = png::Encoder::new(&mut bytes, self.size.width, self.size.height);
@@ -93,7 +93,7 @@ fn point(x: u32, y: u32) -> Point {
     Point::new(x.cast_signed(), y.cast_signed())
 }
 
-fn rgb([red, green, blue]: Colour) -> Rgb888 {
+fn rgb([red, green, blue]: Color) -> Rgb888 {
     Rgb888::new(red, green, blue)
 }
 
@@ -109,7 +109,7 @@ impl DrawTarget for Picture {
 
     fn draw_iter<I: IntoIterator<Item = Pixel<Rgb888>>>(&mut self, pixels: I) -> Result<(), Infallible> {
         let (bounds, width) = (self.bounding_box(), self.size.width as usize);
-        // What is outside of the picture is not drawn.
+        // Clip to the image bounds.
         for Pixel(at, colour) in pixels.into_iter().filter(|pixel| bounds.contains(pixel.0)) {
             let index = at.y.unsigned_abs() as usize * width + at.x.unsigned_abs() as usize;
             self.pixels[index] = [colour.r(), colour.g(), colour.b()];
@@ -126,7 +126,7 @@ mod tests {
         let mut picture = Picture::new(40, 30);
         picture.fill((2, 3), (10, 5), [200, 10, 20]);
         picture.fill((38, 28), (50, 50), [0, 0, 255]);
-        picture.words((0, 12), "a<b & c", [0, 0, 0]);
+        picture.text((0, 12), "a<b & c", [0, 0, 0]);
         picture
     }
 
@@ -148,7 +148,7 @@ mod tests {
             |x: usize, y: usize| <[u8; 3]>::try_from(&pixels[(y * 40 + x) * 3..][..3]).expect("three");
         assert_eq!(pixel(2, 3), [200, 10, 20]);
         assert_eq!(pixel(12, 3), [255; 3]);
-        assert_eq!(pixel(39, 29), [0, 0, 255], "cut at the border");
-        assert!(pixels.chunks(3).any(|it| it == [0; 3]), "words are drawn");
+        assert_eq!(pixel(39, 29), [0, 0, 255], "clipped at the border");
+        assert!(pixels.chunks(3).any(|rgb| rgb == [0; 3]), "text is drawn");
     }
 }

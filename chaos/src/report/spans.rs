@@ -2,31 +2,30 @@
 
 use serde::Serialize;
 
-use crate::sim::fault::{Fault, Lasts};
-use crate::sim::record::{Event, What};
+use crate::sim::fault::{Fault, FaultDuration};
+use crate::sim::record::{Event, EventKind};
 
-/// A fault of a run.
+/// The time span of one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Span {
-    /// The number of its strike.
+    /// The fault's sequence number.
     pub(super) number: u32,
-    /// Which.
     pub(super) fault: Fault,
-    /// Whom it hit; nobody: the network, or all.
+    /// The affected member, or `None` for a network or cluster-wide fault.
     pub(super) member: Option<u64>,
-    /// When it began, in microseconds since the run began.
+    /// The start time, in microseconds since the run began.
     pub(super) start_us: u64,
-    /// When it was over.
+    /// The end time.
     pub(super) end_us: u64,
-    /// What ended it.
+    /// A description of what ended the fault.
     pub(super) undone_by: &'static str,
 }
 
-/// The faults of these events, of a run that took so long.
+/// Returns the span of each fault in a run that lasted `elapsed_us`.
 pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
     let mut spans = Vec::new();
     for (at, event) in events.iter().enumerate() {
-        let What::Strike {
+        let EventKind::Strike {
             number,
             fault,
             member,
@@ -34,15 +33,15 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
         else {
             continue;
         };
-        let lasts = fault.kind().lasts;
-        if lasts == Lasts::NotAtAll {
+        let lasts = fault.kind().duration;
+        if lasts == FaultDuration::Recovery {
             continue;
         }
         let end = events[at + 1..]
             .iter()
             .find_map(|later| Some((later.at_us, ends(lasts, member, &later.what)?)));
         let (end_us, undone_by) = match lasts {
-            Lasts::AMoment => (event.at_us, "itself"),
+            FaultDuration::Instantaneous => (event.at_us, "itself"),
             _ => end.unwrap_or((elapsed_us, "the end of the run")),
         };
         spans.push(Span {
@@ -57,19 +56,21 @@ pub(super) fn spans(events: &[Event], elapsed_us: u64) -> Vec<Span> {
     spans
 }
 
-/// Whether, and as what, an event ends a fault.
-fn ends(lasts: Lasts, member: Option<u64>, event: &What) -> Option<&'static str> {
-    let of_program = lasts == Lasts::UntilItRuns;
+/// Returns a description of `event` if it ends the fault.
+fn ends(lasts: FaultDuration, member: Option<u64>, event: &EventKind) -> Option<&'static str> {
+    let of_program = lasts == FaultDuration::UntilRestart;
     match event {
-        What::Runs { member: again } if of_program && Some(*again) == member => Some("a restart"),
-        What::AllIsWell if !of_program => Some("the final heal"),
-        What::Strike {
+        EventKind::Runs { member: again } if of_program && Some(*again) == member => Some("a restart"),
+        EventKind::AllIsWell if !of_program => Some("the final heal"),
+        EventKind::Strike {
             fault: Fault::Heal, ..
         } if !of_program => Some("a heal"),
-        What::Strike { fault: next, .. } if lasts == Lasts::UntilTheNextCut && next.kind().lasts == lasts => {
+        EventKind::Strike { fault: next, .. }
+            if lasts == FaultDuration::UntilNextPartition && next.kind().duration == lasts =>
+        {
             Some("the next partition")
         }
-        What::Ends { member: ended } if lasts == Lasts::UntilItEnds && Some(*ended) == member => {
+        EventKind::Ends { member: ended } if lasts == FaultDuration::UntilExit && Some(*ended) == member => {
             Some("its end")
         }
         _ => None,
@@ -81,10 +82,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_lasts_until_what_ends_its_kind() {
+    fn each_kind_of_fault_ends_at_the_right_event() {
         let strike = |at_us, number, fault, member| Event {
             at_us,
-            what: What::Strike {
+            what: EventKind::Strike {
                 number,
                 fault,
                 member,
@@ -97,19 +98,19 @@ mod tests {
             strike(4, 4, Fault::OneWay, Some(1)),
             Event {
                 at_us: 5,
-                what: What::Runs { member: 2 },
+                what: EventKind::Runs { member: 2 },
             },
             strike(6, 5, Fault::Heal, None),
             Event {
                 at_us: 7,
-                what: What::Runs { member: 3 },
+                what: EventKind::Runs { member: 3 },
             },
             strike(8, 6, Fault::KillLeader, Some(1)),
             strike(9, 7, Fault::HandOver, Some(2)),
         ];
         let found: Vec<_> = spans(&events, 10)
             .into_iter()
-            .map(|it| (it.number, it.start_us, it.end_us, it.undone_by))
+            .map(|span| (span.number, span.start_us, span.end_us, span.undone_by))
             .collect();
         assert_eq!(
             found,

@@ -1,58 +1,58 @@
-//! One picture of a run: a lane for each node with its program and its leadership, faults behind them, broken rules on
-//! top.
+//! The timeline of a run: one lane per node that shows uptime and leadership, with faults in the background
+//! and violations on top.
 
-use super::Shown;
-use super::picture::{Colour, LETTER, Picture};
+use super::RunDetails;
+use super::picture::{Color, GLYPH_SIZE, Picture};
 use super::spans::Span;
-use crate::sim::record::What;
+use crate::sim::record::EventKind;
 
 const WIDTH: u32 = 1_200;
 const RIGHT: u32 = 10;
 const TOP: u32 = 24;
 const LANE: u32 = 30;
 const BAR: u32 = 14;
-/// Below the main bar of a lane.
+/// The height of the thin bar below a lane's main bar.
 const THIN: u32 = 4;
 const LEGEND_ROW: u32 = 18;
-/// Numbers of strikes that would cover each other stand below each other.
+/// Fault numbers are staggered over this many rows, so that they do not overlap.
 const ROWS: u32 = 3;
-/// More lanes are not to be told apart.
-const LANES: usize = 64;
-/// The end of a bar that still lasts; it is drawn to the end of the run.
+/// More lanes would be unreadable.
+const MAX_LANES: usize = 64;
+/// The end time of an open bar, which is drawn to the end of the run.
 const OPEN: u64 = u64::MAX;
 
-const INK: Colour = [40, 40, 40];
-pub(crate) const RUNS: Colour = [150, 180, 205];
-pub(crate) const LEADS: Colour = [25, 90, 160];
-pub(crate) const FAULT: Colour = [253, 235, 208];
-pub(crate) const FAULT_EDGE: Colour = [220, 130, 30];
-pub(crate) const WELL: Colour = [60, 150, 80];
-pub(crate) const BROKEN: Colour = [200, 20, 40];
-const GRID: Colour = [225, 225, 225];
+const INK: Color = [40, 40, 40];
+pub(crate) const RUNS: Color = [150, 180, 205];
+pub(crate) const LEADS: Color = [25, 90, 160];
+pub(crate) const FAULT: Color = [253, 235, 208];
+pub(crate) const FAULT_EDGE: Color = [220, 130, 30];
+pub(crate) const HEALED: Color = [60, 150, 80];
+pub(crate) const BROKEN: Color = [200, 20, 40];
+const GRID: Color = [225, 225, 225];
 
-/// A bar of a lane, from when to when.
+/// A colored time interval in a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bar {
     pub(crate) from_us: u64,
     pub(crate) to_us: u64,
-    pub(crate) colour: Colour,
+    pub(crate) colour: Color,
 }
 
-/// What one node, or something else of the run, did.
+/// One row of the timeline, usually a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lane {
     pub(crate) name: String,
     pub(crate) bars: Vec<Bar>,
-    /// Thin ones, below.
+    /// Thin bars below the main bars.
     pub(crate) thin: Vec<Bar>,
-    /// Moments.
-    pub(crate) marks: Vec<(u64, Colour)>,
-    /// Words, each from its moment on.
-    pub(crate) words: Vec<(u64, String)>,
+    /// Markers for point events.
+    pub(crate) marks: Vec<(u64, Color)>,
+    /// Text labels, each starting at its time.
+    pub(crate) labels: Vec<(u64, String)>,
 }
 
 impl Lane {
-    /// A lane in which nothing has happened yet.
+    /// Creates an empty lane.
     pub(crate) fn named(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -61,7 +61,7 @@ impl Lane {
     }
 
     /// Begins a bar, which lasts until the next one or [`Lane::end`].
-    pub(crate) fn begin(&mut self, from_us: u64, colour: Colour) {
+    pub(crate) fn begin(&mut self, from_us: u64, colour: Color) {
         self.end(from_us);
         self.bars.push(Bar {
             from_us,
@@ -70,22 +70,23 @@ impl Lane {
         });
     }
 
-    /// Ends the bar that lasts, if there is one.
+    /// Ends the open bar, if any.
     pub(crate) fn end(&mut self, at_us: u64) {
         if let Some(bar) = self.bars.last_mut() {
             bar.to_us = bar.to_us.min(at_us);
         }
     }
 
-    /// Goes on in another colour, if a bar lasts: a program that has ended does not run again by leading no more.
-    pub(crate) fn recolour(&mut self, at_us: u64, colour: Colour) {
+    /// Continues the open bar in another color. Does nothing without one, so that a dead process that loses
+    /// leadership is not shown as running.
+    pub(crate) fn recolor(&mut self, at_us: u64, colour: Color) {
         if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
             self.begin(at_us, colour);
         }
     }
 }
 
-/// A fault: in these lanes, or in all.
+/// The background shading for a fault. An empty `lanes` means all lanes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shade {
     pub(crate) number: u32,
@@ -94,22 +95,22 @@ pub(crate) struct Shade {
     pub(crate) to_us: u64,
 }
 
-/// All that a picture shows.
+/// The contents of a timeline image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Timeline {
     pub(crate) length_us: u64,
     pub(crate) lanes: Vec<Lane>,
     pub(crate) shades: Vec<Shade>,
-    /// Lines through all lanes.
-    pub(crate) lines: Vec<(u64, Colour)>,
-    /// What each colour means.
-    pub(crate) legend: Vec<(Colour, &'static str)>,
+    /// Vertical lines across all lanes.
+    pub(crate) lines: Vec<(u64, Color)>,
+    /// The meaning of each color.
+    pub(crate) legend: Vec<(Color, &'static str)>,
 }
 
 impl Timeline {
-    /// The picture.
+    /// Draws the timeline.
     pub(crate) fn draw(&self) -> Picture {
-        let lanes = &self.lanes[..self.lanes.len().min(LANES)];
+        let lanes = &self.lanes[..self.lanes.len().min(MAX_LANES)];
         let left = 16
             + lanes
                 .iter()
@@ -126,8 +127,8 @@ impl Timeline {
             left + u32::try_from(along).unwrap_or(0)
         };
         let y = |lane: usize| TOP + u32::try_from(lane).unwrap_or(0) * LANE;
-        // Words begin right of their moment, as far as the picture has room.
-        let beside = |at_us: u64, words: &str| (x(at_us) + 2).min(WIDTH.saturating_sub(width(words)));
+        // A label starts to the right of its time, unless it would leave the image.
+        let label_x = |at_us: u64, words: &str| (x(at_us) + 2).min(WIDTH.saturating_sub(width(words)));
         for shade in &self.shades {
             let (from, to) = (x(shade.from_us), x(shade.to_us));
             if shade.lanes.is_empty() {
@@ -142,25 +143,25 @@ impl Timeline {
             let at_us = second * 1_000_000;
             let label = format!("{second} s");
             picture.fill((x(at_us), TOP), (1, count * LANE), GRID);
-            picture.words((beside(at_us, &label), TOP - LETTER.1 - 2), &label, INK);
+            picture.text((label_x(at_us, &label), TOP - GLYPH_SIZE.1 - 2), &label, INK);
         }
         for shade in &self.shades {
             let from = x(shade.from_us);
             picture.fill((from, TOP), (1, count * LANE + 4), FAULT_EDGE);
             let row = shade.number % ROWS;
-            picture.words((from, labels + row * 14), &shade.number.to_string(), FAULT_EDGE);
+            picture.text((from, labels + row * 14), &shade.number.to_string(), FAULT_EDGE);
         }
         for (at, lane) in lanes.iter().enumerate() {
             let top = y(at) + (LANE - BAR) / 2 - 2;
-            picture.words((8, top), &lane.name, INK);
+            picture.text((8, top), &lane.name, INK);
             for (bars, top, height) in [(&lane.bars, top, BAR), (&lane.thin, top + BAR + 1, THIN)] {
                 for bar in bars {
                     let (from, to) = (x(bar.from_us), x(bar.to_us));
                     picture.fill((from, top), (to.saturating_sub(from), height), bar.colour);
                 }
             }
-            for (moment, words) in &lane.words {
-                picture.words((beside(*moment, words), top), words, INK);
+            for (moment, words) in &lane.labels {
+                picture.text((label_x(*moment, words), top), words, INK);
             }
             for (moment, colour) in &lane.marks {
                 picture.fill((x(*moment).saturating_sub(1), y(at)), (3, LANE), *colour);
@@ -174,33 +175,33 @@ impl Timeline {
             let (column, row) = (at % 2, at / 2);
             let (x, y) = (left + column * 560, labels + ROWS * 14 + 10 + row * LEGEND_ROW);
             picture.fill((x, y), (14, 12), *colour);
-            picture.words((x + 20, y), words, INK);
+            picture.text((x + 20, y), words, INK);
         }
         picture
     }
 }
 
-/// Pixels that these words take.
+/// Returns the width of the text in pixels.
 fn width(words: &str) -> u32 {
-    u32::try_from(words.len()).unwrap_or(0) * LETTER.0
+    u32::try_from(words.len()).unwrap_or(0) * GLYPH_SIZE.0
 }
 
-/// What a picture of a simulated run of so many members shows.
-pub(super) fn of_simulation(run: &Shown) -> Timeline {
+/// Builds the timeline of a simulated run.
+pub(super) fn of_simulation(run: &RunDetails) -> Timeline {
     let lane = |member| {
         let mut lane = Lane::named(format!("m{member}"));
         for event in &run.events {
             match event.what {
-                What::Runs { member: its } if its == member => lane.begin(event.at_us, RUNS),
-                What::Follows { member: its } if its == member => lane.recolour(event.at_us, RUNS),
-                What::Leads { member: its, .. } if its == member => lane.begin(event.at_us, LEADS),
-                What::Ends { member: its } if its == member => lane.end(event.at_us),
+                EventKind::Runs { member: id } if id == member => lane.begin(event.at_us, RUNS),
+                EventKind::Follows { member: id } if id == member => lane.recolor(event.at_us, RUNS),
+                EventKind::Leads { member: id, .. } if id == member => lane.begin(event.at_us, LEADS),
+                EventKind::Ends { member: id } if id == member => lane.end(event.at_us),
                 _ => {}
             }
         }
         lane
     };
-    // What hits one member is behind its own lane.
+    // A fault on one member shades only that member's lane.
     let of = |member: u64| usize::try_from(member - 1).ok();
     let shade = |span: &Span| Shade {
         number: span.number,
@@ -208,21 +209,24 @@ pub(super) fn of_simulation(run: &Shown) -> Timeline {
         from_us: span.start_us,
         to_us: span.end_us,
     };
-    let well = run.events.iter().filter(|it| it.what == What::AllIsWell);
-    let well = well.map(|event| (event.at_us, WELL));
-    let broken = run.violations.iter().map(|it| (it.at_us, BROKEN));
+    let well = run
+        .events
+        .iter()
+        .filter(|event| event.what == EventKind::AllIsWell);
+    let well = well.map(|event| (event.at_us, HEALED));
+    let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
     Timeline {
         length_us: run.elapsed_us,
         lanes: (1..=run.plan.members).map(lane).collect(),
         shades: run.faults.iter().map(shade).collect(),
         lines: well.chain(broken).collect(),
         legend: vec![
-            (RUNS, "program runs"),
-            (LEADS, "leads"),
-            (FAULT, "a fault lasts: of one member, or of all"),
-            (FAULT_EDGE, "a strike, with its number in the report"),
-            (WELL, "all faults are taken back"),
-            (BROKEN, "a rule was broken"),
+            (RUNS, "process running"),
+            (LEADS, "leader"),
+            (FAULT, "fault in effect, on one member or on all"),
+            (FAULT_EDGE, "fault injected, with its number in the report"),
+            (HEALED, "all faults reverted"),
+            (BROKEN, "invariant violated"),
         ],
     }
 }
@@ -232,17 +236,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_has_a_bar_while_its_program_runs_and_another_while_it_leads() {
+    fn lane_has_separate_bars_for_uptime_and_leadership() {
         let mut lane = Lane::default();
         lane.begin(10, RUNS);
         lane.begin(20, LEADS);
         lane.end(30);
-        lane.recolour(31, RUNS);
+        lane.recolor(31, RUNS);
         lane.begin(50, RUNS);
         let found: Vec<_> = lane
             .bars
             .iter()
-            .map(|it| (it.from_us, it.to_us, it.colour))
+            .map(|bar| (bar.from_us, bar.to_us, bar.colour))
             .collect();
         assert_eq!(found, [(10, 20, RUNS), (20, 30, LEADS), (50, OPEN, RUNS)]);
     }

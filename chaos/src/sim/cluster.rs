@@ -1,88 +1,88 @@
-//! The machines of a run. Each has a disk that outlives its program, and a replica while that program runs.
+//! The simulated machines. Each has a disk that outlives its process, and a replica while that process runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_manager::refusal::chain;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_manager::refusal::format_error_chain;
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
-use bulkhead_raft::encryption::{DataKeys, Sealing};
+use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::SimFileSystem;
-use bulkhead_raft::runtime::{Blocking, Gate};
+use bulkhead_raft::runtime::{BlockingExecutor, Gate};
 use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::{Binding, Network, RaftService, Witness};
-use bulkhead_raft::{Fatal, Member, Parts, Reconciled, Replica, Timing};
+use bulkhead_raft::transport::{Binding, Network, RaftService, RollbackDetector};
+use bulkhead_raft::{FatalError, Member, ReconcileProgress, Replica, ReplicaConfig, Timing};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Extensions, Status};
 
 use super::Plan;
-use super::dice::Dice;
-use super::fault::Ending;
-use super::network::{Links, Port, Unauthenticated};
-use super::record::{Record, Report, Seen, What};
+use super::dice::SimRng;
+use super::fault::StopMode;
+use super::network::{Links, SimTransport, Unauthenticated};
+use super::record::{EventKind, LastObserved, Record, Report};
 use super::world::SimClock;
-use crate::counts::Tried;
+use crate::counts::Counter;
 use crate::rules::Rule;
 
-/// The folder of log and snapshot on each disk.
-const FOLDER: &str = "/raft";
-/// What every message and every store of a run is bound to.
+/// The directory for the log and snapshots on each disk.
+const DIRECTORY: &str = "/raft";
+/// The cluster ID and epoch to which all messages and stores are bound.
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 pub(super) const EPOCH: u64 = 1;
 
-/// One life of a member's program: after a restart it is another one.
+/// One incarnation of a member's process. Each restart creates a new one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Life {
+pub(super) struct Incarnation {
     pub(super) member: u64,
     number: u64,
 }
 
-/// A program that runs, or is stopped.
-pub(super) struct Program {
-    pub(super) life: Life,
+/// A running or paused process.
+pub(super) struct SimProcess {
+    pub(super) incarnation: Incarnation,
     pub(super) replica: Replica,
     pub(super) service: RaftService,
-    /// Closed while the program is stopped. What it is sent meanwhile waits for it.
+    /// Closed while the process is paused. Incoming messages wait until it opens.
     pub(super) gate: Gate,
 }
 
-impl Program {
-    /// Hands it a call of one message, and drops the answer.
-    pub(super) async fn hear(&self, method: Method, message: RaftMessage) -> Result<(), Status> {
-        let answers = self
+impl SimProcess {
+    /// Delivers a single-message RPC and discards the response.
+    pub(super) async fn deliver(&self, method: Method, message: RaftMessage) -> Result<(), Status> {
+        let responses = self
             .service
             .serve(method, Extensions::new(), stream::iter([Ok(message)]).boxed());
-        answers.await?.try_next().await.map(drop)
+        responses.await?.try_next().await.map(drop)
     }
 
-    /// The term in which it may act as the leader.
+    /// Returns the term in which this replica may act as the leader, if any.
     pub(super) fn leading(&self) -> Option<u64> {
         self.replica.leadership().borrow().leading
     }
 }
 
-/// Clones share the disk and the program.
+/// A simulated machine. Clones share the disk and the process.
 #[derive(Clone, Default)]
 pub(super) struct Machine {
     pub(super) disk: SimFileSystem,
-    /// While it is closed no flush of the disk ends.
+    /// While closed, no disk flush completes.
     pub(super) stall: Gate,
-    lives: u64,
-    pub(super) program: Option<Arc<Program>>,
+    incarnations: u64,
+    pub(super) process: Option<Arc<SimProcess>>,
 }
 
 /// All machines, and the network between them.
 pub(super) struct Cluster {
     pub(super) record: Record,
-    /// Decides how long messages take.
-    pub(super) delays: Dice,
-    /// Decides what a disk keeps when it loses power.
-    crashes: Dice,
-    /// By member id. These are the members that the cluster is to have.
+    /// The RNG for message delays.
+    pub(super) delays: SimRng,
+    /// The RNG that decides which unsynced data survives a power loss.
+    crashes: SimRng,
+    /// The desired members, by member ID.
     machines: Mutex<BTreeMap<u64, Machine>>,
     links: Mutex<Links>,
 }
@@ -95,11 +95,11 @@ fn member(id: u64) -> Member {
 }
 
 impl Cluster {
-    /// Starts every machine, and makes them one cluster of voters. Where that fails, the record says so.
-    pub(super) async fn found(plan: Plan) -> Arc<Self> {
+    /// Starts every machine and makes them all voters. A failure is recorded as a violation.
+    pub(super) async fn bootstrap(plan: Plan) -> Arc<Self> {
         let cluster = Arc::new(Self {
-            delays: Dice::new(plan.seed, 1),
-            crashes: Dice::new(plan.seed, 2),
+            delays: SimRng::new(plan.seed, 1),
+            crashes: SimRng::new(plan.seed, 2),
             machines: Mutex::default(),
             links: Mutex::default(),
             record: Record::new(plan, SimClock::Tokio(Instant::now())),
@@ -107,7 +107,7 @@ impl Cluster {
         for id in 1..=cluster.record.plan.members {
             cluster.boot(id).await;
         }
-        if let Some(first) = cluster.program(1)
+        if let Some(first) = cluster.process(1)
             && let Err(why) = cluster.make_voters(&first.replica).await
         {
             cluster.record.violation(Rule::ServesAgain, why);
@@ -116,13 +116,13 @@ impl Cluster {
     }
 
     async fn make_voters(&self, first: &Replica) -> Result<(), String> {
-        let initialised = first.initialise(member(1)).await;
-        initialised.map_err(|error| format!("the cluster cannot be initialised: {error}"))?;
+        let initialised = first.initialize(member(1)).await;
+        initialised.map_err(|error| format!("could not initialize the cluster: {error}"))?;
         let desired = BTreeSet::from_iter(self.ids());
-        let late = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(30);
         while first.members().voters != desired {
-            if Instant::now() > late {
-                return Err(format!("not all became voters: {:?}", first.members()));
+            if Instant::now() > deadline {
+                return Err(format!("not all members became voters: {:?}", first.members()));
             }
             for id in 2..=self.record.plan.members {
                 if let Err(error) = first.add_learner(id, member(id)).await {
@@ -131,16 +131,16 @@ impl Cluster {
                     sleep(Duration::from_millis(50)).await;
                 }
             }
-            while first.reconcile_voters(&desired).await == Ok(Reconciled::Moved) {}
+            while first.reconcile_voters(&desired).await == Ok(ReconcileProgress::Moved) {}
         }
-        self.record.note("all vote");
+        self.record.note("all members are voters");
         Ok(())
     }
 
-    /// Ends every program, and closes the record.
+    /// Stops every process and returns the report.
     pub(super) async fn finish(&self) -> Report {
         for id in self.ids() {
-            self.stop(id, Ending::Killed).await;
+            self.stop(id, StopMode::Killed).await;
         }
         self.record.report()
     }
@@ -153,176 +153,184 @@ impl Cluster {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The member ids of all machines.
+    /// Returns the member IDs of all machines.
     pub(super) fn ids(&self) -> Vec<u64> {
         self.machines().keys().copied().collect()
     }
 
-    pub(super) fn program(&self, member: u64) -> Option<Arc<Program>> {
-        self.machines().get(&member)?.program.clone()
+    pub(super) fn process(&self, member: u64) -> Option<Arc<SimProcess>> {
+        self.machines().get(&member)?.process.clone()
     }
 
-    /// The programs that run, in the order of their member ids.
-    pub(super) fn programs(&self) -> Vec<Arc<Program>> {
+    /// Returns the running processes, ordered by member ID.
+    pub(super) fn processes(&self) -> Vec<Arc<SimProcess>> {
         self.machines()
             .values()
-            .filter_map(|it| it.program.clone())
+            .filter_map(|machine| machine.process.clone())
             .collect()
     }
 
-    pub(super) fn runs(&self, life: Life) -> bool {
-        self.program(life.member).is_some_and(|it| it.life == life)
+    pub(super) fn is_running(&self, life: Incarnation) -> bool {
+        self.process(life.member)
+            .is_some_and(|process| process.incarnation == life)
     }
 
-    /// The program that may act as the leader of the newest term.
-    pub(super) fn leader(&self) -> Option<Arc<Program>> {
+    /// Returns the process that may act as the leader in the highest term.
+    pub(super) fn leader(&self) -> Option<Arc<SimProcess>> {
         let leading = self
-            .programs()
+            .processes()
             .into_iter()
-            .filter_map(|it| Some((it.leading()?, it)));
+            .filter_map(|process| Some((process.leading()?, process)));
         leading.max_by_key(|(term, _)| *term).map(|(_, leader)| leader)
     }
 
-    /// Starts a machine's program on what its disk holds. An id that no machine has gets a new one.
+    /// Starts a machine's process from the state on its disk. Creates the machine if the ID is new.
     async fn boot(self: &Arc<Self>, id: u64) {
-        self.machines().entry(id).or_default().lives += 1;
+        self.machines().entry(id).or_default().incarnations += 1;
         let machine = self.machines()[&id].clone();
         let plan = &self.record.plan;
-        let life = Life {
+        let life = Incarnation {
             member: id,
-            number: machine.lives,
+            number: machine.incarnations,
         };
-        let seed = plan.seed_of(id, machine.lives);
+        let seed = plan.incarnation_seed(id, machine.incarnations);
         let binding = Binding {
             cluster: CLUSTER,
             epoch: EPOCH,
             member: id,
         };
         let cluster = self.clone();
-        let witness = Witness::default();
+        let witness = RollbackDetector::default();
         let gate = Gate::default();
-        let parts = Parts {
+        let parts = ReplicaConfig {
             store: Store {
                 fs: Arc::new(machine.disk.mounted()),
-                folder: FOLDER.into(),
-                sealing: Sealing {
+                directory: DIRECTORY.into(),
+                sealing: FrameCipher {
                     keys: Arc::new(DataKeys::new(&[7; 32], None)),
                     store: [id.to_le_bytes()[0]; 16],
                     cluster_epoch: EPOCH,
                     member: id,
                 },
-                entropy: Arc::new(Dice::new(seed, 3)),
-                log: plan.log(seed, machine.stall),
+                entropy: Arc::new(SimRng::new(seed, 3)),
+                log: plan.log_options(seed, machine.stall),
             },
-            network: Network::new(Port { cluster, me: life }, binding, witness.clone()),
+            network: Network::new(SimTransport { cluster, me: life }, binding, witness.clone()),
             timing: Timing {
-                snapshot_wait: Duration::from_secs(5),
+                snapshot_timeout: Duration::from_secs(5),
                 events: plan.events,
                 ..plan.timing()
             },
-            blocking: Blocking::Inline,
-            witness: witness.clone(),
+            blocking: BlockingExecutor::Inline,
+            rollback_detector: witness.clone(),
         };
-        // A folder that a simulated power loss took away is made again; whatever was acknowledged in it was synced.
+        // If a simulated power loss removed the directory, it is created again. Acknowledged data was synced.
         let replica = match gate.clone().hold(Replica::start(parts)).await {
             Ok(replica) => replica,
             Err(error) => {
-                let why = format!("m{id} does not start: {}", chain(&error));
+                let why = format!("m{id} failed to start: {}", format_error_chain(&error));
                 return self.record.violation(Rule::StartsAgain, why);
             }
         };
-        let program = Arc::new(Program {
-            life,
+        let program = Arc::new(SimProcess {
+            incarnation: life,
             service: RaftService::new(&replica, binding, Arc::new(Unauthenticated), witness),
             replica,
             gate,
         });
-        self.machines().entry(id).or_default().program = Some(program.clone());
-        self.record.note(format_args!("m{id} runs"));
-        self.record.event(What::Runs { member: id });
+        self.machines().entry(id).or_default().process = Some(program.clone());
+        self.record.note(format_args!("m{id} started"));
+        self.record.event(EventKind::Runs { member: id });
         tokio::spawn(self.clone().observe(program));
     }
 
-    /// Holds everything that a replica shows against the rules, and ends the program if its replica stops by itself.
-    async fn observe(self: Arc<Self>, program: Arc<Program>) {
-        let id = program.life.member;
+    /// Checks a replica against the invariants, and stops the process if the replica stops on its own.
+    async fn observe(self: Arc<Self>, program: Arc<SimProcess>) {
+        let id = program.incarnation.member;
         let replica = &program.replica;
         let record = &self.record;
-        let mut seen = Seen::default();
+        let mut seen = LastObserved::default();
         let mut stopped = pin!(replica.stopped());
         let fatal = loop {
-            // A leader that was deposed meanwhile need not know what its successor acknowledged.
-            if let Some(term) = record.look(replica, id, &mut seen)
-                && self.programs().iter().all(|it| it.replica.members().term <= term)
+            // A leader that has since been deposed need not have the writes that its successor acknowledged.
+            if let Some(term) = record.observe(replica, id, &mut seen)
+                && self
+                    .processes()
+                    .iter()
+                    .all(|other| other.replica.members().term <= term)
             {
-                record.serves(id, term, replica.index());
+                record.check_leader_completeness(id, term, replica.index());
             }
-            // Each simulated millisecond: waiting on the replica's watches would wake in no fixed order.
+            // Poll every simulated millisecond, because the replica's watches wake in a nondeterministic
+            // order.
             match timeout(Duration::from_millis(1), &mut stopped).await {
-                _ if !self.runs(program.life) => return,
+                _ if !self.is_running(program.incarnation) => return,
                 Ok(fatal) => break fatal,
                 Err(_) => {}
             }
         };
         match fatal {
-            Fatal::Panicked => record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked")),
-            Fatal::Store(why) => {
-                record.count(Tried::DiskFailures);
+            FatalError::Panicked => {
+                record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked"))
+            }
+            FatalError::Store(why) => {
+                record.count(Counter::DiskFailures);
                 record.note(format_args!("m{id} stopped: {why}"));
             }
-            Fatal::Stopped => {}
+            FatalError::Stopped => {}
         }
-        self.stop(id, Ending::Killed).await;
+        self.stop(id, StopMode::Killed).await;
     }
 
-    /// Ends a machine's program, if it runs. The disk loses power in any case, if that is how it ends.
-    pub(super) async fn stop(&self, id: u64, how: Ending) {
+    /// Stops a machine's process if it is running. A power loss affects the disk even if it is not.
+    pub(super) async fn stop(&self, id: u64, how: StopMode) {
         let machine = self.machines()[&id].clone();
-        self.machines().entry(id).or_default().program = None;
+        self.machines().entry(id).or_default().process = None;
         match how {
-            Ending::Killed => machine.disk.kill(),
-            Ending::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
+            StopMode::Killed => machine.disk.kill(),
+            StopMode::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
         }
         machine.stall.open();
-        if let Some(program) = machine.program {
-            self.record.event(What::Ends { member: id });
-            // What is left of it finds its files dead and its network gone, also where it was stopped.
+        if let Some(program) = machine.process {
+            self.record.event(EventKind::Ends { member: id });
+            // Unpause the process so that its remaining tasks fail on their dead files and network.
             program.gate.open();
             program.replica.shutdown().await;
         }
     }
 
-    /// Starts the program of every machine on which none runs.
+    /// Starts the process on every machine that has none.
     pub(super) async fn restart_all(self: &Arc<Self>) {
         for id in self.ids() {
-            if self.program(id).is_none() {
-                self.stop(id, Ending::Killed).await; // ends a fault of its disk
+            if self.process(id).is_none() {
+                self.stop(id, StopMode::Killed).await; // clears any disk fault
                 self.boot(id).await;
             }
         }
     }
 
-    /// A machine is lost with its disk, and another one takes its place, under an id that nobody had. Gives that id, or does
-    /// nothing if the cluster could not do without the machine now.
+    /// Destroys a machine with its disk, and replaces it with one that has an unused member ID. Returns that
+    /// ID, or `None` if the cluster cannot spare the machine now.
     pub(super) async fn replace(self: &Arc<Self>, lost: u64) -> Option<u64> {
         let ids = self.ids();
-        if ids.len() < 3 || self.programs().len() < ids.len() || !self.all_vote(&self.leader()?.replica) {
+        if ids.len() < 3 || self.processes().len() < ids.len() || !self.all_vote(&self.leader()?.replica) {
             return None;
         }
-        let new = if planted(Bug::ReusesMemberId) {
+        let new = if is_injected(Bug::ReusesMemberId) {
             lost
         } else {
             ids.last()? + 1
         };
-        self.stop(lost, Ending::PowerLost).await;
-        // The lives go on being counted, so that no ghost of the lost machine is taken for the new one.
-        let lives = self.machines().remove(&lost)?.lives;
-        self.machines().entry(new).or_default().lives = lives;
+        self.stop(lost, StopMode::PowerLost).await;
+        // Keep counting incarnations, so that a leftover task of the lost machine is not mistaken for the new
+        // one.
+        let lives = self.machines().remove(&lost)?.incarnations;
+        self.machines().entry(new).or_default().incarnations = lives;
         self.boot(new).await;
         Some(new)
     }
 
-    /// Whether the leader knows that exactly the machines of now vote.
+    /// Returns whether the leader sees exactly the current machines as voters.
     fn all_vote(&self, leader: &Replica) -> bool {
         let members = leader.members();
         let wanted = self.ids();
@@ -333,20 +341,20 @@ impl Cluster {
             && wanted.iter().all(|id| *id == leader.member() || caught_up(id))
     }
 
-    /// Makes the machines of now the voters, under any leader and for ever, as the manager that leads does.
-    pub(super) async fn keep_members(self: Arc<Self>) {
+    /// Continuously reconciles the voter set with the current machines, as a manager leader does.
+    pub(super) async fn reconcile_members(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(100)).await;
-            let Some(leader) = self.leader().filter(|it| !self.all_vote(&it.replica)) else {
+            let Some(leader) = self.leader().filter(|process| !self.all_vote(&process.replica)) else {
                 continue;
             };
             let known = leader.replica.members();
             let wanted = BTreeSet::from_iter(self.ids());
             if known.voters.len() < wanted.len() {
-                let why = format!("only {:?} vote while {wanted:?} are to", known.voters);
+                let why = format!("the voters are only {:?}, expected {wanted:?}", known.voters);
                 self.record.violation(Rule::VotersStay, why);
             }
-            // Whatever fails here is tried again under whoever leads then.
+            // A failure is retried in the next iteration, under whichever leader there is.
             let _tried_again = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
                 Some(id) => leader.replica.add_learner(*id, member(*id)).await,
                 None => leader.replica.reconcile_voters(&wanted).await.map(drop),
@@ -354,16 +362,16 @@ impl Cluster {
         }
     }
 
-    /// Waits until all replicas have come to one state, which has to hold the history.
-    pub(super) async fn agree(&self) {
+    /// Waits until all replicas converge, and checks their state against the history.
+    pub(super) async fn wait_for_convergence(&self) {
         let replicas = self
-            .programs()
+            .processes()
             .into_iter()
-            .map(|it| (it.life.member, it.replica.clone()));
+            .map(|process| (process.incarnation.member, process.replica.clone()));
         let replicas = Vec::from_iter(replicas);
-        let late = Instant::now() + super::AGREE;
-        while let Err(why) = self.record.agree(&replicas, replicas.len()) {
-            if Instant::now() > late {
+        let deadline = Instant::now() + super::REPLICA_CONVERGENCE_TIMEOUT;
+        while let Err(why) = self.record.check_converged(&replicas, replicas.len()) {
+            if Instant::now() > deadline {
                 return self.record.violation(Rule::Converges, why);
             }
             sleep(Duration::from_millis(20)).await;

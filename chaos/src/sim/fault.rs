@@ -1,59 +1,59 @@
-//! The faults of simulations. [`KINDS`] has an entry for each kind, and [`Strike::draw`] draws the next one by the seed.
-//! [`super::nemesis`] injects it into replicas, and [`crate::wire`] into whole programs.
+//! The faults of simulations. [`KINDS`] describes each kind, and [`InjectedFault::draw`] picks the next one
+//! from the seed. [`super::nemesis`] injects it into replicas, and [`crate::wire`] into complete daemons.
 
 use std::iter::repeat_n;
 
 use serde::Serialize;
 
-use super::dice::Dice;
-use super::record::{Record, What};
+use super::dice::SimRng;
+use super::record::{EventKind, Record};
 use super::{Level, Shape};
 
-/// A kind of fault, or its end.
+/// A kind of fault, or a recovery action.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Fault {
-    /// Two sides that do not hear each other.
+    /// Partitions the members into two sides.
     Split,
-    /// The leader on one side alone.
+    /// Isolates the leader.
     IsolateLeader,
-    /// One member does not hear the others, and is heard by them.
+    /// One member can send but not receive.
     OneWay,
-    /// Two sides that do not hear each other, and one that hears both.
+    /// Two sides, with one member connected to both.
     Bridge,
-    /// Each hears its two neighbours alone.
+    /// Each member is connected only to its two neighbors.
     Ring,
-    /// As a ring that is open at one place.
+    /// A ring with one link removed.
     Chain,
-    /// The leader does not hear the others, and is heard by them.
+    /// The leader can send but not receive.
     LeaderDeaf,
-    /// The leader is not heard by the others, and hears them.
+    /// The leader can receive but not send.
     LeaderMute,
     /// Links are clogged one by one, and released one by one in another order.
     Swizzle,
-    /// Nothing arrives between two sides; what is sent arrives later.
+    /// Holds back the messages between two sides and delivers them later.
     Hold,
-    /// Network and disks work again, and stopped programs go on.
+    /// Repairs the network and disks, and resumes paused processes.
     Heal,
-    /// A program is killed.
+    /// Kills a process.
     Kill,
-    /// The leader's is.
+    /// Kills the leader's process.
     KillLeader,
-    /// A machine loses power: what was not flushed is gone, in any part.
+    /// A machine loses power, and with it any part of its unflushed data.
     PowerLoss,
-    /// All do at once.
+    /// All machines lose power simultaneously.
     PowerLossOfAll,
-    /// A worker's program is killed.
+    /// Kills a worker's process.
     KillWorker,
     /// A worker's machine loses power.
     PowerLossOfWorker,
-    /// Whoever is down starts again.
+    /// Restarts all stopped processes.
     Restart,
-    /// A program is stopped for a while, as by SIGSTOP: nothing of it runs, and time goes by.
+    /// Pauses a process for a while, like SIGSTOP.
     Pause,
-    /// The leader's is.
+    /// Pauses the leader's process.
     PauseLeader,
-    /// The network is slow, and loses some.
+    /// The network is slow and lossy.
     Storm,
     /// A disk fails each write.
     DiskError,
@@ -63,18 +63,18 @@ pub(crate) enum Fault {
     DiskStall,
     /// A machine is lost with its disk; another one joins in its place.
     DiskLost,
-    /// The leader is asked to hand over.
+    /// Requests a leadership transfer.
     HandOver,
-    /// A task ends by itself.
+    /// A task exits on its own.
     TaskEnds,
-    /// A member is hostile: it says over Raft whatever can be written down.
+    /// A member sends arbitrary Raft messages.
     Hostile,
 }
 
-/// Whom a fault hits.
+/// The target of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Whom {
-    /// The network, or all.
+pub(crate) enum FaultScope {
+    /// The network or the whole cluster.
     All,
     Leader,
     /// Any manager.
@@ -82,81 +82,209 @@ pub(crate) enum Whom {
     Worker,
 }
 
-/// How long a fault lasts, where nothing else ends it.
+/// The condition that ends a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lasts {
-    /// It is no fault: it takes others back.
-    NotAtAll,
-    /// It is over as soon as it was done.
-    AMoment,
-    /// Until the program that it ended runs again.
-    UntilItRuns,
-    /// Until the program that it hit ends, or all is healed.
-    UntilItEnds,
-    /// Until the next fault that says who does not hear whom, or all is healed. There is one such fault at a time.
-    UntilTheNextCut,
-    /// Until all is healed.
+pub(crate) enum FaultDuration {
+    /// Not a fault: this action reverts others.
+    Recovery,
+    /// The fault is instantaneous.
+    Instantaneous,
+    /// Until the stopped process restarts.
+    UntilRestart,
+    /// Until the affected process exits, or until the next heal.
+    UntilExit,
+    /// Until the next partition or heal. Only one partition is in effect at a time.
+    UntilNextPartition,
+    /// Until the next heal.
     UntilHealed,
 }
 
-/// All that there is to say of a kind of fault.
-pub(crate) struct Kind {
+/// The properties of a kind of fault.
+pub(crate) struct FaultKind {
     fault: Fault,
-    /// How often it is among what a strike is drawn from, of replicas and of whole programs. Healing and restarting are more often
-    /// there, or the cluster would mostly stand still.
-    often: (usize, usize),
-    pub(crate) whom: Whom,
-    pub(crate) lasts: Lasts,
+    /// The relative frequency at the core and wire levels. Heals and restarts weigh more, or the cluster
+    /// would be down most of the time.
+    weights: (usize, usize),
+    pub(crate) scope: FaultScope,
+    pub(crate) duration: FaultDuration,
 }
 
-const fn kind(fault: Fault, often: (usize, usize), whom: Whom, lasts: Lasts) -> Kind {
-    Kind {
+const fn kind(fault: Fault, often: (usize, usize), whom: FaultScope, lasts: FaultDuration) -> FaultKind {
+    FaultKind {
         fault,
-        often,
-        whom,
-        lasts,
+        weights: often,
+        scope: whom,
+        duration: lasts,
     }
 }
 
-const KINDS: &[Kind] = &[
-    kind(Fault::Split, (1, 1), Whom::All, Lasts::UntilTheNextCut),
-    kind(Fault::IsolateLeader, (1, 1), Whom::Leader, Lasts::UntilTheNextCut),
-    kind(Fault::OneWay, (1, 2), Whom::Manager, Lasts::UntilTheNextCut),
-    kind(Fault::Bridge, (1, 0), Whom::All, Lasts::UntilTheNextCut),
-    kind(Fault::Ring, (1, 0), Whom::All, Lasts::UntilTheNextCut),
-    kind(Fault::Chain, (1, 0), Whom::All, Lasts::UntilTheNextCut),
-    kind(Fault::LeaderDeaf, (1, 1), Whom::Leader, Lasts::UntilTheNextCut),
-    kind(Fault::LeaderMute, (1, 1), Whom::Leader, Lasts::UntilTheNextCut),
-    kind(Fault::Swizzle, (1, 0), Whom::All, Lasts::UntilHealed),
-    kind(Fault::Hold, (0, 1), Whom::All, Lasts::UntilTheNextCut),
-    kind(Fault::Heal, (5, 4), Whom::All, Lasts::NotAtAll),
-    kind(Fault::Kill, (2, 1), Whom::Manager, Lasts::UntilItRuns),
-    kind(Fault::KillLeader, (3, 1), Whom::Leader, Lasts::UntilItRuns),
-    kind(Fault::PowerLoss, (3, 2), Whom::Manager, Lasts::UntilItRuns),
-    kind(Fault::PowerLossOfAll, (3, 1), Whom::All, Lasts::AMoment),
-    kind(Fault::KillWorker, (0, 1), Whom::Worker, Lasts::UntilItRuns),
-    kind(Fault::PowerLossOfWorker, (0, 1), Whom::Worker, Lasts::UntilItRuns),
-    kind(Fault::Restart, (6, 4), Whom::All, Lasts::NotAtAll),
-    kind(Fault::Pause, (1, 0), Whom::Manager, Lasts::UntilItEnds),
-    kind(Fault::PauseLeader, (2, 0), Whom::Leader, Lasts::UntilItEnds),
-    kind(Fault::Storm, (1, 1), Whom::All, Lasts::UntilHealed),
-    kind(Fault::DiskError, (1, 1), Whom::Manager, Lasts::UntilHealed),
-    kind(Fault::DiskFull, (1, 1), Whom::Manager, Lasts::UntilHealed),
-    kind(Fault::DiskStall, (1, 0), Whom::Manager, Lasts::UntilItEnds),
-    kind(Fault::DiskLost, (1, 0), Whom::Manager, Lasts::AMoment),
-    kind(Fault::HandOver, (2, 0), Whom::Leader, Lasts::AMoment),
-    kind(Fault::TaskEnds, (0, 1), Whom::Worker, Lasts::AMoment),
-    kind(Fault::Hostile, (0, 0), Whom::Manager, Lasts::UntilHealed), // drawn apart
+const KINDS: &[FaultKind] = &[
+    kind(
+        Fault::Split,
+        (1, 1),
+        FaultScope::All,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::IsolateLeader,
+        (1, 1),
+        FaultScope::Leader,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::OneWay,
+        (1, 2),
+        FaultScope::Manager,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::Bridge,
+        (1, 0),
+        FaultScope::All,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::Ring,
+        (1, 0),
+        FaultScope::All,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::Chain,
+        (1, 0),
+        FaultScope::All,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::LeaderDeaf,
+        (1, 1),
+        FaultScope::Leader,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::LeaderMute,
+        (1, 1),
+        FaultScope::Leader,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(
+        Fault::Swizzle,
+        (1, 0),
+        FaultScope::All,
+        FaultDuration::UntilHealed,
+    ),
+    kind(
+        Fault::Hold,
+        (0, 1),
+        FaultScope::All,
+        FaultDuration::UntilNextPartition,
+    ),
+    kind(Fault::Heal, (5, 4), FaultScope::All, FaultDuration::Recovery),
+    kind(
+        Fault::Kill,
+        (2, 1),
+        FaultScope::Manager,
+        FaultDuration::UntilRestart,
+    ),
+    kind(
+        Fault::KillLeader,
+        (3, 1),
+        FaultScope::Leader,
+        FaultDuration::UntilRestart,
+    ),
+    kind(
+        Fault::PowerLoss,
+        (3, 2),
+        FaultScope::Manager,
+        FaultDuration::UntilRestart,
+    ),
+    kind(
+        Fault::PowerLossOfAll,
+        (3, 1),
+        FaultScope::All,
+        FaultDuration::Instantaneous,
+    ),
+    kind(
+        Fault::KillWorker,
+        (0, 1),
+        FaultScope::Worker,
+        FaultDuration::UntilRestart,
+    ),
+    kind(
+        Fault::PowerLossOfWorker,
+        (0, 1),
+        FaultScope::Worker,
+        FaultDuration::UntilRestart,
+    ),
+    kind(Fault::Restart, (6, 4), FaultScope::All, FaultDuration::Recovery),
+    kind(
+        Fault::Pause,
+        (1, 0),
+        FaultScope::Manager,
+        FaultDuration::UntilExit,
+    ),
+    kind(
+        Fault::PauseLeader,
+        (2, 0),
+        FaultScope::Leader,
+        FaultDuration::UntilExit,
+    ),
+    kind(Fault::Storm, (1, 1), FaultScope::All, FaultDuration::UntilHealed),
+    kind(
+        Fault::DiskError,
+        (1, 1),
+        FaultScope::Manager,
+        FaultDuration::UntilHealed,
+    ),
+    kind(
+        Fault::DiskFull,
+        (1, 1),
+        FaultScope::Manager,
+        FaultDuration::UntilHealed,
+    ),
+    kind(
+        Fault::DiskStall,
+        (1, 0),
+        FaultScope::Manager,
+        FaultDuration::UntilExit,
+    ),
+    kind(
+        Fault::DiskLost,
+        (1, 0),
+        FaultScope::Manager,
+        FaultDuration::Instantaneous,
+    ),
+    kind(
+        Fault::HandOver,
+        (2, 0),
+        FaultScope::Leader,
+        FaultDuration::Instantaneous,
+    ),
+    kind(
+        Fault::TaskEnds,
+        (0, 1),
+        FaultScope::Worker,
+        FaultDuration::Instantaneous,
+    ),
+    kind(
+        Fault::Hostile,
+        (0, 0),
+        FaultScope::Manager,
+        FaultDuration::UntilHealed,
+    ), // drawn separately
 ];
 
 impl Fault {
-    /// Its entry.
-    pub(crate) fn kind(self) -> &'static Kind {
+    /// Returns this fault's entry in [`KINDS`].
+    pub(crate) fn kind(self) -> &'static FaultKind {
         let mut kinds = KINDS.iter();
-        kinds.find(|it| it.fault == self).expect("each has an entry")
+        kinds
+            .find(|kind| kind.fault == self)
+            .expect("every fault is in KINDS")
     }
 
-    /// The shape that it gives the network, if it does. Whom it hits is the first there.
+    /// Returns the partition topology of this fault, if it has one. The target is the topology's first
+    /// member.
     pub(crate) fn shape(self) -> Option<Shape> {
         match self {
             Fault::Bridge => Some(Shape::Bridge),
@@ -170,64 +298,73 @@ impl Fault {
     }
 }
 
-/// How a program ends.
+/// The way in which a process stops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ending {
-    /// Killed: what it wrote, synced or not, is with the system.
+pub(crate) enum StopMode {
+    /// The process is killed. Everything it wrote survives, synced or not.
     Killed,
-    /// The machine lost power: of what was not synced, any part is gone, and so is every task.
+    /// The machine loses power. Any part of the unsynced data is lost, and so is every task.
     PowerLost,
 }
 
-/// The dice of strikes are those of parts from here on.
-const FIRST_PART: u64 = 100_000;
-/// The dice that say whether a member turns hostile instead are drawn apart, so that a seed's other strikes stay what they were.
-const FIRST_TURN: u64 = 400_000;
-/// In a hundred strikes at replicas.
-const TURNS: usize = 6;
+/// The first RNG part number for faults.
+const FAULT_RNG_BASE: u64 = 100_000;
+/// The decision to make a member hostile uses separate RNGs, so that it does not change a seed's other
+/// faults.
+const HOSTILE_RNG_BASE: u64 = 400_000;
+/// The share of core-level faults that make a member hostile.
+const HOSTILE_PERCENT: usize = 6;
 
-/// One fault that is injected. Each strike has dice of its own, so that leaving one out changes no other.
-pub(crate) struct Strike {
+/// A fault to inject. Each has its own RNG, so that skipping one does not change the others.
+pub(crate) struct InjectedFault {
     pub(crate) fault: Fault,
-    /// The manager or worker that it is for, by its id; nobody: the network or all, or there is no leader now.
-    pub(crate) whom: Option<u64>,
-    pub(crate) dice: Dice,
+    /// The ID of the target manager or worker. `None` for a cluster-wide fault, or if there is no leader to
+    /// target.
+    pub(crate) target: Option<u64>,
+    pub(crate) rng: SimRng,
 }
 
-impl Strike {
-    /// The next strike of a run, unless it is left out; `managers` are those whose programs can be hit.
-    pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<Strike> {
+impl InjectedFault {
+    /// Draws the next fault of a run, or returns `None` if the plan skips it. `managers` are the possible
+    /// targets.
+    pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<InjectedFault> {
         let plan = &record.plan;
-        let number = record.next_strike();
+        let number = record.next_fault_number();
         if plan.without.contains(&number) {
             return None;
         }
-        let dice = Dice::new(plan.seed, FIRST_PART + u64::from(number));
-        let often = |kind: &Kind| match plan.level {
-            Level::Core => repeat_n(kind.fault, kind.often.0),
-            Level::Wire => repeat_n(kind.fault, kind.often.1),
+        let dice = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
+        let often = |kind: &FaultKind| match plan.level {
+            Level::Core => repeat_n(kind.fault, kind.weights.0),
+            Level::Wire => repeat_n(kind.fault, kind.weights.1),
         };
         let mut fault = dice.pick(&Vec::from_iter(KINDS.iter().flat_map(often)))?;
-        if plan.level == Level::Core && Dice::new(plan.seed, FIRST_TURN + u64::from(number)).percent(TURNS) {
+        if plan.level == Level::Core
+            && SimRng::new(plan.seed, HOSTILE_RNG_BASE + u64::from(number)).percent(HOSTILE_PERCENT)
+        {
             fault = Fault::Hostile;
         }
         let manager = dice.pick(managers);
-        let whom = match fault.kind().whom {
-            Whom::All => None,
-            Whom::Leader => leader,
-            Whom::Manager => manager,
-            Whom::Worker => dice.pick(&Vec::from_iter(1..=plan.workers)),
+        let whom = match fault.kind().scope {
+            FaultScope::All => None,
+            FaultScope::Leader => leader,
+            FaultScope::Manager => manager,
+            FaultScope::Worker => dice.pick(&Vec::from_iter(1..=plan.workers)),
         };
-        record.note(format_args!("strike {number}: {fault:?} {whom:?}"));
-        // The picture has a lane for each manager.
-        if fault.kind().whom != Whom::Worker {
-            record.event(What::Strike {
+        record.note(format_args!("fault {number}: {fault:?} {whom:?}"));
+        // The timeline has lanes only for managers.
+        if fault.kind().scope != FaultScope::Worker {
+            record.event(EventKind::Strike {
                 number,
                 fault,
                 member: whom,
             });
         }
-        Some(Strike { fault, whom, dice })
+        Some(InjectedFault {
+            fault,
+            target: whom,
+            rng: dice,
+        })
     }
 }
 
@@ -236,12 +373,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_fault_has_one_entry_and_is_drawn_somewhere() {
+    fn every_fault_has_one_entry_and_can_be_drawn() {
         for kind in KINDS {
-            let entries = KINDS.iter().filter(|it| it.fault == kind.fault);
+            let entries = KINDS.iter().filter(|other| other.fault == kind.fault);
             assert_eq!(entries.count(), 1, "{:?}", kind.fault);
             assert!(
-                kind.often != (0, 0) || kind.fault == Fault::Hostile,
+                kind.weights != (0, 0) || kind.fault == Fault::Hostile,
                 "{:?}",
                 kind.fault
             );

@@ -1,7 +1,7 @@
-//! A load test: three replicas in this process, on real time, are written to as fast as the processors allow.
+//! A load test: clients write to three in-process replicas in real time, as fast as the CPUs allow.
 //!
-//! It shows what a paused clock cannot: how consensus, apply, snapshots and purges compete for processors over minutes. It found
-//! openraft#2116, in which a purge overtakes entries that are still to be applied.
+//! It shows what a paused clock cannot: how consensus, apply, snapshots and purges compete for CPU over
+//! minutes. It found openraft#2116, in which a purge overtakes entries that are not yet applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,54 +22,54 @@ use super::client::{id, secret, transaction, value_of};
 use super::cluster::Cluster;
 use crate::rules::Rule;
 
-/// Clients, each of which writes its next value once the last one was acknowledged. Fewer than a replica takes at once.
+/// The number of closed-loop clients. It is below a replica's limit on concurrent proposals.
 const CLIENTS: u64 = 1_000;
-/// What one write carries.
+/// The payload size of one write.
 const VALUE_BYTES: usize = 1_024;
-/// A write that was not acknowledged is followed by another one after this time.
-const AGAIN: Duration = Duration::from_millis(5);
-/// Between two looks at the snapshots: far less than one takes to come.
-const LOOK: Duration = Duration::from_millis(100);
+/// The delay after a failed write.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// How often snapshots are polled. Much shorter than the time between snapshots.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What came of it.
+/// The result of a flood.
 #[derive(Clone, Debug)]
-pub(crate) struct Course {
-    /// For how long clients wrote.
+pub(crate) struct FloodResult {
+    /// The duration of the write load.
     pub(crate) took: Duration,
-    /// What each acknowledged write took, in microseconds, sorted.
+    /// The latency of each acknowledged write, in microseconds, sorted.
     pub(crate) latencies: Vec<u32>,
     /// Writes that were not acknowledged.
     pub(crate) failed: u64,
     /// Terms that had a leader after the first one.
     pub(crate) leader_changes: usize,
-    /// Snapshots that the members made.
+    /// The number of snapshots that the members took.
     pub(crate) snapshots: usize,
-    /// Rules that broke.
+    /// Invariant violations.
     pub(crate) violations: Vec<String>,
 }
 
-/// Three managers that make a snapshot after so many entries, written to until `enough` says so of the time that went by and
-/// the snapshots that were made.
+/// Floods three managers that take a snapshot every `snapshot_every` entries. Stops when `enough` returns
+/// true for the elapsed time and the number of snapshots.
 ///
 /// # Panics
-/// Where the system has no threads for it.
-pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool) -> Course {
+/// Panics if the runtime cannot start its threads.
+pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
     let plan = Plan {
         members: 3,
         faults: false,
         snapshot_every,
-        keep: Timing::default().keep,
+        keep: Timing::default().retained_entries,
         events: Timing::default().events,
         flush_micros: 500,
         segment_bytes: Options::default().segment_bytes,
-        ..Plan::of_replicas(0)
+        ..Plan::for_core(0)
     };
     let runtime = Builder::new_multi_thread().enable_time().build();
-    let runtime = runtime.expect("threads for the cluster");
-    runtime.block_on(async { flood(Cluster::found(plan).await, enough).await })
+    let runtime = runtime.expect("the runtime can start its threads");
+    runtime.block_on(async { flood(Cluster::bootstrap(plan).await, enough).await })
 }
 
-async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) -> Course {
+async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) -> FloodResult {
     let record = &cluster.record;
     let stop = Arc::new(AtomicBool::new(false));
     let start = Instant::now();
@@ -77,10 +77,10 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     let mut clients = JoinSet::from_iter(clients);
     let mut snapshots = BTreeSet::new();
     while !enough(start.elapsed(), snapshots.len()) && !record.violated() {
-        sleep(LOOK).await;
-        for program in cluster.programs() {
+        sleep(POLL_INTERVAL).await;
+        for program in cluster.processes() {
             let last = program.replica.raft().metrics().borrow_watched().snapshot;
-            snapshots.extend(last.map(|it| (program.life.member, it.index)));
+            snapshots.extend(last.map(|snapshot| (program.incarnation.member, snapshot.index)));
         }
     }
     stop.store(true, Ordering::Relaxed);
@@ -92,29 +92,29 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
             Err(_) => record.violation(Rule::NoPanic, "a client panicked"),
         }
     }
-    if cluster.programs().len() < cluster.ids().len() {
-        record.violation(Rule::StartsAgain, "a replica stopped by itself");
+    if cluster.processes().len() < cluster.ids().len() {
+        record.violation(Rule::StartsAgain, "a replica stopped unexpectedly");
     }
-    cluster.agree().await;
-    for program in cluster.programs() {
-        let member = program.life.member;
+    cluster.wait_for_convergence().await;
+    for program in cluster.processes() {
+        let member = program.incarnation.member;
         let state = program.replica.state();
         for writer in &writers {
             let number = writer.number;
             let acknowledged = writer.acknowledged;
-            // What was acknowledged last is there, or what was sent after it.
-            let there = value_of(&state, id(number, 0)).unwrap_or(0);
-            if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&there) {
-                let why = format!("m{member} has value {there} of client {number}, not {acknowledged}");
+            // The stored value must be the last acknowledged one or a later one.
+            let stored = value_of(&state, id(number, 0)).unwrap_or(0);
+            if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&stored) {
+                let why = format!("m{member} has value {stored} of client {number}, not {acknowledged}");
                 record.violation(Rule::AcknowledgedIsKept, why);
             }
         }
     }
     let report = cluster.finish().await;
-    let sent: u64 = writers.iter().map(|it| u64::from(it.sent)).sum();
-    let mut latencies: Vec<u32> = writers.into_iter().flat_map(|it| it.latencies).collect();
+    let sent: u64 = writers.iter().map(|writer| u64::from(writer.sent)).sum();
+    let mut latencies: Vec<u32> = writers.into_iter().flat_map(|writer| writer.latencies).collect();
     latencies.sort_unstable();
-    Course {
+    FloodResult {
         took,
         failed: sent - latencies.len() as u64,
         latencies,
@@ -124,43 +124,43 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     }
 }
 
-/// What one client did with the object that it alone writes.
+/// One client's writes to its own object.
 #[derive(Default)]
 struct Writer {
     number: u64,
-    /// The last value that was sent, and the last one that was acknowledged. Values count from 1.
+    /// The last value sent and the last value acknowledged. Values start at 1.
     sent: u32,
     acknowledged: u32,
     latencies: Vec<u32>,
 }
 
 async fn write(number: u64, cluster: Arc<Cluster>, stop: Arc<AtomicBool>) -> Writer {
-    let mut did = Writer::default();
+    let mut writer = Writer::default();
     while !stop.load(Ordering::Relaxed) {
         let Some(leader) = cluster.leader() else {
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
-        did.sent += 1;
+        writer.sent += 1;
         let object = Secret {
             value: Some(Sealed {
                 ciphertext: vec![0xA5; VALUE_BYTES],
                 ..Sealed::default()
             }),
-            ..secret(id(number, 0), did.sent)
+            ..secret(id(number, 0), writer.sent)
         };
         let exists = value_of(&leader.replica.state(), id(number, 0)).is_some();
         let change = if exists { replace(object) } else { create(object) };
-        let bytes = transaction(id(number, did.sent.into()), Vec::new(), change);
+        let bytes = transaction(id(number, writer.sent.into()), Vec::new(), change);
         let begun = Instant::now();
         match leader.replica.propose(bytes).await {
             Ok(outcome) if outcome.rejection.is_none() => {
-                did.acknowledged = did.sent;
+                writer.acknowledged = writer.sent;
                 let took = u32::try_from(begun.elapsed().as_micros());
-                did.latencies.push(took.unwrap_or(u32::MAX));
+                writer.latencies.push(took.unwrap_or(u32::MAX));
             }
-            _ => sleep(AGAIN).await,
+            _ => sleep(RETRY_DELAY).await,
         }
     }
-    Writer { number, ..did }
+    Writer { number, ..writer }
 }

@@ -1,73 +1,83 @@
-//! A hostile member. Its replica goes on honestly, and beside it a liar sends any Raft message that can be encoded.
+//! A hostile member. Its replica stays honest, while an attacker with the same identity sends any Raft
+//! message that can be encoded.
 //!
-//! The liar sends requests with numbers of all kinds, and replaces some of its replica's answers with refusals that it makes up.
-//! It leaves out what Raft cannot defend against: granting two votes in one term, acknowledging entries that it does not have,
-//! and, as the leader that it claims to be, sending entries, snapshots or commits of its own, or taking entries away.
+//! The attacker sends requests with arbitrary numbers, and replaces some of its replica's responses with
+//! forged rejections. It avoids what Raft cannot defend against: granting two votes in one term,
+//! acknowledging entries that it does not have, and, as a self-declared leader, sending its own entries,
+//! snapshots or commits, or truncating logs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::Method;
-use bulkhead_proto::wire::{AppendEntries, Appended, Ballot, EntryId, LeaderVote, RaftMessage};
+use bulkhead_proto::wire::{
+    AppendEntries, AppendEntriesResult, EntryId, LeaderVote, RaftMessage, VoteMessage,
+};
 use bulkhead_raft::transport::Bounds;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{CLUSTER, Cluster, EPOCH};
-use super::dice::Dice;
-use super::network::Port;
-use crate::counts::Tried;
+use super::dice::SimRng;
+use super::network::SimTransport;
+use crate::counts::Counter;
 
-/// An entry from here on is in no log: naming it takes nothing away.
-const NOWHERE: u64 = 1 << 30;
-/// Who is there, and some who are not.
+/// No log reaches this index, so referring to a higher one truncates nothing.
+const UNREACHED_INDEX: u64 = 1 << 30;
+/// The range of member IDs to use, which includes nonexistent members.
 const MEMBERS: usize = 7;
-/// A program that is stopped answers nothing.
-const PATIENCE: Duration = Duration::from_millis(100);
+/// The time to wait for a response, because a paused process never sends one.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What a hostile member makes up. Clones share its dice.
+/// The generator of a hostile member's forged messages. Clones share its RNG.
 #[derive(Clone, Debug)]
-pub(super) struct Liar {
+pub(super) struct HostileMember {
     pub(super) member: u64,
-    pub(super) dice: Dice,
+    pub(super) rng: SimRng,
 }
 
-impl Liar {
-    /// Any of these, at most 50 above or below.
-    fn about(&self, numbers: &[u64]) -> u64 {
-        let number = self.dice.pick(numbers).unwrap_or(0);
-        let apart = self.dice.below(50) as u64;
-        match self.dice.percent(50) {
-            true => number.saturating_add(apart),
-            false => number.saturating_sub(apart),
+impl HostileMember {
+    /// Returns a number within 50 of one of `numbers`.
+    fn near_one_of(&self, numbers: &[u64]) -> u64 {
+        let number = self.rng.pick(numbers).unwrap_or(0);
+        let apart = self.rng.below(50) as u64;
+        if self.rng.percent(50) {
+            number.saturating_add(apart)
+        } else {
+            number.saturating_sub(apart)
         }
     }
 
     fn term(&self) -> u64 {
-        self.about(&[0, 0, Bounds::now().term, u64::MAX])
+        self.near_one_of(&[0, 0, Bounds::now().term, u64::MAX])
     }
 
-    /// An entry that is nowhere; mostly one that there could be in that term.
+    /// Returns the ID of a nonexistent entry, usually with a term of at most `in_term`.
     fn entry(&self, in_term: u64) -> EntryId {
-        let index = self.about(&[2 * NOWHERE, 2 * NOWHERE, Bounds::now().index, u64::MAX]);
-        let latest = if self.dice.percent(90) { in_term } else { u64::MAX };
+        let index = self.near_one_of(&[
+            2 * UNREACHED_INDEX,
+            2 * UNREACHED_INDEX,
+            Bounds::now().index,
+            u64::MAX,
+        ]);
+        let latest = if self.rng.percent(90) { in_term } else { u64::MAX };
         let term = self.term().min(latest);
         EntryId { term, index }
     }
 
-    fn anybody(&self) -> u64 {
-        self.dice.below(MEMBERS) as u64
+    fn random_member(&self) -> u64 {
+        self.rng.below(MEMBERS) as u64
     }
 
     fn any_vote(&self) -> LeaderVote {
         LeaderVote {
             term: self.term(),
-            member: self.anybody(),
-            committed: self.dice.percent(50),
+            member: self.random_member(),
+            committed: self.rng.percent(50),
         }
     }
 
-    /// A request to a member, mostly under the liar's own vote and in the role that the method is for.
+    /// Forges a request, usually with this member's own vote and the role that the method expects.
     fn request(&self, to: u64) -> (Method, Vec<u8>) {
         let methods = [
             Method::RaftVote,
@@ -75,21 +85,21 @@ impl Liar {
             Method::RaftAppend,
             Method::RaftTransferLeader,
         ];
-        let method = methods[self.dice.below(methods.len())];
+        let method = methods[self.rng.below(methods.len())];
         let leads = matches!(method, Method::RaftAppend | Method::RaftTransferLeader);
         let term = self.term();
         let vote = Some(LeaderVote {
             term,
-            member: if self.dice.percent(90) {
+            member: if self.rng.percent(90) {
                 self.member
             } else {
-                self.anybody()
+                self.random_member()
             },
-            committed: self.dice.percent(90) == leads,
+            committed: self.rng.percent(90) == leads,
         });
         let (last, yes) = (
-            self.dice.percent(50).then(|| self.entry(term)),
-            self.dice.percent(50),
+            self.rng.percent(50).then(|| self.entry(term)),
+            self.rng.percent(50),
         );
         let append = AppendEntries {
             vote,
@@ -98,23 +108,36 @@ impl Liar {
         };
         match method {
             Method::RaftAppend => (method, append.encode_to_vec()),
-            _ => (method, Ballot { vote, last, yes, to }.encode_to_vec()),
+            _ => (
+                method,
+                VoteMessage {
+                    vote,
+                    last,
+                    granted: yes,
+                    to,
+                }
+                .encode_to_vec(),
+            ),
         }
     }
 
-    /// Sends requests to the other members while its own program runs, until the task is aborted.
+    /// Sends requests to the other members while this member's process runs, until the task is aborted.
     pub(super) async fn run(self, cluster: Arc<Cluster>) {
         loop {
-            sleep(self.dice.micros(1_000, 40_000)).await;
+            sleep(self.rng.micros(1_000, 40_000)).await;
             let from = self.member;
-            let to = self.anybody();
-            let Some(me) = cluster.program(from).map(|it| it.life).filter(|_| to != from) else {
+            let to = self.random_member();
+            let Some(me) = cluster
+                .process(from)
+                .map(|process| process.incarnation)
+                .filter(|_| to != from)
+            else {
                 continue;
             };
             let cluster = cluster.clone();
-            let port = Port { cluster, me };
-            let arrived = port.carries(me, to).await;
-            let Some(hearer) = port.cluster.program(to).filter(|_| arrived) else {
+            let port = SimTransport { cluster, me };
+            let arrived = port.transmit(me, to).await;
+            let Some(receiver) = port.cluster.process(to).filter(|_| arrived) else {
                 continue;
             };
             let (method, payload) = self.request(to);
@@ -126,29 +149,29 @@ impl Liar {
                 to,
                 ..RaftMessage::default()
             };
-            // What becomes of it is for the rules to say.
-            let said = timeout(PATIENCE, hearer.hear(method, message)).await;
+            // Only the invariants decide whether the outcome is acceptable.
+            let result = timeout(RESPONSE_TIMEOUT, receiver.deliver(method, message)).await;
             port.cluster
                 .record
-                .trace(|| format!("m{from} lies to m{to}: {said:?}"));
-            port.cluster.record.count(Tried::Lies);
+                .trace(|| format!("m{from} sends a forged message to m{to}: {result:?}"));
+            port.cluster.record.count(Counter::Lies);
         }
     }
 
-    /// Now and then replaces an answer of its replica: with a refusal that is made up, or an entry that does not exist.
-    pub(super) fn answer(&self, method: Method, honest: RaftMessage) -> RaftMessage {
+    /// Occasionally replaces the replica's response with a forged rejection or a nonexistent entry.
+    pub(super) fn tamper_with_response(&self, method: Method, honest: RaftMessage) -> RaftMessage {
         let payload = match method {
-            Method::RaftVote | Method::RaftPreVote if self.dice.percent(50) => {
-                let refusal = Ballot {
+            Method::RaftVote | Method::RaftPreVote if self.rng.percent(50) => {
+                let refusal = VoteMessage {
                     vote: Some(self.any_vote()),
-                    last: self.dice.percent(50).then(|| self.entry(u64::MAX)),
-                    ..Ballot::default()
+                    last: self.rng.percent(50).then(|| self.entry(u64::MAX)),
+                    ..VoteMessage::default()
                 };
                 refusal.encode_to_vec().into()
             }
-            Method::RaftAppend if self.dice.percent(10) => {
-                let mut lie = Appended::default();
-                match self.dice.below(3) {
+            Method::RaftAppend if self.rng.percent(10) => {
+                let mut lie = AppendEntriesResult::default();
+                match self.rng.below(3) {
                     0 => lie.higher = Some(self.any_vote()),
                     1 => lie.conflict = Some(self.entry(u64::MAX)),
                     _ => lie.matched = Some(self.entry(u64::MAX)),

@@ -1,8 +1,8 @@
-//! The core simulation: real replicas over real log stores, on simulated disks and a simulated network, in one thread with
-//! a paused clock. One seed decides everything, so a failure can be run again.
+//! The core simulation: real replicas over real log stores, on simulated disks and a simulated network, in
+//! one thread with a paused clock. The seed determines the whole run, so every failure is reproducible.
 //!
-//! First everything goes wrong, and nothing that was acknowledged may be lost or contradicted; then the faults stop, and
-//! the cluster must serve again within seconds.
+//! The safety phase injects faults and checks that no acknowledged write is lost or contradicted. The
+//! liveness phase reverts the faults and checks that the cluster serves requests again within seconds.
 
 mod client;
 mod cluster;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_raft::Timing;
-use bulkhead_raft::log_store::{Flushing, Options};
+use bulkhead_raft::log_store::{FlushMode, Options};
 use bulkhead_raft::runtime::{Gate, seeded};
 use serde::Serialize;
 use tokio::runtime::Builder;
@@ -36,100 +36,101 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::client::Client;
 use self::cluster::Cluster;
-use self::dice::Dice;
+use self::dice::SimRng;
 use self::nemesis::Nemesis;
 use self::record::Report;
 pub(crate) use self::shape::Shape;
 use self::world::SimClock;
 use crate::rules::Rule;
-use crate::settled::SERVES;
+use crate::settled::WRITE_RECOVERY_TIMEOUT;
 
-/// Clients that watch, beside those that write and read.
+/// The number of watch clients, in addition to those that read and write.
 const WATCHERS: u64 = 4;
-/// Once all is well the replicas come to one state within this time.
-pub(crate) const AGREE: Duration = Duration::from_secs(20);
-/// The wall clock when every run begins, in milliseconds since 1970.
+/// After all faults are reverted, the replicas must converge within this time.
+pub(crate) const REPLICA_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The wall clock at the start of every run, in milliseconds since the Unix epoch.
 pub(crate) const START_MS: u64 = 1_767_225_600_000;
 
-/// How much of the programs a simulation has.
+/// The part of the system that a simulation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Level {
-    /// Replicas over their log store.
+    /// Raft replicas and their log stores.
     Core,
-    /// Whole programs: managers and workers with TLS and their API, and an operator.
+    /// Complete managers and workers, with TLS, the API and an operator.
     Wire,
 }
 
-/// What a run is like. [`Plan::of`] derives one from a seed.
+/// The parameters of a run. [`Plan::for_level`] derives them from a seed.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Plan {
     pub(crate) level: Level,
-    /// Decides everything that is not a key.
+    /// Determines everything except the keys.
     pub(crate) seed: u64,
-    /// Managers.
+    /// The number of managers.
     pub(crate) members: u64,
-    /// Workers; replicas alone have none.
+    /// The number of workers, which is 0 at the core level.
     pub(crate) workers: u64,
     pub(crate) clients: u64,
-    /// How long things go wrong, in simulated time.
+    /// The length of the fault phase, in simulated time.
     pub(crate) trouble: Duration,
-    /// A snapshot after this many entries.
+    /// The number of entries between snapshots.
     pub(crate) snapshot_every: u64,
-    /// Entries kept below a snapshot.
+    /// The number of entries retained before a snapshot.
     pub(crate) keep: u64,
-    /// The slowest flush of a disk, in microseconds.
+    /// The maximum flush latency, in microseconds.
     pub(crate) flush_micros: u64,
-    /// Bytes of a segment of the log.
+    /// The size of a log segment.
     pub(crate) segment_bytes: u64,
-    /// Changes that each replica keeps for watches that resume.
+    /// The number of events that each replica retains for resuming watches.
     pub(crate) events: usize,
-    /// Whether anything goes wrong; without, it is load alone.
+    /// Whether faults are injected. If not, the run applies only load.
     pub(crate) faults: bool,
-    /// Strikes that are left out, by their numbers: for the shortest run that still fails.
+    /// The numbers of the faults to skip, used for shrinking.
     pub(crate) without: BTreeSet<u32>,
-    /// Whether each message between replicas is recorded, too.
+    /// Whether the trace includes every message between replicas.
     pub(crate) every_message: bool,
 }
 
 impl Plan {
-    /// The plan of a seed.
-    pub(crate) fn of(level: Level, seed: u64) -> Self {
+    /// Derives a plan from a seed.
+    pub(crate) fn for_level(level: Level, seed: u64) -> Self {
         match level {
-            Level::Core => Self::of_replicas(seed),
-            Level::Wire => Self::of_programs(seed),
+            Level::Core => Self::for_core(seed),
+            Level::Wire => Self::for_wire(seed),
         }
     }
 
-    /// Three managers or five, snapshots often or rarely, disks fast or slow.
-    pub(crate) fn of_replicas(seed: u64) -> Self {
-        let dice = Dice::new(seed, 0);
+    /// Derives a core-level plan: three or five managers, frequent or rare snapshots, fast or slow disks.
+    pub(crate) fn for_core(seed: u64) -> Self {
+        let rng = SimRng::new(seed, 0);
         Self {
             level: Level::Core,
             seed,
-            members: if dice.percent(30) { 5 } else { 3 },
+            members: if rng.percent(30) { 5 } else { 3 },
             workers: 0,
             clients: 3,
             trouble: Duration::from_secs(3),
-            // Less than what is kept below one: then it is followers that need them; or more: then it is whoever starts again.
-            snapshot_every: match dice.below(4) {
+            // Frequent snapshots exercise follower catch-up, and rare ones exercise restarts.
+            snapshot_every: match rng.below(4) {
                 0 => 10,
                 1 => 40,
                 _ => 400,
             },
             keep: 20,
-            flush_micros: if dice.percent(20) { 30_000 } else { 3_000 },
+            flush_micros: if rng.percent(20) { 30_000 } else { 3_000 },
             segment_bytes: 64 << 10,
-            events: if dice.percent(50) { 8 } else { 1_000 },
+            events: if rng.percent(50) { 8 } else { 1_000 },
             faults: true,
             without: BTreeSet::new(),
             every_message: false,
         }
     }
 
-    /// Mostly three managers and two workers; one in eight is a large cluster.
-    fn of_programs(seed: u64) -> Self {
-        let (size, store) = (Dice::new(seed, 0), Dice::new(seed, 1));
+    /// Derives a wire-level plan: usually three managers and two workers, and a large cluster for one seed in
+    /// eight.
+    fn for_wire(seed: u64) -> Self {
+        let (size, store) = (SimRng::new(seed, 0), SimRng::new(seed, 1));
         let (members, workers) = match size.below(8) {
             0 => (5 + 2 * size.below(3) as u64, 4 + size.below(13) as u64),
             1 => (5, 2),
@@ -145,34 +146,35 @@ impl Plan {
             keep: if store.percent(50) { 40 } else { 10_000 },
             flush_micros: if store.percent(20) { 30_000 } else { 3_000 },
             segment_bytes: 256 << 10,
-            ..Self::of_replicas(seed)
+            ..Self::for_core(seed)
         }
     }
 
-    /// One for whole programs that is cheap: three managers, two workers, and half the trouble.
-    #[cfg(any(test, feature = "planted"))]
+    /// Derives a cheap wire-level plan: three managers, two workers and half the fault phase.
+    #[cfg(any(test, feature = "mutants"))]
     pub(crate) fn small(seed: u64) -> Self {
         Self {
             members: 3,
             workers: 2,
             trouble: Duration::from_secs(3),
-            ..Self::of_programs(seed)
+            ..Self::for_wire(seed)
         }
     }
 
-    /// The seed of one life of a machine's program, so that each life has dice of its own.
-    pub(crate) fn seed_of(&self, machine: u64, life: u64) -> u64 {
+    /// Returns the seed for one incarnation of a machine's process, so that each has its own RNG.
+    pub(crate) fn incarnation_seed(&self, machine: u64, life: u64) -> u64 {
         self.seed ^ (machine << 32) ^ (life << 48)
     }
 
-    /// The log of a program with this seed. A flush takes from 50 µs to the slowest time, and waits while `stall` is closed.
-    pub(crate) fn log(&self, seed: u64, stall: Gate) -> Options {
-        let dice = Dice::new(seed, 4);
+    /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
+    /// blocks while `stall` is closed.
+    pub(crate) fn log_options(&self, seed: u64, stall: Gate) -> Options {
+        let rng = SimRng::new(seed, 4);
         let slowest = self.flush_micros;
         Options {
             segment_bytes: self.segment_bytes,
-            flushing: Flushing::Delayed(Arc::new(move || {
-                let delay = sleep(dice.micros(50, slowest));
+            flushing: FlushMode::Delayed(Arc::new(move || {
+                let delay = sleep(rng.micros(50, slowest));
                 let stall = stall.clone();
                 Box::pin(stall.hold(delay))
             })),
@@ -180,35 +182,36 @@ impl Plan {
         }
     }
 
-    /// When replicas make snapshots, and what they keep.
+    /// Returns the snapshot and log retention settings.
     pub(crate) fn timing(&self) -> Timing {
         Timing {
             snapshot_every: self.snapshot_every,
-            keep: self.keep,
+            retained_entries: self.keep,
             ..Timing::default()
         }
     }
 
-    /// Runs it from beginning to end.
+    /// Runs the simulation to completion.
     pub(crate) fn run(self) -> Report {
         match self.level {
-            Level::Core => alone(self, simulate),
+            Level::Core => run_single_threaded(self, simulate),
             Level::Wire => crate::wire::run(self),
         }
     }
 }
 
-/// Founds a cluster and runs a simulation of it in this thread, on a clock that jumps from one event to the next.
-fn alone<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
+/// Bootstraps a cluster and runs `simulation` in this thread, on a paused clock that jumps from one timer to
+/// the next.
+fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build();
-    let runtime = runtime.expect("it needs nothing of the system");
+    let runtime = runtime.expect("a single-threaded runtime needs no system resources");
     runtime.block_on(seeded(plan.seed, async {
-        // The transport asks the system for the time, to know which terms there can be.
-        let _up = world::put_up(plan.seed, SimClock::Tokio(Instant::now()));
-        simulation(Cluster::found(plan).await).await
+        // The transport reads the wall clock to bound the plausible terms.
+        let _up = world::install(plan.seed, SimClock::Tokio(Instant::now()));
+        simulation(Cluster::bootstrap(plan).await).await
     }))
 }
 
@@ -225,39 +228,39 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
     for number in 1..=WATCHERS {
         clients.spawn(watched::watch(
             cluster.clone(),
-            Dice::new(plan.seed, 200 + number),
+            SimRng::new(plan.seed, 200 + number),
         ));
     }
-    let keeper = tokio::spawn(cluster.clone().keep_members());
+    let keeper = tokio::spawn(cluster.clone().reconcile_members());
     let mut nemesis = Nemesis::new(cluster.clone());
-    let pauses = Dice::new(plan.seed, 5);
-    let over = Instant::now() + plan.trouble;
-    while Instant::now() < over && !record.violated() {
+    let pauses = SimRng::new(plan.seed, 5);
+    let fault_phase_end = Instant::now() + plan.trouble;
+    while Instant::now() < fault_phase_end && !record.violated() {
         sleep(pauses.micros(50_000, 700_000)).await;
         if plan.faults {
-            nemesis.strike().await;
+            nemesis.inject_next_fault().await;
         }
     }
     nemesis.heal();
-    record.all_is_well();
+    record.record_healed();
     cluster.restart_all().await;
-    serves(&cluster).await;
+    check_write_recovery(&cluster).await;
     clients.abort_all();
     while let Some(ended) = clients.join_next().await {
         if ended.is_err_and(|ended| ended.is_panic()) {
             record.violation(Rule::NoPanic, "a client panicked");
         }
     }
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
     keeper.abort();
     record.check_contended();
     cluster.finish().await
 }
 
-/// Once everything works again, a write must be served soon.
-async fn serves(cluster: &Arc<Cluster>) {
+/// Checks that a write succeeds soon after all faults are reverted.
+async fn check_write_recovery(cluster: &Arc<Cluster>) {
     let mut client = Client::new(1_000, cluster);
-    let served = timeout(SERVES, async {
+    let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
         loop {
             if let Some(leader) = cluster.leader()
                 && client.write(&leader).await
@@ -268,9 +271,13 @@ async fn serves(cluster: &Arc<Cluster>) {
         }
     });
     if served.await.is_err() {
-        let programs = cluster.programs();
-        let members = Vec::from_iter(programs.iter().map(|it| (it.life.member, it.replica.members())));
-        let why = format!("no write was served after everything healed: {members:?}");
+        let programs = cluster.processes();
+        let members = Vec::from_iter(
+            programs
+                .iter()
+                .map(|process| (process.incarnation.member, process.replica.members())),
+        );
+        let why = format!("no write succeeded after all faults were reverted: {members:?}");
         cluster.record.violation(Rule::ServesAgain, why);
     }
 }

@@ -1,9 +1,9 @@
-//! A network in memory, with seeded delays and partitions. It carries the messages of the product's own Raft transport, in
-//! place of gRPC.
+//! An in-memory network with seeded delays and partitions. It replaces gRPC under the real Raft transport.
 //!
-//! It behaves like TCP connections. The messages of one call stay in order, a lost message arrives late because it is sent
-//! again, and across a cut nothing arrives until the caller's deadline. A message that was sent into a cut may still arrive once
-//! the cut is healed, long after its caller gave up, because the kernel sends it again and again.
+//! It behaves like TCP. The messages of one RPC stay in order, a lost message arrives late because it is
+//! retransmitted, and nothing crosses a partition before the caller's deadline. A message sent during a
+//! partition may still arrive after the heal, long after its caller gave up, because the kernel keeps
+//! retransmitting it.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -14,34 +14,34 @@ use std::time::Duration;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_raft::Member;
-use bulkhead_raft::transport::{BindPeer, Calling, Carrier, Refused, Requests};
+use bulkhead_raft::transport::{BindPeer, InvalidMessageError, PendingCall, RaftTransport, Requests};
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 use tonic::{Code, Extensions, Status};
 
-use super::cluster::{Cluster, Life};
-use super::dice::Dice;
-use super::hostile::Liar;
-use crate::counts::Tried;
+use super::cluster::{Cluster, Incarnation};
+use super::dice::SimRng;
+use super::hostile::HostileMember;
+use crate::counts::Counter;
 use crate::rules::Rule;
 
-/// Of a hundred appends that were sent into a cut, so many arrive once it is healed.
-const LATE: usize = 30;
-/// Between two tries of the kernel to send something again, and how many there are.
-const RESENT: Duration = Duration::from_millis(150);
-const RESENDS: usize = 40;
+/// The share of appends sent during a partition that arrive after the heal.
+const LATE_DELIVERY_PERCENT: usize = 30;
+/// The interval and the number of simulated TCP retransmissions.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(150);
+const MAX_RETRANSMITS: usize = 40;
 
-/// What is wrong with the network. The default is a healthy one.
+/// The active network faults. The default is a healthy network.
 #[derive(Default)]
 pub(super) struct Links {
-    /// From, to: nothing comes through.
+    /// The `(from, to)` pairs between which no message passes.
     pub(super) cut: Vec<(u64, u64)>,
-    /// Links that carry nothing in either direction, beside those that are cut. The lower id comes first.
+    /// Additional links that are blocked in both directions. The lower ID comes first.
     pub(super) clogged: BTreeSet<(u64, u64)>,
     /// Whether messages are slow, and some are lost.
     pub(super) storm: bool,
-    /// The member that is hostile.
-    pub(super) liar: Option<Liar>,
+    /// The hostile member, if any.
+    pub(super) hostile: Option<HostileMember>,
 }
 
 impl Links {
@@ -49,38 +49,39 @@ impl Links {
         !self.cut.contains(&(from, to)) && !self.clogged.contains(&(from.min(to), from.max(to)))
     }
 
-    fn delay(&self, dice: &Dice) -> Duration {
+    fn delay(&self, rng: &SimRng) -> Duration {
         if !self.storm {
-            return dice.micros(100, 900);
+            return rng.micros(100, 900);
         }
-        let mut delay = dice.micros(1_000, 60_000);
-        while dice.percent(5) {
+        let mut delay = rng.micros(1_000, 60_000);
+        while rng.percent(5) {
             delay += Duration::from_millis(200); // retransmission
         }
         delay
     }
 }
 
-/// There are no certificates on this network: every caller is the member that it says it is.
+/// Accepts every caller as the member that it claims to be, because this network has no certificates.
 pub(super) struct Unauthenticated;
 
 impl BindPeer for Unauthenticated {
-    fn speaks_for(&self, _extensions: &Extensions, _member: u64) -> bool {
+    fn is_authenticated_as(&self, _extensions: &Extensions, _member: u64) -> bool {
         true
     }
 }
 
-/// The network as one program sees it.
+/// One process's endpoint on the network.
 #[derive(Clone)]
-pub(super) struct Port {
+pub(super) struct SimTransport {
     pub(super) cluster: Arc<Cluster>,
-    pub(super) me: Life,
+    pub(super) me: Incarnation,
 }
 
-impl Port {
-    /// Takes as long as one message does, and says whether the link let it through. A program that has ended sends nothing.
-    pub(super) async fn carries(&self, from: Life, to: u64) -> bool {
-        if !self.cluster.runs(from) {
+impl SimTransport {
+    /// Waits for one message delay and returns whether the link is open. Never returns if the sender has
+    /// exited.
+    pub(super) async fn transmit(&self, from: Incarnation, to: u64) -> bool {
+        if !self.cluster.is_running(from) {
             pending::<()>().await;
         }
         let from = from.member;
@@ -92,105 +93,110 @@ impl Port {
         self.cluster.links().is_open(from, to)
     }
 
-    /// Waits while a member's program is stopped.
-    async fn goes_on(&self, member: u64) {
-        if let Some(program) = self.cluster.program(member) {
-            program.gate.clone().passes().await;
+    /// Waits while a member's process is paused.
+    async fn wait_until_resumed(&self, member: u64) {
+        if let Some(program) = self.cluster.process(member) {
+            program.gate.clone().wait_until_open().await;
         }
     }
 
-    /// Resolves when a request arrives, or never.
+    /// Resolves when the request arrives, which may be never.
     async fn send(self, to: u64, method: Method, request: RaftMessage) -> Result<RaftMessage, Status> {
-        if self.carries(self.me, to).await {
-            self.goes_on(to).await;
+        if self.transmit(self.me, to).await {
+            self.wait_until_resumed(to).await;
             return Ok(request);
         }
-        if let Some(program) = self.cluster.program(to)
+        if let Some(program) = self.cluster.process(to)
             && method == Method::RaftAppend
-            && self.cluster.delays.percent(LATE)
+            && self.cluster.delays.percent(LATE_DELIVERY_PERCENT)
         {
-            tokio::spawn(self.resend(program.life, request));
+            tokio::spawn(self.resend(program.incarnation, request));
         }
         pending().await
     }
 
-    /// Delivers an append once the cut is healed, unless the program at the other end has ended, and its connection with it.
-    async fn resend(self, to: Life, append: RaftMessage) {
-        for _ in 0..RESENDS {
-            sleep(RESENT).await;
+    /// Delivers an append after the partition heals, unless the receiver has exited and thereby closed the
+    /// connection.
+    async fn resend(self, to: Incarnation, append: RaftMessage) {
+        for _ in 0..MAX_RETRANSMITS {
+            sleep(RETRANSMIT_INTERVAL).await;
             if self.cluster.links().is_open(self.me.member, to.member) {
-                if let Some(program) = self.cluster.program(to.member).filter(|it| it.life == to) {
-                    self.cluster.record.count(Tried::Late);
-                    program.gate.clone().passes().await;
-                    let _unheard = program.hear(Method::RaftAppend, append).await; // its caller gave up
+                if let Some(program) = self
+                    .cluster
+                    .process(to.member)
+                    .filter(|process| process.incarnation == to)
+                {
+                    self.cluster.record.count(Counter::Late);
+                    program.gate.clone().wait_until_open().await;
+                    let _ignored = program.deliver(Method::RaftAppend, append).await; // the caller has given up
                 }
                 return;
             }
         }
     }
 
-    /// Resolves when an answer is back, or never. A hostile member may have made it up.
-    async fn receive(self, from: Life, method: Method, answer: Answer) -> Answer {
-        if let Err(status) = &answer
+    /// Resolves when the response arrives, which may be never. A hostile member may forge it.
+    async fn receive(self, from: Incarnation, method: Method, response: RpcResult) -> RpcResult {
+        if let Err(status) = &response
             && matches!(
                 status.code(),
                 Code::OutOfRange | Code::PermissionDenied | Code::InvalidArgument
             )
         {
-            // A replica is honest even where its member is hostile: the liar speaks beside it.
+            // A hostile member's replica is itself honest, so its messages must be accepted too.
             self.cluster
                 .record
                 .violation(Rule::HonestAreHeard, status.message());
         }
-        self.goes_on(from.member).await;
-        if !self.carries(from, self.me.member).await {
+        self.wait_until_resumed(from.member).await;
+        if !self.transmit(from, self.me.member).await {
             pending::<()>().await;
         }
-        match self.liar(from.member) {
-            Some(liar) => answer.map(|answer| liar.answer(method, answer)),
-            None => answer,
+        match self.hostile_member(from.member) {
+            Some(liar) => response.map(|response| liar.tamper_with_response(method, response)),
+            None => response,
         }
     }
 
-    fn liar(&self, member: u64) -> Option<Liar> {
+    fn hostile_member(&self, member: u64) -> Option<HostileMember> {
         self.cluster
             .links()
-            .liar
+            .hostile
             .clone()
             .filter(|liar| liar.member == member)
     }
 }
 
-type Answer = Result<RaftMessage, Status>;
+type RpcResult = Result<RaftMessage, Status>;
 
-impl Carrier for Port {
-    fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> Calling {
+impl RaftTransport for SimTransport {
+    fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> PendingCall {
         let sender = self.clone();
         let port = self.clone();
         Box::pin(async move {
             let requests = requests.then(move |request| sender.clone().send(to, method, request));
             let mut requests = requests.boxed().peekable();
             Pin::new(&mut requests).peek().await; // the first request opens the connection
-            let program = port.cluster.program(to);
-            let program = program.ok_or_else(|| Status::unavailable("nobody listens"))?;
-            let answers = program.service.serve(method, Extensions::new(), requests.boxed());
-            let answers = answers.await;
-            if method == Method::RaftInstallSnapshot && answers.is_ok() {
-                port.cluster.record.count(Tried::SnapshotsSent);
+            let program = port.cluster.process(to);
+            let program = program.ok_or_else(|| Status::unavailable("connection refused"))?;
+            let responses = program.service.serve(method, Extensions::new(), requests.boxed());
+            let responses = responses.await;
+            if method == Method::RaftInstallSnapshot && responses.is_ok() {
+                port.cluster.record.count(Counter::SnapshotsSent);
             }
-            let answers = answers.unwrap_or_else(|refusal| stream::iter([Err(refusal)]).boxed());
-            let from = program.life;
-            Ok(answers
+            let responses = responses.unwrap_or_else(|refusal| stream::iter([Err(refusal)]).boxed());
+            let from = program.incarnation;
+            Ok(responses
                 .then(move |answer| port.clone().receive(from, method, answer))
                 .boxed())
         })
     }
 
-    fn refused(&self, from: u64, refused: Refused) {
+    fn on_rejected(&self, from: u64, refused: InvalidMessageError) {
         let record = &self.cluster.record;
         let me = self.me.member;
         record.note(format_args!("between m{me} and m{from}: {refused}"));
-        if refused.blames() && self.liar(from).is_none() {
+        if refused.is_misbehavior() && self.hostile_member(from).is_none() {
             record.violation(Rule::HonestAreHeard, refused);
         }
     }

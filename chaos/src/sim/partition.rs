@@ -1,4 +1,5 @@
-//! Partitions the network while clients write, and measures the time to the next acknowledged write and the changes of leader.
+//! Partitions the network while clients write, and measures the time to the next acknowledged write and the
+//! number of leader changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,67 +9,71 @@ use tokio::time::sleep;
 
 use super::client::Client;
 use super::cluster::Cluster;
-use super::dice::Dice;
+use super::dice::SimRng;
 use super::nemesis::partition;
 use super::{Plan, Shape};
 
-/// All goes well for so long before.
-const BEFORE: Duration = Duration::from_secs(1);
-/// The network is in parts for so long.
-const PARTED: Duration = Duration::from_secs(10);
-/// Between writes: what is measured is no more exact.
-const AGAIN: Duration = Duration::from_millis(20);
-/// A write is acknowledged within this time; ten elections of the slowest kind.
-pub(crate) const SOON: Duration = Duration::from_secs(2);
-/// The leader changes at most so often: to one that is heard, and once more where two began at once.
-pub(crate) const CHANGES: usize = 2;
+/// The fault-free period before the partition.
+const WARM_UP_TIME: Duration = Duration::from_secs(1);
+const PARTITION_DURATION: Duration = Duration::from_secs(10);
+/// The delay between writes, which limits the precision of the measurement.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// A write must be acknowledged within this time, which allows for ten of the slowest elections.
+pub(crate) const MAX_RECOVERY_TIME: Duration = Duration::from_secs(2);
+/// One change to a reachable leader, and one more if two elections start simultaneously.
+pub(crate) const MAX_LEADER_CHANGES: usize = 2;
 
-/// What came of one network in parts.
+/// The result of one partition.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Course {
-    /// From the fault to the first acknowledgement of a write that was begun after it.
+pub(crate) struct PartitionResult {
+    /// The time from the fault to the first acknowledgment of a write sent after it.
     pub(crate) first_write: Option<Duration>,
-    /// Leaders that began to lead after the fault.
+    /// The number of leaders elected after the fault.
     pub(crate) leader_changes: usize,
-    /// Whether a rule of the cluster was broken.
+    /// Whether an invariant was violated.
     pub(crate) violated: bool,
 }
 
-impl Course {
-    /// Whether it is as it should be.
-    pub(crate) fn holds(&self) -> bool {
-        let soon = self.first_write.is_some_and(|it| it <= SOON);
-        soon && self.leader_changes <= CHANGES && !self.violated
+impl PartitionResult {
+    /// Returns whether the result is within the limits.
+    pub(crate) fn is_acceptable(&self) -> bool {
+        let soon = self.first_write.is_some_and(|time| time <= MAX_RECOVERY_TIME);
+        soon && self.leader_changes <= MAX_LEADER_CHANGES && !self.violated
     }
 }
 
-/// A cluster of five whose network takes a shape.
-pub(crate) fn run(shape: Shape, seed: u64) -> Course {
+/// Partitions a five-member cluster into `shape`.
+pub(crate) fn run(shape: Shape, seed: u64) -> PartitionResult {
     let plan = Plan {
         members: 5,
         faults: false,
-        ..Plan::of_replicas(seed)
+        ..Plan::for_core(seed)
     };
-    super::alone(plan, async |cluster| simulate(shape, cluster).await)
+    super::run_single_threaded(plan, async |cluster| simulate(shape, cluster).await)
 }
 
-async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> Course {
+async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> PartitionResult {
     let history = &cluster.record.history;
-    let dice = Dice::new(cluster.record.plan.seed, 50);
+    let rng = SimRng::new(cluster.record.plan.seed, 50);
     let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
-    // Not always at the same point between two signs of life.
-    sleep(BEFORE + dice.micros(0, 300_000)).await;
+    // Vary the time of the fault relative to the heartbeats.
+    sleep(WARM_UP_TIME + rng.micros(0, 300_000)).await;
     let (leader, fault_us) = (
-        cluster.leader().filter(|_| shape.is_about_one()),
+        cluster.leader().filter(|_| shape.targets_first_member()),
         history.now_us(),
     );
-    partition(&cluster, shape, &dice, leader.map(|it| it.life.member));
-    sleep(PARTED).await;
+    partition(
+        &cluster,
+        shape,
+        &rng,
+        leader.map(|process| process.incarnation.member),
+    );
+    sleep(PARTITION_DURATION).await;
     clients.shutdown().await;
     let report = cluster.finish().await;
-    let did = history.did();
-    let later = did.acks.iter().filter(|ack| ack.sent_us >= fault_us);
-    Course {
+    let data = history.lock();
+    let later = data.acks.iter().filter(|ack| ack.sent_us >= fault_us);
+    PartitionResult {
         first_write: later
             .map(|ack| Duration::from_micros(ack.done_us - fault_us))
             .min(),
@@ -77,12 +82,15 @@ async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> Course {
     }
 }
 
-/// Writes again and again at a member, while that says that it leads.
+/// Writes repeatedly through a member whenever it believes that it is the leader.
 async fn write(cluster: Arc<Cluster>, member: u64) {
     let mut client = Client::new(member, &cluster);
     loop {
-        sleep(AGAIN).await;
-        if let Some(leader) = cluster.program(member).filter(|it| it.leading().is_some()) {
+        sleep(WRITE_INTERVAL).await;
+        if let Some(leader) = cluster
+            .process(member)
+            .filter(|process| process.leading().is_some())
+        {
             let _acknowledged = client.write(&leader).await;
         }
     }

@@ -1,7 +1,7 @@
-//! Records what happens in a simulated run, and checks it against the rules.
+//! Records what happens in a simulated run, and checks it against the invariants.
 //!
-//! Each note goes into a digest, by which two runs of one seed are compared, and into a log for whoever investigates a failure.
-//! Events are kept for the report's timeline.
+//! Each note goes into a digest, which is used to compare two runs of one seed, and into a trace for
+//! debugging. Events are kept for the report's timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,81 +13,81 @@ use bulkhead_raft::state::State;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::fault::{Ending, Fault};
+use super::fault::{Fault, StopMode};
 use super::{Level, Plan};
-use crate::counts::{Counts, Tried};
+use crate::counts::{Counter, Counts};
 use crate::history::History;
 use crate::rules::{Rule, Violation};
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
     pub(crate) seed: u64,
-    /// SHA-256 of everything that happened, as hex: equal for two runs of one seed.
+    /// The hex SHA-256 of the trace. It is equal for two runs of one seed.
     pub(crate) digest: String,
-    /// Rules that were broken; empty is good.
+    /// Invariant violations.
     pub(crate) violations: Vec<Violation>,
-    /// What was tried.
+    /// Coverage counters.
     pub(crate) counts: Counts,
-    /// What happened, in order.
+    /// The trace, in order.
     pub(crate) lines: Vec<String>,
-    /// What of it a picture shows, in order.
+    /// The timeline events, in order.
     pub(crate) events: Vec<Event>,
-    /// How many strikes there were, with those that were left out.
-    pub(crate) strikes: u32,
+    /// The number of faults drawn, including skipped ones.
+    pub(crate) faults_drawn: u32,
     /// Simulated time from beginning to end, in microseconds.
     pub(crate) elapsed_us: u64,
 }
 
-/// Something that happened, and when.
+/// A timeline event with its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Event {
     /// Microseconds since the run began.
     pub(crate) at_us: u64,
     #[serde(flatten)]
-    pub(crate) what: What,
+    pub(crate) what: EventKind,
 }
 
-/// What happened. Members are managers.
+/// A kind of timeline event. Members are managers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub(crate) enum What {
-    /// A member's program runs.
+pub(crate) enum EventKind {
+    /// A member's process started.
     Runs { member: u64 },
-    /// It does not run any more.
+    /// A member's process stopped.
     Ends { member: u64 },
-    /// A member acts as the leader.
+    /// A member became the leader.
     Leads { member: u64, term: u64 },
-    /// It does so no more.
+    /// A member is no longer the leader.
     Follows { member: u64 },
-    /// Something strikes.
+    /// A fault was injected.
     Strike {
-        /// The number of the strike in its run, from 1.
+        /// The fault's sequence number, starting at 1.
         number: u32,
         fault: Fault,
-        /// Whom; nobody: the network, or all.
+        /// The target, or `None` for a network or cluster-wide fault.
         member: Option<u64>,
     },
-    /// Every fault was taken back.
+    /// All faults were reverted.
     AllIsWell,
 }
 
 impl Report {
-    /// How often a member began to lead after this time.
+    /// Returns the number of times that a member became the leader after `time_us`.
     pub(super) fn leaders_after(&self, time_us: u64) -> usize {
         let later = self.events.iter().filter(|event| event.at_us > time_us);
         later
-            .filter(|event| matches!(event.what, What::Leads { .. }))
+            .filter(|event| matches!(event.what, EventKind::Leads { .. }))
             .count()
     }
 
-    /// The seed, the broken rules and the last of what happened before: what a failing test prints.
+    /// Formats the seed, the violations and the end of the trace, for the output of a failing test.
     #[cfg(test)]
     pub(crate) fn explain(&self) -> String {
         let from = self.lines.len().saturating_sub(60);
         let violations: Vec<String> = self.violations.iter().map(ToString::to_string).collect();
         format!(
-            "seed {} broke {} rules:\n{}\n--- the last lines of {}:\n{}",
+            "seed {} violated {} rules:\n{}\n--- the last lines of {}:\n{}",
             self.seed,
             self.violations.len(),
             violations.join("\n"),
@@ -97,7 +97,7 @@ impl Report {
     }
 }
 
-/// An object's id.
+/// An object ID.
 pub(crate) type Id = [u8; 16];
 
 #[derive(Debug, Default)]
@@ -107,24 +107,24 @@ struct Inner {
     events: Vec<Event>,
     digests: BTreeMap<u64, [u8; 32]>,
     leaders: BTreeMap<u64, u64>,
-    /// What watches were told of each index: objects and their versions.
-    told: BTreeMap<u64, Vec<(Id, u64)>>,
+    /// The object IDs and versions that watches received, by log index.
+    watch_events: BTreeMap<u64, Vec<(Id, u64)>>,
     swaps: BTreeSet<(usize, u64)>,
     strikes: u32,
 }
 
-/// What a replica showed when it was last looked at.
+/// The state of a replica when it was last checked.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Seen {
+pub(crate) struct LastObserved {
     index: Option<u64>,
     leading: Option<u64>,
 }
 
-/// The record of a run under way. Clones share it.
+/// A shared handle to the record of the current run.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) plan: Arc<Plan>,
-    /// What clients did.
+    /// The client history.
     pub(crate) history: History,
     inner: Arc<Mutex<Inner>>,
 }
@@ -142,11 +142,11 @@ impl Record {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn count(&self, tried: Tried) {
+    pub(crate) fn count(&self, tried: Counter) {
         self.history.count(tried);
     }
 
-    /// Something happened that each run of the seed has.
+    /// Adds a deterministic line to the trace and the digest.
     pub(crate) fn note(&self, what: impl fmt::Display) {
         let line = format!("{:>9} µs  {what}", self.history.now_us());
         let mut inner = self.inner();
@@ -154,85 +154,91 @@ impl Record {
         inner.lines.push(line);
     }
 
-    /// Something for whoever reads a failure, with what may differ from run to run.
+    /// Adds a line to the trace but not to the digest, so it may differ between runs.
     pub(crate) fn remark(&self, what: impl fmt::Display) {
         let line = format!("{:>9} µs    {what}", self.history.now_us());
         self.inner().lines.push(line);
     }
 
-    /// Something happened that only a search for the first difference of two runs wants to see.
+    /// Adds a verbose line, if the plan enables them. This helps to find where two runs diverge.
     pub(crate) fn trace(&self, what: impl FnOnce() -> String) {
         if self.plan.every_message {
             self.note(what());
         }
     }
 
-    /// Something happened that a picture shows.
-    pub(crate) fn event(&self, what: What) {
+    /// Records a timeline event.
+    pub(crate) fn event(&self, what: EventKind) {
         let at_us = self.history.now_us();
         self.inner().events.push(Event { at_us, what });
     }
 
-    /// A rule was broken.
+    /// Records an invariant violation.
     pub(crate) fn violation(&self, rule: Rule, what: impl fmt::Display) {
         self.remark(format_args!("VIOLATION: {what}"));
-        self.history.broke(rule, what.to_string());
+        self.history.record_violation(rule, what.to_string());
     }
 
     pub(crate) fn violated(&self) -> bool {
-        !self.history.did().broken.is_empty()
+        !self.history.lock().violations.is_empty()
     }
 
-    /// A fault ends the program of a machine.
-    pub(crate) fn ends(&self, machine: &str, how: Ending) {
+    /// Records that a fault stopped a machine's process.
+    pub(crate) fn record_stop(&self, machine: &str, how: StopMode) {
         self.note(format_args!("{machine}: {how:?}"));
         self.count(match how {
-            Ending::Killed => Tried::Kills,
-            Ending::PowerLost => Tried::PowerLosses,
+            StopMode::Killed => Counter::Kills,
+            StopMode::PowerLost => Counter::PowerLosses,
         });
     }
 
-    /// Every fault was taken back.
-    pub(crate) fn all_is_well(&self) {
-        self.note("all is well again");
-        self.event(What::AllIsWell);
+    /// Records that all faults were reverted.
+    pub(crate) fn record_healed(&self) {
+        self.note("all faults are reverted");
+        self.event(EventKind::AllIsWell);
     }
 
-    /// Checks what a replica shows now, where that differs from what it showed before. Gives the term if it has begun to lead.
-    pub(crate) fn look(&self, replica: &Replica, member: u64, seen: &mut Seen) -> Option<u64> {
+    /// Checks whatever has changed in a replica since the last call. Returns the term if the replica has just
+    /// become the leader.
+    pub(crate) fn observe(&self, replica: &Replica, member: u64, seen: &mut LastObserved) -> Option<u64> {
         let index = replica.index();
         if seen.index.replace(index) != Some(index) {
-            self.state(member, &replica.state());
+            self.check_state(member, &replica.state());
         }
         let leading = replica.leadership().borrow().leading;
         if std::mem::replace(&mut seen.leading, leading) == leading {
             return None;
         }
         match leading {
-            Some(term) => self.leads(member, term),
-            None => self.event(What::Follows { member }),
+            Some(term) => self.record_leader(member, term),
+            None => self.event(EventKind::Follows { member }),
         }
         leading
     }
 
-    /// Checks the final state: it holds all that was acknowledged and nothing that was refused.
+    /// Checks that the final state contains every acknowledged write and no rejected one.
     ///
     /// # Errors
-    /// While there are not `count` replicas that have all applied the last entry: how far they are.
-    pub(crate) fn agree(&self, replicas: &[(u64, Replica)], count: usize) -> Result<(), String> {
-        let last = replicas.iter().filter_map(|(_, it)| it.members().last_log).max();
-        let states: Vec<(u64, State)> = replicas.iter().map(|(id, it)| (*id, it.state())).collect();
+    /// Returns the replicas' progress unless there are `count` replicas that have all applied the last entry.
+    pub(crate) fn check_converged(&self, replicas: &[(u64, Replica)], count: usize) -> Result<(), String> {
+        let last = replicas
+            .iter()
+            .filter_map(|(_, replica)| replica.members().last_log)
+            .max();
+        let states: Vec<(u64, State)> = replicas
+            .iter()
+            .map(|(id, replica)| (*id, replica.state()))
+            .collect();
         if states.len() != count || states.iter().any(|(_, state)| Some(state.index()) != last) {
-            let at = replicas.iter().map(|(id, it)| (id, it.index(), it.members()));
-            return Err(format!(
-                "the replicas did not come to one state: {:?}",
-                Vec::from_iter(at)
-            ));
+            let at = replicas
+                .iter()
+                .map(|(id, replica)| (id, replica.index(), replica.members()));
+            return Err(format!("the replicas did not converge: {:?}", Vec::from_iter(at)));
         }
         for (member, state) in states {
-            self.state(member, &state);
-            let there = state.secrets().map(|secret| secret.name.clone()).collect();
-            let against = self.history.did().against(&there);
+            self.check_state(member, &state);
+            let existing = state.secrets().map(|secret| secret.name.clone()).collect();
+            let against = self.history.lock().check_final_state(&existing);
             for (rule, evidence) in against {
                 self.violation(rule, format_args!("at m{member} {evidence}"));
             }
@@ -240,11 +246,11 @@ impl Record {
         Ok(())
     }
 
-    /// A replica has this state.
-    fn state(&self, member: u64, state: &State) {
+    /// Checks that a replica's state equals that of all other replicas at the same index.
+    fn check_state(&self, member: u64, state: &State) {
         let (index, digest) = (state.index(), state.digest());
         let mut inner = self.inner();
-        // States of whole programs have keys and signatures in them, which no two runs share.
+        // Wire-level states contain keys and signatures, which differ between runs.
         if self.plan.level == Level::Core {
             inner.hash.update(index.to_be_bytes());
             inner.hash.update(digest);
@@ -252,25 +258,25 @@ impl Record {
         let known = *inner.digests.entry(index).or_insert(digest);
         drop(inner);
         if known != digest {
-            let why = format!("m{member} at index {index} has another state");
+            let why = format!("m{member} has a different state at index {index}");
             self.violation(Rule::OneStatePerIndex, why);
         }
     }
 
-    /// The number of the strike that is due, from 1.
-    pub(super) fn next_strike(&self) -> u32 {
+    /// Returns the next fault's sequence number, starting at 1.
+    pub(super) fn next_fault_number(&self) -> u32 {
         let mut inner = self.inner();
         inner.strikes += 1;
         inner.strikes
     }
 
-    /// A member acts as the leader of a term.
-    fn leads(&self, member: u64, term: u64) {
+    /// Records that a member leads a term, and checks that no other member does.
+    fn record_leader(&self, member: u64, term: u64) {
         self.note(format_args!("m{member} leads term {term}"));
-        self.event(What::Leads { member, term });
+        self.event(EventKind::Leads { member, term });
         let first = self.inner().leaders.insert(term, member);
         match first {
-            None => self.count(Tried::Terms),
+            None => self.count(Counter::Terms),
             Some(first) if first == member => {}
             Some(first) => self.violation(
                 Rule::OneLeaderPerTerm,
@@ -279,69 +285,73 @@ impl Record {
         }
     }
 
-    /// A member acts as the leader of the newest term, with a state of this index.
-    pub(super) fn serves(&self, member: u64, term: u64, index: u64) {
-        let newest = self.history.did().newest;
+    /// Checks that the leader of the latest term has applied every acknowledged write.
+    pub(super) fn check_leader_completeness(&self, member: u64, term: u64, index: u64) {
+        let newest = self.history.lock().last_acked_index;
         if index < newest {
             let why =
-                format!("m{member} leads term {term} with what is at {index}, and {newest} was acknowledged");
+                format!("m{member} leads term {term} at index {index}, but index {newest} was acknowledged");
             self.violation(Rule::LeadersAreComplete, why);
         }
     }
 
-    /// A watch was told these changes, each with its index, and nothing else after the first index up to the other.
-    pub(super) fn told(&self, after: u64, upto: u64, changes: &[(u64, Id, u64)]) {
-        self.history.did().counts.count(Tried::Told, changes.len() as u64);
+    /// Records all events that a watch received in `after + 1..=upto`, and checks that they match those of
+    /// other watches.
+    pub(super) fn record_watch_events(&self, after: u64, upto: u64, changes: &[(u64, Id, u64)]) {
+        self.history
+            .lock()
+            .counts
+            .count(Counter::Told, changes.len() as u64);
         let mut by_index: BTreeMap<u64, Vec<(Id, u64)>> = BTreeMap::new();
         for (index, id, version) in changes {
             by_index.entry(*index).or_default().push((*id, *version));
         }
         let mut inner = self.inner();
-        let mut others = inner.told.range(after + 1..=upto);
-        let missed = others.find(|(index, told)| by_index.get(*index) != Some(*told));
+        let mut others = inner.watch_events.range(after + 1..=upto);
+        let missed = others.find(|(index, expected)| by_index.get(*index) != Some(*expected));
         let missed = missed.map(|(index, _)| *index);
-        inner.told.append(&mut by_index);
+        inner.watch_events.append(&mut by_index);
         drop(inner);
         if let Some(index) = missed {
-            let why = format!("of index {index} a watch was told something else than another");
+            let why = format!("two watches received different events for index {index}");
             self.violation(Rule::WatchesTellAll, why);
         }
     }
 
-    /// A conditional write on this version of an object won.
-    pub(super) fn swapped(&self, object: usize, version: u64) {
-        self.count(Tried::Swaps);
+    /// Records a successful conditional write on this object version, and checks that it is the only one.
+    pub(super) fn record_swap(&self, object: usize, version: u64) {
+        self.count(Counter::Swaps);
         let first = self.inner().swaps.insert((object, version));
         if !first {
-            let why = format!("two conditional writes on version {version} won");
+            let why = format!("two conditional writes on version {version} succeeded");
             self.violation(Rule::OneSuccessor, why);
         }
     }
 
-    /// Whether the objects that clients contended for behaved like registers.
+    /// Checks that the histories of the contended objects are linearizable.
     pub(crate) fn check_contended(&self) {
-        let mut did = self.history.did();
-        let judged = did.contended.judge();
-        did.counts.count(Tried::Checked, judged.checked);
-        did.counts.count(Tried::Unclear, judged.unclear);
-        drop(did);
-        for broken in judged.broken {
+        let mut data = self.history.lock();
+        let judged = data.contended.check();
+        data.counts.count(Counter::Checked, judged.checked);
+        data.counts.count(Counter::Unclear, judged.inconclusive);
+        drop(data);
+        for broken in judged.violations {
             self.violation(broken.rule, broken.evidence);
         }
     }
 
-    /// Closes the record.
+    /// Finishes the record and returns the report.
     pub(crate) fn report(&self) -> Report {
-        let (mut inner, did) = (self.inner(), self.history.did());
+        let (mut inner, data) = (self.inner(), self.history.lock());
         Report {
             seed: self.plan.seed,
             digest: format!("{:x}", std::mem::take(&mut inner.hash).finalize()),
-            violations: did.broken.clone(),
-            counts: did.counts.clone(),
+            violations: data.violations.clone(),
+            counts: data.counts.clone(),
             lines: std::mem::take(&mut inner.lines),
             events: std::mem::take(&mut inner.events),
-            strikes: inner.strikes,
-            elapsed_us: self.history.now_us(), // it takes no lock
+            faults_drawn: inner.strikes,
+            elapsed_us: self.history.now_us(), // does not lock the history
         }
     }
 }

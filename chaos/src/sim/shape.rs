@@ -1,26 +1,26 @@
-//! The shapes of network partitions, as pure functions that say which links are cut.
+//! Partition topologies, as pure functions that return the links to cut.
 
-use super::dice::Dice;
+use super::dice::SimRng;
 
-/// A shape of a network. Members stand in a row or in a circle, in the order that they are given in.
+/// A partition topology. Members form a line or a ring, in the given order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Shape {
-    /// Two sides that do not hear each other, and one in the middle that hears both.
+    /// Two separate sides, with one member in the middle connected to both.
     Bridge,
-    /// Each hears its two neighbours alone: of five, each hears a majority, and no two the same one.
+    /// Each member is connected only to its two neighbors. With five members, each sees a different majority.
     Ring,
-    /// As a ring that is open at one place: those at the ends hear one neighbour alone.
+    /// A ring with one link removed, so the members at the ends have one neighbor.
     Chain,
-    /// The first is on its own.
+    /// The first member is isolated.
     FirstAlone,
-    /// The first hears nobody, and is heard by all.
+    /// The first member can send but not receive.
     FirstDeaf,
-    /// The first is heard by nobody, and hears all.
+    /// The first member can receive but not send.
     FirstMute,
 }
 
 impl Shape {
-    /// All of them.
+    /// All topologies.
     pub(crate) const ALL: &[Shape] = &[
         Shape::Bridge,
         Shape::Ring,
@@ -30,19 +30,19 @@ impl Shape {
         Shape::FirstMute,
     ];
 
-    /// Whether one member has a place of its own, which is the first.
-    pub(super) fn is_about_one(self) -> bool {
+    /// Returns whether the topology singles out the first member.
+    pub(super) fn targets_first_member(self) -> bool {
         matches!(self, Self::FirstAlone | Self::FirstDeaf | Self::FirstMute)
     }
 
-    /// Who is not heard by whom: from, to.
+    /// Returns the `(from, to)` links to cut.
     pub(crate) fn cuts<T: Copy>(self, members: &[T]) -> Vec<(T, T)> {
         pairs(members, |from, to| {
-            from != to && !self.hears(from, to, members.len())
+            from != to && !self.is_connected(from, to, members.len())
         })
     }
 
-    fn hears(self, from: usize, to: usize, count: usize) -> bool {
+    fn is_connected(self, from: usize, to: usize, count: usize) -> bool {
         let apart = from.abs_diff(to);
         let middle = count / 2;
         match self {
@@ -56,17 +56,17 @@ impl Shape {
     }
 }
 
-/// Who is not heard by whom, where the dice put each member on one of two sides.
-pub(crate) fn split<T: Copy>(members: &[T], dice: &Dice) -> Vec<(T, T)> {
-    let sides: Vec<bool> = members.iter().map(|_| dice.percent(50)).collect();
+/// Assigns each member to a random side, and returns the links between the sides.
+pub(crate) fn split<T: Copy>(members: &[T], rng: &SimRng) -> Vec<(T, T)> {
+    let sides: Vec<bool> = members.iter().map(|_| rng.percent(50)).collect();
     pairs(members, |from, to| sides[from] != sides[to])
 }
 
-/// The pairs of members whose places in the list are wanted.
+/// Returns the ordered pairs of members whose indexes satisfy `wanted`.
 pub(super) fn pairs<T: Copy>(members: &[T], wanted: impl Fn(usize, usize) -> bool) -> Vec<(T, T)> {
-    let places = (0..members.len()).flat_map(|from| (0..members.len()).map(move |to| (from, to)));
-    let places = places.filter(|(from, to)| wanted(*from, *to));
-    places.map(|(from, to)| (members[from], members[to])).collect()
+    let indexes = (0..members.len()).flat_map(|from| (0..members.len()).map(move |to| (from, to)));
+    let indexes = indexes.filter(|(from, to)| wanted(*from, *to));
+    indexes.map(|(from, to)| (members[from], members[to])).collect()
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(cuts, expected, "{shape:?}");
     }
 
-    /// Both directions of each.
+    /// Returns both directions of each pair, sorted.
     fn both(pairs: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut all: Vec<_> = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
         all.sort_unstable();
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shape_cuts_what_its_name_says() {
+    fn each_shape_cuts_the_expected_links() {
         let five = [1, 2, 3, 4, 5];
         check(Shape::Bridge, &five, &both(&[(1, 4), (1, 5), (2, 4), (2, 5)]));
         check(Shape::Bridge, &[1, 2, 3], &both(&[(1, 3)]));

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::Plan;
 
-/// A smaller plan that `fails` as well, and how many runs it took to find. At most `limit` runs are tried.
+/// Returns a smaller plan that still `fails`, and the number of runs needed to find it. Tries at most `limit`
+/// runs.
 pub(crate) fn shrink(
     mut best: Plan,
     strikes: u32,
@@ -14,7 +15,7 @@ pub(crate) fn shrink(
     mut fails: impl FnMut(&Plan) -> bool,
 ) -> (Plan, usize) {
     let mut runs = 0;
-    // Takes a change where the plan still fails with it.
+    // Applies a change if the plan still fails with it.
     let mut accepts = |best: &mut Plan, change: &dyn Fn(&mut Plan)| {
         let mut smaller = best.clone();
         change(&mut smaller);
@@ -52,14 +53,14 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A failure that needs some strikes, and nothing else, shrinks to exactly those.
+        /// A failure that depends only on certain faults shrinks to exactly those.
         #[test]
-        fn what_is_left_is_what_is_needed(
+        fn shrinking_keeps_only_the_required_faults(
             strikes in 1..40_u32,
             needed in prop::collection::btree_set(1..40_u32, 0..4),
         ) {
             let needed: BTreeSet<u32> = needed.into_iter().filter(|number| *number <= strikes).collect();
-            let plan = Plan::of_replicas(1);
+            let plan = Plan::for_core(1);
             let (smallest, _) = shrink(plan, strikes, 10_000, |plan| needed.is_disjoint(&plan.without));
             let left: BTreeSet<u32> = (1..=strikes).filter(|number| !smallest.without.contains(number)).collect();
             prop_assert_eq!(left, needed);
@@ -68,12 +69,12 @@ mod tests {
     }
 
     #[test]
-    fn the_search_ends_at_its_limit() {
+    fn shrinking_stops_at_the_run_limit() {
         let mut runs = 0;
-        let (_, said) = shrink(Plan::of_replicas(1), 1_000, 10, |_| {
+        let (_, reported) = shrink(Plan::for_core(1), 1_000, 10, |_| {
             runs += 1;
             false
         });
-        assert_eq!((runs, said), (10, 10));
+        assert_eq!((runs, reported), (10, 10));
     }
 }

@@ -1,21 +1,18 @@
-//! Runs of many seeds, and the rules of the record itself.
+//! Seed sweeps, and tests of the simulation itself.
 
 use std::time::Duration;
 
 use super::sweep::sweep;
 use super::{Level, Plan, Shape, flood, partition};
-use crate::counts::{Counts, Tried};
-use crate::report::Covered;
+use crate::counts::{Counter, Counts};
+use crate::report::CoverageItem;
 
-/// Runs seeds of a level, none of which may break a rule, and which have to try every fault between them. `variable` names others,
-/// as `from..to`.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one setting of a test run, read by the test alone"
-)]
-pub(crate) fn no_seed_breaks_a_rule(level: Level, seeds: u64, variable: &str, plan: fn(u64) -> Plan) {
-    let asked = std::env::var(variable).ok();
-    let seeds = match asked.as_deref().and_then(|range| range.split_once("..")) {
+/// Runs seeds at a level, and asserts that none violates an invariant and that together they cover every
+/// fault. The environment variable `variable` overrides the seeds, as `from..to`.
+#[expect(clippy::disallowed_methods, reason = "a test-only setting")]
+pub(crate) fn assert_seeds_pass(level: Level, seeds: u64, variable: &str, plan: fn(u64) -> Plan) {
+    let setting = std::env::var(variable).ok();
+    let seeds = match setting.as_deref().and_then(|range| range.split_once("..")) {
         Some((from, to)) => from.parse().expect("a number")..to.parse().expect("a number"),
         None => 0..seeds,
     };
@@ -38,24 +35,24 @@ pub(crate) fn no_seed_breaks_a_rule(level: Level, seeds: u64, variable: &str, pl
     );
     assert!(failures.is_empty(), "seeds failed: {failures:?}");
     println!("{total:?}");
-    for Covered { what, count, least } in total.coverage(level, runs) {
-        assert!(count >= least, "{what}: {count}, wanted {least}");
+    for CoverageItem { what, count, least } in total.coverage(level, runs) {
+        assert!(count >= least, "{what}: {count}, expected at least {least}");
     }
 }
 
-/// As many as it takes to try every fault; `make chaos` runs more.
+/// Runs just enough seeds to cover every fault. `make chaos` runs more.
 #[test]
-fn no_seed_of_replicas_breaks_a_rule_and_together_they_try_every_fault() {
-    no_seed_breaks_a_rule(Level::Core, 60, "BULKHEAD_SEEDS", Plan::of_replicas);
+fn core_seeds_pass_and_cover_every_fault() {
+    assert_seeds_pass(Level::Core, 60, "BULKHEAD_SEEDS", Plan::for_core);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_same_run() {
     let mut digests = std::collections::BTreeSet::new();
     for seed in [1, 2] {
         let plan = Plan {
             every_message: true,
-            ..Plan::of_replicas(seed)
+            ..Plan::for_core(seed)
         };
         let (one, other) = (plan.clone().run(), plan.run());
         let differs = one
@@ -70,19 +67,19 @@ fn the_same_seed_gives_the_same_run() {
         );
         digests.insert(one.digest);
     }
-    assert_eq!(digests.len(), 2, "other seeds are other runs");
+    assert_eq!(digests.len(), 2, "different seeds give different runs");
 }
 
 #[test]
-fn a_cluster_serves_soon_whatever_the_shape_of_its_network_and_keeps_its_leader() {
+fn cluster_recovers_quickly_from_every_partition_shape() {
     for shape in Shape::ALL {
         let course = partition::run(*shape, 1);
-        assert!(course.holds(), "{shape:?}: {course:?}");
+        assert!(course.is_acceptable(), "{shape:?}: {course:?}");
     }
 }
 
-/// The recipe of openraft#2116: sustained writes and frequent snapshots, while applying lags behind. With what production
-/// keeps below a snapshot, purging never overtakes it.
+/// Reproduces the conditions of openraft#2116: sustained writes and frequent snapshots while apply lags
+/// behind. With production's ratio of retained entries, a purge never overtakes apply.
 #[test]
 fn purging_under_load_never_overtakes_applying() {
     for seed in 0..2 {
@@ -92,21 +89,21 @@ fn purging_under_load_never_overtakes_applying() {
             keep: 120,
             flush_micros: 20_000,
             faults: false,
-            ..Plan::of_replicas(seed)
+            ..Plan::for_core(seed)
         };
         let report = plan.run();
         assert!(report.violations.is_empty(), "{}", report.explain());
         // Several snapshots, each with a purge.
-        assert!(report.counts[Tried::Accepted] > 300, "{:?}", report.counts);
+        assert!(report.counts[Counter::Accepted] > 300, "{:?}", report.counts);
     }
 }
 
 /// Far longer than the flood's snapshots take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FLOOD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_cluster_stands_a_flood_of_writes_with_snapshots_and_purges() {
-    let course = flood::run(100, |went_by, snapshots| snapshots > 3 || went_by > PATIENCE);
+fn cluster_survives_write_flood_with_snapshots_and_purges() {
+    let course = flood::run(100, |elapsed, snapshots| snapshots > 3 || elapsed > FLOOD_TIMEOUT);
     assert_eq!(course.violations, Vec::<String>::new());
     assert!(!course.latencies.is_empty(), "no write was acknowledged");
     assert!(course.snapshots > 3, "{} snapshots", course.snapshots);

@@ -1,5 +1,5 @@
-//! What simulated programs get in place of the operating system: turmoil's network, a simulated clock, seeded random bytes and
-//! keys, and local sockets in memory.
+//! The simulated operating system: turmoil's network, a simulated clock, seeded random bytes and keys, and
+//! in-memory Unix sockets.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,39 +11,39 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bulkhead_identity::seam::{Clock, Entropy as _};
-use bulkhead_identity::simulated::{self, Accept, Io, Up, World as Simulated};
+use bulkhead_identity::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::START_MS;
-use super::dice::Dice;
+use super::dice::SimRng;
 
-/// Bytes of a local socket that nobody has read yet.
+/// The buffer size of a Unix socket.
 const LOCAL_BYTES: usize = 64 << 10;
-/// Connections of a local socket that nobody has taken yet.
+/// The accept backlog of a Unix socket.
 const BACKLOG: usize = 16;
 
-/// Private keys, PKCS#8, one after the other. They are for simulations, and of no use to anybody: everybody has them. Ids
-/// follow from keys, and what happens in a run from ids.
+/// Concatenated PKCS#8 private keys. They are public test data and protect nothing. They are fixed because
+/// IDs derive from keys, and the course of a run depends on IDs.
 const KEYS: &[u8] = include_bytes!("keys.bin");
 const KEY_BYTES: usize = 138;
 
-/// One world, for one run, on one thread.
+/// The simulated environment of one run, on one thread.
 struct World {
     clock: SimClock,
-    entropy: Dice,
-    /// Keys that were given out.
+    entropy: SimRng,
+    /// The number of keys handed out.
     keys: Cell<usize>,
     local: RefCell<BTreeMap<PathBuf, mpsc::Sender<Box<dyn Io>>>>,
 }
 
-/// Puts a new world in the system's place, for this thread and until the guard is dropped.
-pub(crate) fn put_up(seed: u64, clock: SimClock) -> Up {
-    simulated::put_up(Rc::new(World {
+/// Installs a new simulated environment for this thread, until the guard is dropped.
+pub(crate) fn install(seed: u64, clock: SimClock) -> WorldGuard {
+    simulated::install(Rc::new(World {
         clock,
-        entropy: Dice::new(seed, 2),
+        entropy: SimRng::new(seed, 2),
         keys: Cell::new(0),
         local: RefCell::default(),
     }))
@@ -52,7 +52,7 @@ pub(crate) fn put_up(seed: u64, clock: SimClock) -> Up {
 impl Simulated for World {
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn Accept>>> {
         let at = at.parse::<SocketAddr>().map_err(io::Error::other);
-        Box::pin(async move { Ok(Box::new(Door(TcpListener::bind(at?).await?)) as Box<dyn Accept>) })
+        Box::pin(async move { Ok(Box::new(SimListener(TcpListener::bind(at?).await?)) as Box<dyn Accept>) })
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
@@ -80,7 +80,7 @@ impl Simulated for World {
     }
 
     fn fill(&self, buffer: &mut [u8]) {
-        // Dice never fail.
+        // The seeded RNG never fails.
         let _filled = self.entropy.fill(buffer);
     }
 
@@ -90,15 +90,15 @@ impl Simulated for World {
     }
 }
 
-struct Door(TcpListener);
+struct SimListener(TcpListener);
 
-impl fmt::Debug for Door {
+impl fmt::Debug for SimListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Door")
+        f.write_str("SimListener")
     }
 }
 
-impl Accept for Door {
+impl Accept for SimListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>> {
         Box::pin(async {
             let (stream, from) = self.0.accept().await?;
@@ -108,14 +108,15 @@ impl Accept for Door {
 }
 
 thread_local! {
-    /// Turmoil's time as of its last step. It holds where no host runs: between two steps, and while a host is taken down.
+    /// Turmoil's time as of its last step. Used when no host is running: between steps, and while a host is
+    /// stopped.
     pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The clock of every machine: right, and the same everywhere.
+/// The clock of every machine. It has no skew.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SimClock {
-    /// Tokio's time since this instant. Where that is paused, it moves only while every task waits.
+    /// Tokio's time since this instant. When paused, it advances only while every task is waiting.
     Tokio(Instant),
     /// The time of the turmoil simulation in this thread.
     Turmoil,

@@ -1,4 +1,4 @@
-//! Builds the one image that a run uses, which is as small as an image can be.
+//! Builds the minimal image that a run uses.
 
 use bulkhead_proto::Digest;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn descriptor(blob: &[u8], kind: &str) -> Value {
     })
 }
 
-/// Layer, configuration and manifest, in the order in which they are sent.
+/// Returns the layer, config and manifest, in upload order.
 pub(super) fn blobs() -> [Vec<u8>; 3] {
     let layer = vec![0; 1024]; // an empty archive
     let architecture = match std::env::consts::ARCH {

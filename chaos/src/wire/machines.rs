@@ -1,4 +1,4 @@
-//! The machines of a run: how each runs its program, and what it keeps when that program ends and starts again.
+//! The simulated machines: how each runs its daemon, and what survives a restart.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -6,13 +6,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_manager::program::{self as manager, Config as ManagerConfig, Join, Started};
-use bulkhead_manager::refusal::chain;
+use bulkhead_manager::program::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
+use bulkhead_manager::refusal::format_error_chain;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::Replica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
-use bulkhead_raft::runtime::{Blocking, Gate};
+use bulkhead_raft::runtime::{BlockingExecutor, Gate};
 use bulkhead_worker::config::Config as WorkerConfig;
 use bulkhead_worker::program as worker;
 use bulkhead_worker::runtime::Launcher;
@@ -22,45 +22,45 @@ use tokio_util::sync::CancellationToken;
 use super::PORT;
 use super::sandbox::Sandbox;
 use crate::sim::Plan;
-use crate::sim::dice::Dice;
-use crate::sim::record::{Record, Seen, What};
+use crate::sim::dice::SimRng;
+use crate::sim::record::{EventKind, LastObserved, Record};
 use crate::sim::world::SimClock;
 
-/// Where a ticket is, in a machine's folder.
-const TICKET: &str = "ticket";
+/// The name of the join token file in a machine's directory.
+const JOIN_TOKEN: &str = "token";
 
-/// Whether a machine's program runs.
+/// The state of a machine's daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Running {
+pub(super) enum ProcessState {
     #[default]
-    Yes,
-    /// A fault ended it, and another one has to start it.
+    Running,
+    /// Stopped by a fault, until a restart action.
     Killed,
-    /// It ended by itself, and is started again at this time.
-    AgainAt(Duration),
+    /// Exited on its own, and restarts at this time.
+    RestartAt(Duration),
 }
 
-/// One machine, with the program of a manager or of a worker.
+/// A machine that runs a manager or a worker.
 #[derive(Default)]
 pub(super) struct Machine {
     pub(super) role: Role,
-    /// Among those of its role, from 1.
+    /// The machine's number within its role, starting at 1.
     pub(super) id: u64,
     pub(super) name: String,
-    folder: PathBuf,
-    /// Of a manager: where its replicated store is. Everything else is on real files.
+    directory: PathBuf,
+    /// The disk for a manager's Raft store. Everything else is in real files.
     pub(super) disk: SimFileSystem,
-    /// Of a worker.
+    /// A worker's launcher.
     pub(super) sandbox: Sandbox,
-    lives: Cell<u64>,
-    pub(super) running: Cell<Running>,
-    /// Whether its disk failed since the program started.
+    incarnations: Cell<u64>,
+    pub(super) state: Cell<ProcessState>,
+    /// Whether the disk has failed since the daemon started.
     pub(super) failing: Cell<bool>,
-    /// The replica of the program that runs now. It holds the store, so it is taken away when the program ends.
+    /// The running daemon's replica. It holds the store open, so it is dropped when the daemon stops.
     pub(super) replica: watch::Sender<Option<Replica>>,
-    pub(super) seen: RefCell<Seen>,
-    /// Why the program ended by itself, until the run has taken note.
-    pub(super) ended: Cell<Option<String>>,
+    pub(super) seen: RefCell<LastObserved>,
+    /// The reason why the daemon exited on its own, until the run has handled it.
+    pub(super) exit_reason: Cell<Option<String>>,
 }
 
 impl Machine {
@@ -69,55 +69,55 @@ impl Machine {
         let machine = Self {
             role,
             id,
-            folder: below.join(&name),
+            directory: below.join(&name),
             name,
             ..Self::default()
         };
-        std::fs::create_dir_all(&machine.folder)?;
-        machine.disk.create_directory(&machine.folder)?;
+        std::fs::create_dir_all(&machine.directory)?;
+        machine.disk.create_directory(&machine.directory)?;
         Ok(machine)
     }
 
-    pub(super) fn manages(&self) -> bool {
+    pub(super) fn is_manager(&self) -> bool {
         self.role == Role::Manager
     }
 
     pub(super) fn socket(&self) -> PathBuf {
-        self.folder.join("manager.sock")
+        self.directory.join("manager.sock")
     }
 
     pub(super) fn replica(&self) -> Option<Replica> {
         self.replica.borrow().clone()
     }
 
-    pub(super) fn give_ticket(&self, ticket: &str) -> std::io::Result<()> {
-        std::fs::write(self.folder.join(TICKET), ticket)
+    pub(super) fn give_join_token(&self, join_token: &str) -> std::io::Result<()> {
+        std::fs::write(self.directory.join(JOIN_TOKEN), join_token)
     }
 
-    /// Runs the program until it ends or is killed. Managers are at these addresses.
+    /// Runs the daemon until it exits or is killed. `managers` are the managers' addresses.
     pub(super) async fn run(self: Rc<Self>, record: Record, managers: Rc<[String]>) -> turmoil::Result {
-        self.lives.set(self.lives.get() + 1);
-        let seed = record.plan.seed_of(self.id, self.lives.get());
-        record.note(format_args!("{} runs", self.name));
+        self.incarnations.set(self.incarnations.get() + 1);
+        let seed = record.plan.incarnation_seed(self.id, self.incarnations.get());
+        record.note(format_args!("{} started", self.name));
         let ended = match self.role {
             Role::Manager => {
-                record.event(What::Runs { member: self.id });
-                Box::pin(self.manage(&record.plan, seed, &managers)).await
+                record.event(EventKind::Runs { member: self.id });
+                Box::pin(self.run_manager(&record.plan, seed, &managers)).await
             }
-            _ => Box::pin(self.work(seed, &managers)).await,
+            _ => Box::pin(self.run_worker(seed, &managers)).await,
         };
-        self.ended
-            .set(Some(ended.err().unwrap_or("it was asked to".to_owned())));
+        self.exit_reason
+            .set(Some(ended.err().unwrap_or("shutdown was requested".to_owned())));
         Ok(())
     }
 
-    async fn manage(&self, plan: &Plan, seed: u64, managers: &[String]) -> Result<(), String> {
+    async fn run_manager(&self, plan: &Plan, seed: u64, managers: &[String]) -> Result<(), String> {
         let own = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
-            data: self.folder.clone(),
+            data: self.directory.clone(),
             socket: self.socket(),
-            join: (self.id > 1).then(|| Join {
-                ticket_file: self.folder.join(TICKET),
+            join: (self.id > 1).then(|| UnattendedJoin {
+                token_file: self.directory.join(JOIN_TOKEN),
                 request: JoinRequest {
                     addresses: managers[..1].to_vec(),
                     listen: format!("0.0.0.0:{PORT}"),
@@ -130,34 +130,36 @@ impl Machine {
             role: bulkhead_proto::Role::Manager,
         };
         let slot = self.replica.clone();
-        let machine = manager::Machine {
-            data: self.folder.clone(),
+        let machine = manager::ManagerEnvironment {
+            data: self.directory.clone(),
             clock: Arc::new(SimClock::Turmoil),
-            entropy: Arc::new(Dice::new(seed, 3)),
+            entropy: Arc::new(SimRng::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
-            blocking: Blocking::Inline,
-            log: plan.log(seed, Gate::default()),
+            blocking: BlockingExecutor::Inline,
+            log: plan.log_options(seed, Gate::default()),
             timing: plan.timing(),
-            started: Some(Started(Arc::new(move |it| drop(slot.send_replace(Some(it)))))),
+            observer: Some(ReplicaObserver(Arc::new(move |replica| {
+                drop(slot.send_replace(Some(replica)))
+            }))),
         };
         let ran = manager::run_on(machine, config, CancellationToken::new()).await;
-        ran.map_err(|error| chain(&error))
+        ran.map_err(|error| format_error_chain(&error))
     }
 
-    async fn work(&self, seed: u64, managers: &[String]) -> Result<(), String> {
+    async fn run_worker(&self, seed: u64, managers: &[String]) -> Result<(), String> {
         let sandbox = self.sandbox.clone();
-        let machine = worker::Machine {
+        let machine = worker::WorkerEnvironment {
             clock: Arc::new(SimClock::Turmoil),
-            entropy: Arc::new(Dice::new(seed, 7)),
-            launcher: Launcher::within(move |calls, events| sandbox.serve(calls, events)),
+            entropy: Arc::new(SimRng::new(seed, 7)),
+            launcher: Launcher::in_process(move |calls, events| sandbox.serve(calls, events)),
         };
         let config = WorkerConfig {
-            data: self.folder.clone(),
+            data: self.directory.clone(),
             socket: None,
             publish_address: std::net::Ipv4Addr::UNSPECIFIED.into(),
-            calls_port: limits::CALLS_PORT,
+            mesh_port: limits::MESH_PORT,
             join: managers.to_vec(),
-            ticket_file: Some(self.folder.join(TICKET)),
+            token_file: Some(self.directory.join(JOIN_TOKEN)),
             name: Some(self.name.clone()),
             send_logs: None,
             send_logs_ca: None,

@@ -1,38 +1,44 @@
-//! Injects faults into a cluster of whole programs.
+//! Injects faults into the wire-level simulation.
 
 use std::time::Duration;
 
 use bulkhead_launcher::message::ExitCause;
 use bulkhead_raft::file_system::Fault as DiskFault;
 
-use super::machines::{Machine, Running};
-use super::{CALM, Run};
-use crate::counts::Tried;
-use crate::sim::fault::{Ending, Fault, Strike, Whom};
+use super::machines::{Machine, ProcessState};
+use super::{MAX_LATENCY, Run};
+use crate::counts::Counter;
+use crate::sim::fault::{Fault, FaultScope, InjectedFault, StopMode};
 use crate::sim::shape::split;
 
-/// The slowest message of a storm.
-const STORM: Duration = Duration::from_millis(80);
+/// The maximum message latency during a storm.
+const STORM_LATENCY: Duration = Duration::from_millis(80);
 
 impl Run<'_> {
-    pub(super) fn strike(&mut self) {
-        let record = &self.course.record;
-        let machines = &self.course.machines;
-        let leading = |it: &Machine| Some((it.replica()?.leadership().borrow().leading?, it.id));
+    pub(super) fn inject_next_fault(&mut self) {
+        let record = &self.context.record;
+        let machines = &self.context.machines;
+        let leading =
+            |machine: &Machine| Some((machine.replica()?.leadership().borrow().leading?, machine.id));
         let leader = machines
             .iter()
-            .filter_map(|it| leading(it))
+            .filter_map(|machine| leading(machine))
             .max()
             .map(|(_, id)| id);
         let managers = Vec::from_iter(1..=record.plan.members);
-        let Some(Strike { fault, whom, dice }) = Strike::draw(record, leader, &managers) else {
+        let Some(InjectedFault {
+            fault,
+            target: whom,
+            rng: dice,
+        }) = InjectedFault::draw(record, leader, &managers)
+        else {
             return;
         };
-        let of_manager = fault.kind().whom != Whom::Worker;
+        let of_manager = fault.kind().scope != FaultScope::Worker;
         let hit = machines
             .iter()
-            .find(|it| it.manages() == of_manager && Some(it.id) == whom);
-        let mut all = Vec::from_iter(machines.iter().map(|it| it.name.as_str()));
+            .find(|machine| machine.is_manager() == of_manager && Some(machine.id) == whom);
+        let mut all = Vec::from_iter(machines.iter().map(|machine| machine.name.as_str()));
         if let (Some(shape), Some(first)) = (fault.shape(), hit) {
             all.sort_by_key(|name| *name != first.name);
             return self.cut(fault, shape.cuts(&all));
@@ -41,33 +47,33 @@ impl Run<'_> {
             (Fault::Split | Fault::Hold, _) => self.cut(fault, split(&all, &dice)),
             (Fault::Heal, _) => self.heal(),
             (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(hit)) => {
-                self.stop(hit, Ending::Killed)
+                self.stop(hit, StopMode::Killed)
             }
-            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(hit)) => self.stop(hit, Ending::PowerLost),
+            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(hit)) => self.stop(hit, StopMode::PowerLost),
             (Fault::PowerLossOfAll, _) => {
-                for manager in machines.iter().filter(|it| it.manages()) {
-                    self.stop(manager, Ending::PowerLost);
+                for manager in machines.iter().filter(|machine| machine.is_manager()) {
+                    self.stop(manager, StopMode::PowerLost);
                 }
-                self.restart(|_| true); // together, as a site does
+                self.restart(|_| true); // all together, as after a site-wide outage
             }
             (Fault::Restart, _) => self.restart(|_| true),
-            (Fault::Storm, _) => self.sim.set_max_message_latency(STORM),
+            (Fault::Storm, _) => self.sim.set_max_message_latency(STORM_LATENCY),
             (Fault::DiskError, Some(hit)) => break_disk(hit, DiskFault::WriteError),
             (Fault::DiskFull, Some(hit)) => break_disk(hit, DiskFault::Full),
             (Fault::TaskEnds, Some(hit)) => {
                 if let Some(task) = dice.pick(&hit.sandbox.running()) {
-                    record.count(Tried::WorkerFaults);
+                    record.count(Counter::WorkerFaults);
                     hit.sandbox.end(&task, ExitCause::Code(1));
                 }
             }
-            // Nobody is there to be hit; or it is a fault of replicas alone.
+            // There is no target, or the fault applies only at the core level.
             _ => {}
         }
     }
 
-    /// Drops what is sent over these links, or holds it back until all is healed.
+    /// Drops the messages on these links, or holds them back until the next heal.
     fn cut(&self, fault: Fault, links: Vec<(&str, &str)>) {
-        self.course.record.count(Tried::Partitions);
+        self.context.record.count(Counter::Partitions);
         for (from, to) in links {
             match fault {
                 Fault::Hold => self.sim.hold(from, to),
@@ -76,37 +82,37 @@ impl Run<'_> {
         }
     }
 
-    /// Ends a program, if it runs.
-    fn stop(&mut self, machine: &Machine, how: Ending) {
-        if machine.running.get() != Running::Yes {
+    /// Stops a daemon if it is running.
+    fn stop(&mut self, machine: &Machine, how: StopMode) {
+        if machine.state.get() != ProcessState::Running {
             return;
         }
-        self.course.record.ends(&machine.name, how);
-        if !machine.manages() {
-            self.course.record.count(Tried::WorkerFaults);
+        self.context.record.record_stop(&machine.name, how);
+        if !machine.is_manager() {
+            self.context.record.count(Counter::WorkerFaults);
         }
         self.sim.crash(machine.name.as_str());
-        self.take_down(machine, Running::Killed);
-        let _unheard = machine.ended.take(); // it ended in the same moment
+        self.take_down(machine, ProcessState::Killed);
+        let _ignored = machine.exit_reason.take(); // it may have exited in the same tick
         match how {
-            Ending::Killed => machine.disk.crash(&mut |_| 1), // everything written stays
-            Ending::PowerLost => {
+            StopMode::Killed => machine.disk.crash(&mut |_| 1), // everything written survives
+            StopMode::PowerLost => {
                 machine.disk.crash(&mut |count| self.crashes.below(count));
                 machine.sandbox.lose_power();
             }
         }
     }
 
-    /// Network and disks work again.
+    /// Repairs the network and disks.
     pub(super) fn heal(&mut self) {
-        let machines = &self.course.machines;
+        let machines = &self.context.machines;
         for (at, one) in machines.iter().enumerate() {
             one.disk.set_fault(DiskFault::None);
             for other in &machines[at + 1..] {
                 self.sim.release(one.name.as_str(), other.name.as_str());
             }
         }
-        self.sim.set_max_message_latency(CALM);
+        self.sim.set_max_message_latency(MAX_LATENCY);
     }
 }
 

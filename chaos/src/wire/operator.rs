@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key, local};
-use bulkhead_lab::client::{Control, Managers, Operator, new_id};
+use bulkhead_lab::client::{Control, ManagerClients, Operator, new_id};
 use bulkhead_lab::{nodes, status};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
-    Availability, BlobHeader, Constraint, CreateImageRequest, CreateSecretRequest, CreateServiceRequest,
-    CreateTicketRequest, EnrolResponse, GetClusterStatusRequest, InitRequest, IssueOperatorRequest, Kind,
-    ListRequest, Listed, PushBlobRequest, RemoveRequest, Resources, SecretReference, ServiceSpec, Task,
+    Availability, BlobHeader, Constraint, CreateImageRequest, CreateJoinTokenRequest, CreateSecretRequest,
+    CreateServiceRequest, EnrollResponse, GetClusterStatusRequest, InitRequest, IssueOperatorRequest, Kind,
+    ListItem, ListRequest, PushBlobRequest, RemoveRequest, Resources, SecretReference, ServiceSpec, Task,
 };
 use bulkhead_proto::{Digest, NodeId, TaskId};
 use tokio::task::spawn_local;
@@ -24,122 +24,129 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::Machine;
 use super::{PORT, image};
-use crate::client::{CALL, Client, IMAGE, Outcome, make_registers};
-use crate::counts::Tried;
+use crate::client::{Client, IMAGE, Outcome, RPC_TIMEOUT, create_registers};
+use crate::counts::Counter;
 use crate::rules::Rule;
-use crate::settled::{self, SERVES, SETTLES, runs, tasks_of};
+use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
 use crate::sim::record::Record;
 
-/// The services that run in the cluster: as many tasks as an operator asks for, each with a secret, and one that the first worker
-/// alone may have.
+/// The names of the two services, which both use a secret. The operator scales the first, and the second is
+/// pinned to the first worker.
 const SERVICE: &str = "work";
 const PINNED: &str = "pinned";
 const SECRET: &str = "password";
 const VALUE: &[u8] = b"what no file may hold";
-/// What each task reserves: a quarter of a worker.
+/// The memory that each task reserves: a quarter of a worker's.
 const MEMORY: u64 = 4 << 30;
-/// The operator who is revoked.
+/// The operator whose certificate is revoked during the run.
 const GUEST: &str = "guest";
-/// A manager that is cut off may take a revoked key for so long; a moment more for what is under way.
-const SHUT_OUT: Duration =
+/// How long a partitioned manager may still accept a revoked key, plus a margin for requests in flight.
+const REVOCATION_GRACE: Duration =
     Timeouts::freshness(Timeouts::SHORTEST.election).saturating_add(Duration::from_millis(100));
-/// The cluster comes up within this time, while nothing goes wrong.
-const UP: Duration = Duration::from_secs(60);
-/// After so many vain questions in a row an operator asks to come back by its key.
-const VAIN: u32 = 4;
+/// The time allowed for the cluster to start, without faults.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of consecutive failed requests after which the operator re-enrolls with its key.
+const FAILURES_BEFORE_REENROLL: u32 = 4;
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// The cluster comes up.
-    Rising,
-    /// Things go wrong.
-    Trouble,
-    /// Every fault was taken back.
-    Well,
-    /// The operator has seen enough.
-    Over,
+    /// The cluster is starting.
+    Starting,
+    /// Faults are being injected.
+    Faults,
+    /// All faults are reverted.
+    Healed,
+    /// The operator has finished its checks.
+    Finished,
 }
 
-/// What the operator shares with whoever drives the run.
-pub(super) struct Course {
+/// The state shared between the operator and the simulation driver.
+pub(super) struct RunContext {
     pub(super) record: Record,
-    /// Where managers are reached.
+    /// The managers' addresses.
     pub(super) addresses: Rc<[String]>,
     /// Managers first.
     pub(super) machines: Vec<Rc<Machine>>,
     pub(super) phase: Cell<Phase>,
-    /// The root that signed when the cluster was up.
+    /// The issuing root at the end of startup.
     pub(super) first_root: RefCell<Vec<u8>>,
     /// When the guest's revocation was acknowledged.
     pub(super) revoked: Cell<Option<Instant>>,
 }
 
-impl Course {
+impl RunContext {
     fn client(&self, number: u64, operator: &Operator) -> Client {
-        let managers = Managers::new(operator.clone(), self.addresses.to_vec());
-        let managers = managers.expect("they have addresses");
+        let managers = ManagerClients::new(operator.clone(), self.addresses.to_vec());
+        let managers = managers.expect("the managers have addresses");
         Client::new(number, self.record.plan.seed, managers, &self.record.history)
     }
 
-    /// Waits for some time within the first half of the trouble.
-    async fn some_time(&self, client: &Client) {
+    /// Sleeps for a random time of up to half the fault phase.
+    async fn random_delay(&self, client: &Client) {
         let trouble = u64::try_from(self.record.plan.trouble.as_micros()).unwrap_or(u64::MAX);
-        sleep(client.dice.micros(0, trouble / 2)).await;
+        sleep(client.rng.micros(0, trouble / 2)).await;
     }
 
     fn workers(&self) -> impl Iterator<Item = &Rc<Machine>> + Clone {
-        self.machines.iter().filter(|it| !it.manages())
+        self.machines.iter().filter(|machine| !machine.is_manager())
     }
 }
 
-/// The operator's whole part.
-pub(super) async fn run(course: Rc<Course>) -> turmoil::Result {
-    match timeout(UP, rise(&course)).await.context("not in time").flatten() {
-        Ok((operator, guest)) => operate(&course, &operator, &guest).await,
+/// Runs the operator.
+pub(super) async fn run(context: Rc<RunContext>) -> turmoil::Result {
+    match timeout(STARTUP_TIMEOUT, bootstrap_cluster(&context))
+        .await
+        .context("timed out")
+        .flatten()
+    {
+        Ok((operator, guest)) => operate(&context, &operator, &guest).await,
         Err(why) => {
-            let why = format!("the cluster did not come up: {why:#}");
-            course.record.violation(Rule::ServesAgain, why);
+            let why = format!("the cluster did not start: {why:#}");
+            context.record.violation(Rule::ServesAgain, why);
         }
     }
-    course.phase.set(Phase::Over);
+    context.phase.set(Phase::Finished);
     Ok(())
 }
 
-/// Uses the cluster while things go wrong, and then holds it to what it must give.
-async fn operate(course: &Rc<Course>, operator: &Operator, guest: &Operator) {
-    course.record.note("the cluster is up");
-    course.phase.set(Phase::Trouble);
-    let client = |number| course.client(number, operator);
-    let users = (1..=course.record.plan.clients).map(|number| use_it(course.clone(), client(number)));
+/// Uses the cluster during the fault phase, and then checks that it recovers.
+async fn operate(context: &Rc<RunContext>, operator: &Operator, guest: &Operator) {
+    context.record.note("the cluster is up");
+    context.phase.set(Phase::Faults);
+    let client = |number| context.client(number, operator);
+    let users = (1..=context.record.plan.clients).map(|number| run_workload(context.clone(), client(number)));
     let mut clients: Vec<_> = users.map(spawn_local).collect();
-    clients.push(spawn_local(revoke(course.clone(), client(2_000))));
-    clients.push(spawn_local(rotate(course.clone(), client(2_002))));
-    clients.push(spawn_local(knock(course.clone(), course.client(2_001, guest))));
-    let following = spawn_local(follow(client(2_003)));
-    while course.phase.get() == Phase::Trouble {
+    clients.push(spawn_local(revoke(context.clone(), client(2_000))));
+    clients.push(spawn_local(rotate(context.clone(), client(2_002))));
+    clients.push(spawn_local(probe_as_guest(
+        context.clone(),
+        context.client(2_001, guest),
+    )));
+    let following = spawn_local(refresh_credentials(client(2_003)));
+    while context.phase.get() == Phase::Faults {
         sleep(Duration::from_millis(20)).await;
     }
     let mut client = client(1_000);
-    serves(course, &mut client).await;
+    check_write_recovery(context, &mut client).await;
     for client in clients {
         client.abort();
         let _cancelled = client.await;
     }
-    settles(course, &mut client).await;
+    check_convergence(context, &mut client).await;
     following.abort();
     let _cancelled = following.await;
 }
 
-/// Makes the cluster: the first manager by `init`, everybody else with tickets; then an image, a secret and services, and
-/// a second operator, who will be revoked.
-async fn rise(course: &Course) -> anyhow::Result<(Operator, Operator)> {
-    let (first, others) = course.machines.split_first().context("no manager")?;
+/// Creates the cluster: `init` on the first manager, and join tokens for the other nodes. Then creates an
+/// image, a secret, the services and a second operator, which is revoked later.
+async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Operator)> {
+    let (first, others) = context.machines.split_first().context("no manager")?;
     let key = Key::generate()?;
     let request = InitRequest {
         listen: format!("0.0.0.0:{PORT}"),
-        advertise: course.addresses[0].clone(),
-        lab: true,
+        advertise: context.addresses[0].clone(),
+        allow_fault_injection: true,
         election_timeout_ms: 0,
         node_timeout_ms: 0,
         operator_csr: key.csr()?,
@@ -148,61 +155,64 @@ async fn rise(course: &Course) -> anyhow::Result<(Operator, Operator)> {
         name: first.name.clone(),
         autolock: false,
     };
-    let made = loop {
+    let initialized = loop {
         let mut local = LocalClient::new(local::connect(&first.socket()));
         match local.init(request.clone()).await {
-            // The program may not have opened its socket yet.
+            // The daemon may not have opened its socket yet.
             Err(status) if status.code() == tonic::Code::Unavailable => {
                 sleep(Duration::from_millis(10)).await
             }
-            made => break made?.into_inner(),
+            initialized => break initialized?.into_inner(),
         }
     };
-    let answer = made.operator.context("no certificate for the operator")?;
-    let admin = operator(key, answer)?;
-    let mut control = admin.control(&course.addresses[0])?;
+    let enrollment = initialized.operator.context("no certificate for the operator")?;
+    let admin = operator(key, enrollment)?;
+    let mut control = admin.control(&context.addresses[0])?;
     for machine in others {
-        let request = CreateTicketRequest {
+        let request = CreateJoinTokenRequest {
             request_id: new_id()?,
-            ticket_id: new_id()?,
+            join_token_id: new_id()?,
             role: machine.role.into(),
             ..Default::default()
         };
-        machine.give_ticket(&control.create_ticket(request).await?.into_inner().ticket)?;
+        machine.give_join_token(&control.create_join_token(request).await?.into_inner().join_token)?;
     }
     until(async || {
         let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
         status.is_ok_and(|status| {
             let voters = status.get_ref().members.iter().filter(|member| member.voter);
-            voters.count() == course.addresses.len()
+            voters.count() == context.addresses.len()
         })
     })
     .await;
-    course.record.note("all managers vote");
-    course.first_root.replace(status(&mut control).await?.issuer);
-    furnish(&mut control, course).await?;
-    let (services, replicas) = ([SERVICE, PINNED].map(str::to_owned), course.workers().count());
+    context.record.note("all managers are voters");
+    context.first_root.replace(status(&mut control).await?.issuer);
+    create_workload(&mut control, context).await?;
+    let (services, replicas) = ([SERVICE, PINNED].map(str::to_owned), context.workers().count());
     until(async || {
         let tasks = tasks_of(&mut control, &services).await.unwrap_or_default();
-        tasks.iter().filter(|it| runs(it)).count() > replicas
+        tasks.iter().filter(|task| is_running(task)).count() > replicas
     })
     .await;
     let key = Key::generate()?;
-    let answer = control.issue_operator(another(GUEST, &key)?).await?.into_inner();
-    Ok((admin, operator(key, answer)?))
+    let enrollment = control
+        .issue_operator(issue_operator_request(GUEST, &key)?)
+        .await?
+        .into_inner();
+    Ok((admin, operator(key, enrollment)?))
 }
 
-fn operator(key: Key, answer: EnrolResponse) -> anyhow::Result<Operator> {
+fn operator(key: Key, enrollment: EnrollResponse) -> anyhow::Result<Operator> {
     Ok(Operator::new(Identity::new(Credentials {
         key,
-        certificate: Certificate::from_der(&answer.certificate)?,
-        chain: answer.chain,
-        bundle: Bundle::from_ders(answer.roots)?,
+        certificate: Certificate::from_der(&enrollment.certificate)?,
+        chain: enrollment.chain,
+        bundle: Bundle::from_ders(enrollment.roots)?,
     })?))
 }
 
-/// Asks for the certificate of another operator.
-fn another(name: &str, key: &Key) -> anyhow::Result<IssueOperatorRequest> {
+/// Builds a request for another operator's certificate.
+fn issue_operator_request(name: &str, key: &Key) -> anyhow::Result<IssueOperatorRequest> {
     Ok(IssueOperatorRequest {
         request_id: new_id()?,
         node_id: new_id()?,
@@ -212,8 +222,9 @@ fn another(name: &str, key: &Key) -> anyhow::Result<IssueOperatorRequest> {
     })
 }
 
-/// An image, a secret, the objects that clients contend for, and the services, one of them with as many replicas as there are workers.
-async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
+/// Creates an image, a secret, the contended registers and the services. The scalable service starts with one
+/// replica per worker.
+async fn create_workload(control: &mut Control, context: &RunContext) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
         let header = BlobHeader {
@@ -232,7 +243,7 @@ async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
         manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
         manifest_size: manifest.len() as u64,
     };
-    // A manager that has just become one may not take copies yet.
+    // A manager that has just joined may not accept blob replicas yet.
     until(async || control.create_image(request.clone()).await.is_ok()).await;
     let request = CreateSecretRequest {
         request_id: new_id()?,
@@ -242,7 +253,7 @@ async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
         ..Default::default()
     };
     control.create_secret(request).await?;
-    make_registers(control, &course.record.history).await?;
+    create_registers(control, &context.record.history).await?;
     let spec = |name: &str, replicas| ServiceSpec {
         name: name.into(),
         image_name: IMAGE.into(),
@@ -274,7 +285,7 @@ async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
         constraints: vec![here],
         ..spec(PINNED, 1)
     };
-    let replicas = u32::try_from(course.workers().count())?;
+    let replicas = u32::try_from(context.workers().count())?;
     for spec in [spec(SERVICE, replicas), pinned] {
         let request = CreateServiceRequest {
             request_id: new_id()?,
@@ -292,77 +303,80 @@ async fn until(mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Uses the cluster as operators do.
-async fn use_it(course: Rc<Course>, mut client: Client) {
+/// Runs a random mix of operator actions.
+async fn run_workload(context: Rc<RunContext>, mut client: Client) {
     for turn in 1.. {
-        sleep(client.dice.micros(20_000, 400_000)).await;
-        match client.dice.below(20) {
+        sleep(client.rng.micros(20_000, 400_000)).await;
+        match client.rng.below(20) {
             0..=7 => {
-                let made = client.write().await;
-                course.record.note(format_args!("secret {turn} is made: {made}"));
+                let created = client.write().await;
+                context
+                    .record
+                    .note(format_args!("secret {turn} created: {created}"));
             }
-            8 => scale(&course, &mut client).await,
-            9 => drain(&course, &mut client).await,
+            8 => scale(&context, &mut client).await,
+            9 => drain(&context, &mut client).await,
             _ => Box::pin(client.contend()).await,
         }
     }
 }
 
-/// Asks for another number of replicas; they fit on two workers, wherever they are.
-async fn scale(course: &Course, client: &mut Client) {
-    let Some((mut spec, version, _)) = client.service(SERVICE).await else {
+/// Sets a random replica count that always fits on two workers.
+async fn scale(context: &RunContext, client: &mut Client) {
+    let Some((mut spec, version, _)) = client.read_service(SERVICE).await else {
         return;
     };
-    spec.replicas = u32::try_from(client.dice.below(4)).unwrap_or(1);
+    spec.replicas = u32::try_from(client.rng.below(4)).unwrap_or(1);
     let replicas = spec.replicas;
     if client.update(spec, version).await.is_done() {
-        course.record.note(format!("{replicas} replicas are asked for"));
+        context.record.note(format!("scaled to {replicas} replicas"));
     }
 }
 
-/// Has a worker take no tasks, until all is well.
-async fn drain(course: &Course, client: &mut Client) {
-    let workers: Vec<&str> = course.workers().map(|it| it.name.as_str()).collect();
-    if let Some(worker) = client.dice.pick(&workers)
-        && client.set(worker, Availability::Drain).await
+/// Drains a random worker until the end of the fault phase.
+async fn drain(context: &RunContext, client: &mut Client) {
+    let workers: Vec<&str> = context.workers().map(|machine| machine.name.as_str()).collect();
+    if let Some(worker) = client.rng.pick(&workers)
+        && client.set_availability(worker, Availability::Drain).await
     {
-        course.record.count(Tried::WorkerFaults);
-        course.record.note(format_args!("{worker} takes no tasks"));
+        context.record.count(Counter::WorkerFaults);
+        context.record.note(format_args!("{worker} is drained"));
     }
 }
 
-/// Has the root rotated at some time, or not.
-async fn rotate(course: Rc<Course>, mut client: Client) {
-    for _ in 0..client.dice.below(3) {
-        course.some_time(&client).await;
+/// Rotates the root up to twice, at random times.
+async fn rotate(context: Rc<RunContext>, mut client: Client) {
+    for _ in 0..client.rng.below(3) {
+        context.random_delay(&client).await;
         if client.rotate().await {
-            course.record.note("the root is rotated");
-            course.record.count(Tried::Rotations);
+            context.record.note("the root is rotated");
+            context.record.count(Counter::Rotations);
         }
     }
 }
 
-/// Takes up new roots and certificates for all clients, as a context does; where it was late it comes back by its key.
-async fn follow(mut client: Client) {
-    let mut vain = 0;
+/// Keeps the operator's roots and certificate current for all clients, as a CLI context does. Re-enrolls if
+/// it missed a rotation.
+async fn refresh_credentials(mut client: Client) {
+    let mut failures = 0;
     loop {
-        sleep(client.dice.micros(100_000, 300_000)).await;
-        let at = client.any();
+        sleep(client.rng.micros(100_000, 300_000)).await;
+        let at = client.random_manager();
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
         let operator = client.managers.operator();
         let endpoint = client.managers.endpoint(at);
-        // What fails now is tried again.
-        let _followed = match timeout(CALL, status(&mut control)).await {
+        // A failure is retried in the next iteration.
+        let _followed = match timeout(RPC_TIMEOUT, status(&mut control)).await {
             Ok(Ok(status)) => {
-                vain = 0;
-                operator.follow(endpoint, &status).await
+                failures = 0;
+                operator.refresh_credentials(endpoint, &status).await
             }
             Ok(Err(_)) | Err(_) => {
-                vain += 1;
-                match vain % VAIN {
-                    0 => operator.come_back(endpoint).await,
+                failures += 1;
+                match failures % FAILURES_BEFORE_REENROLL {
+                    0 => operator.reenroll(endpoint).await,
                     _ => Ok(()),
                 }
             }
@@ -370,9 +384,9 @@ async fn follow(mut client: Client) {
     }
 }
 
-/// Revokes the guest at some time.
-async fn revoke(course: Rc<Course>, mut client: Client) {
-    course.some_time(&client).await;
+/// Revokes the guest at a random time.
+async fn revoke(context: Rc<RunContext>, mut client: Client) {
+    context.random_delay(&client).await;
     let Ok(request_id) = new_id() else { return };
     let request = RemoveRequest {
         request_id,
@@ -383,104 +397,106 @@ async fn revoke(course: Rc<Course>, mut client: Client) {
     };
     let send = |mut control: Control, request| async move { control.remove_object(request).await };
     while !matches!(
-        client.change(CALL, request.clone(), send).await,
+        client.send_with_retry(RPC_TIMEOUT, request.clone(), send).await,
         Outcome::Done(..)
     ) {}
-    course.record.note("the guest is revoked");
-    course.revoked.set(Some(Instant::now()));
+    context.record.note("the guest is revoked");
+    context.revoked.set(Some(Instant::now()));
 }
 
-/// Asks some manager again and again, as the guest.
-async fn knock(course: Rc<Course>, mut client: Client) {
+/// Repeatedly sends requests as the guest, and checks that they are denied after the revocation.
+async fn probe_as_guest(context: Rc<RunContext>, mut client: Client) {
     let mut refused = false;
     loop {
-        sleep(client.dice.micros(20_000, 200_000)).await;
-        let at = client.any();
+        sleep(client.rng.micros(20_000, 200_000)).await;
+        let at = client.random_manager();
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let out = course
+        let out = context
             .revoked
             .get()
-            .is_some_and(|since| since.elapsed() > SHUT_OUT);
-        let served = timeout(CALL, control.list_objects(ListRequest::of(Kind::Secret))).await;
+            .is_some_and(|since| since.elapsed() > REVOCATION_GRACE);
+        let served = timeout(RPC_TIMEOUT, control.list_objects(ListRequest::of(Kind::Secret))).await;
         match (out, served) {
-            (true, Ok(Ok(_))) => course.record.violation(
+            (true, Ok(Ok(_))) => context.record.violation(
                 Rule::NobodyRevokedIsServed,
-                format_args!("m{} served an operator who was revoked before", at + 1),
+                format_args!("m{} served a revoked operator", at + 1),
             ),
             (true, Ok(Err(_))) if !refused => {
                 refused = true;
-                course.record.note("the guest is refused");
+                context.record.note("the guest is denied");
             }
             _ => {}
         }
     }
 }
 
-/// A write must be served soon.
-async fn serves(course: &Course, client: &mut Client) {
-    let served = timeout(SERVES, async {
+/// Checks that a write succeeds soon after all faults are reverted.
+async fn check_write_recovery(context: &RunContext, client: &mut Client) {
+    let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
         while !client.write().await {
             sleep(Duration::from_millis(20)).await;
         }
     });
     match served.await {
-        Ok(()) => course.record.note("a write is served"),
-        Err(_) => course
-            .record
-            .violation(Rule::ServesAgain, "no write was served after everything healed"),
+        Ok(()) => context.record.note("a write succeeded"),
+        Err(_) => context.record.violation(
+            Rule::ServesAgain,
+            "no write succeeded after all faults were reverted",
+        ),
     }
 }
 
-/// What runs on the machines becomes what was asked for, every task has its secret, everybody is back, and one root is left.
-async fn settles(course: &Course, client: &mut Client) {
-    let mut last = Err((Rule::ServesAgain, "nobody answers".to_owned()));
-    let settled = timeout(SETTLES, async {
-        sleep(Duration::from_secs(1)).await; // what was on its way comes first
-        for worker in course.workers() {
-            while !client.set(&worker.name, Availability::Active).await {}
+/// Checks that the running tasks reach the desired state, every task has its secret, all nodes have rejoined
+/// and one root is left.
+async fn check_convergence(context: &RunContext, client: &mut Client) {
+    let mut last = Err((Rule::ServesAgain, "no manager responds".to_owned()));
+    let settled = timeout(CONVERGENCE_TIMEOUT, async {
+        sleep(Duration::from_secs(1)).await; // let in-flight requests finish first
+        for worker in context.workers() {
+            while !client.set_availability(&worker.name, Availability::Active).await {}
         }
         until(async || {
-            last = gap(course, client).await;
+            last = check_desired_state(context, client).await;
             last.is_ok()
         })
         .await;
     });
-    let _late = settled.await; // the last look says what is missing then
+    let _late = settled.await; // on timeout, `last` holds the remaining difference
     match last {
         Ok(()) => {
-            course.record.note("what was asked for runs");
-            course.record.count(Tried::Settled);
+            context.record.note("the desired tasks are running");
+            context.record.count(Counter::Settled);
         }
-        Err((rule, why)) => course
+        Err((rule, why)) => context
             .record
-            .violation(rule, why + ", long after everything healed"),
+            .violation(rule, why + ", long after all faults were reverted"),
     }
 }
 
-/// How the cluster differs from what it should be.
-async fn gap(course: &Course, client: &mut Client) -> Result<(), (Rule, String)> {
+/// Returns the first difference between the actual and the desired state as an error.
+async fn check_desired_state(context: &RunContext, client: &mut Client) -> Result<(), (Rule, String)> {
     let differs = |why: String| Err((Rule::WhatIsAskedForRuns, why));
-    let Some((spec, ..)) = client.service(SERVICE).await else {
-        return differs("the service cannot be read".into());
+    let Some((spec, ..)) = client.read_service(SERVICE).await else {
+        return differs("could not read the service".into());
     };
     let services = [SERVICE, PINNED].map(str::to_owned);
     let replicas = spec.replicas as usize + 1;
-    let tasks = settled::look(&mut client.managers, &services, replicas).await?;
-    let rotated = course.record.history.did().counts[Tried::Rotations] > 0;
+    let tasks = settled::check_converged(&mut client.managers, &services, replicas).await?;
+    let rotated = context.record.history.lock().counts[Counter::Rotations] > 0;
     if let Ok(mut control) = client.managers.control(0)
         && let Ok(status) = status(&mut control).await
         && rotated
-        && *course.first_root.borrow() == status.issuer
+        && *context.first_root.borrow() == status.issuer
     {
-        return Err((Rule::RotationEnds, "the root of before the rotation signs".into()));
+        return Err((Rule::RotationEnds, "the previous root is still the issuer".into()));
     }
-    let tasks = tasks.iter().filter_map(Listed::of::<Task>);
+    let tasks = tasks.iter().filter_map(ListItem::of::<Task>);
     let ids = tasks.filter_map(|task| Some(TaskId::try_from(task.id.as_slice()).ok()?.to_string()));
     let mut wanted = Vec::from_iter(ids);
     let mut running = Vec::new();
-    for worker in course.workers() {
+    for worker in context.workers() {
         for task in worker.sandbox.running() {
             if !worker.sandbox.has_secret(&task, SECRET, VALUE) {
                 return differs(format!("task {} does not have its secret", task.as_str()));
@@ -491,21 +507,21 @@ async fn gap(course: &Course, client: &mut Client) -> Result<(), (Rule, String)>
     running.sort_unstable();
     wanted.sort_unstable();
     if running != wanted {
-        return differs(format!("{running:?} run and {wanted:?} should"));
+        return differs(format!("running tasks are {running:?}, expected {wanted:?}"));
     }
     for at in 0..client.managers.count() {
-        signs(client, at).await.map_err(|error| {
-            let why = format!("m{} signs nothing: {error:#}", at + 1);
+        check_can_sign(client, at).await.map_err(|error| {
+            let why = format!("m{} cannot issue certificates: {error:#}", at + 1);
             (Rule::RootKeyOpens, why)
         })?;
     }
     Ok(())
 }
 
-/// The key of the root that signs opens at a manager.
-async fn signs(client: &mut Client, at: usize) -> anyhow::Result<()> {
+/// Checks that a manager can decrypt the issuing root's key, by requesting a certificate.
+async fn check_can_sign(client: &mut Client, at: usize) -> anyhow::Result<()> {
     let name = format!("operator-{}", client.history.now_us());
-    let request = another(&name, &Key::generate()?)?;
+    let request = issue_operator_request(&name, &Key::generate()?)?;
     client.managers.control(at)?.issue_operator(request).await?;
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! A worker machine's launcher, and the tasks that run under it: they outlive the worker's program, as real ones do.
+//! A simulated launcher and its tasks. Like real ones, they outlive the worker daemon.
 //!
-//! No sandbox is built, no program executed. A task is a record that runs until it is told to end, it ends by itself, or
-//! its machine loses power.
+//! No sandbox is built and nothing is executed. A task is a record that counts as running until it is
+//! signaled, exits on its own, or its machine loses power.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_identity::seam::Clock;
 use bulkhead_launcher::message::{
-    DiffId, Event, ExitCause, ExitRecord, LayerRecord, NodeFacts, Refusal, RefusalCode, Reply, Request,
-    TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    DiffId, Event, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LayerRecord, Reply,
+    Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
-use bulkhead_worker::runtime::{Answer, Call};
+use bulkhead_worker::runtime::{LauncherCall, LauncherResponse};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::{Receiver, Sender};
@@ -26,16 +26,16 @@ pub(super) struct Sandbox(Arc<Mutex<Inner>>);
 
 #[derive(Default)]
 struct Inner {
-    tasks: BTreeMap<TaskId, Held>,
+    tasks: BTreeMap<TaskId, SimTask>,
     layers: BTreeMap<DiffId, LayerRecord>,
-    /// To the worker's program that runs now.
+    /// The channel to the currently running worker daemon.
     events: Option<Sender<Event>>,
     pids: u32,
 }
 
-struct Held {
+struct SimTask {
     status: TaskStatus,
-    /// Names and values, as they were handed over.
+    /// The names and values of the secrets passed to the task.
     secrets: Vec<(String, Vec<u8>)>,
 }
 
@@ -44,17 +44,25 @@ impl Sandbox {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a worker's program until that ends.
-    pub(super) async fn serve(self, mut calls: Receiver<Call>, events: Sender<Event>) -> io::Result<()> {
+    /// Serves a worker daemon's requests until it exits.
+    pub(super) async fn serve(
+        self,
+        mut calls: Receiver<LauncherCall>,
+        events: Sender<Event>,
+    ) -> io::Result<()> {
         self.inner().events = Some(events);
         while let Some(call) = calls.recv().await {
-            let answer = self.answer(call.request, call.descriptors).await;
-            let _gone = call.answer.send(answer); // who asked may have given up
+            let answer = self.handle_request(call.request, call.descriptors).await;
+            let _gone = call.respond_to.send(answer); // the caller may have given up
         }
         Ok(())
     }
 
-    async fn answer(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Answer, Refusal> {
+    async fn handle_request(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> Result<LauncherResponse, LauncherError> {
         let reply = match request {
             Request::Probe => Reply::Node(facts()),
             Request::UnpackLayer(layer) => Reply::Layer(self.inner().unpack(layer.diff_id)),
@@ -68,7 +76,7 @@ impl Sandbox {
             },
             Request::Start(spec) => {
                 let values = match descriptors.into_iter().next() {
-                    Some(descriptor) => read(descriptor).await.map_err(broken)?,
+                    Some(descriptor) => read(descriptor).await.map_err(internal_error)?,
                     None => Vec::new(),
                 };
                 Reply::Started(self.inner().start(&spec, &values)?)
@@ -82,7 +90,12 @@ impl Sandbox {
                 Reply::Done
             }
             Request::List { after: _ } => Reply::Tasks {
-                tasks: self.inner().tasks.values().map(|it| it.status.clone()).collect(),
+                tasks: self
+                    .inner()
+                    .tasks
+                    .values()
+                    .map(|entry| entry.status.clone())
+                    .collect(),
                 more: false,
             },
             Request::Remove { task } => {
@@ -100,16 +113,21 @@ impl Sandbox {
             | Request::Reach { .. }
             | Request::RefusedCalls { .. }
             | Request::Logs { .. }
-            | Request::Inspect { .. } => return Err(Refusal::new(RefusalCode::Unsupported, "not simulated")),
+            | Request::Inspect { .. } => {
+                return Err(LauncherError::new(
+                    LauncherErrorCode::Unsupported,
+                    "not simulated",
+                ));
+            }
         };
         Ok((reply, Vec::new()))
     }
 
-    /// A task ends. Of one that has ended already nothing changes.
+    /// Marks a task as exited, unless it already is.
     pub(super) fn end(&self, task: &TaskId, cause: ExitCause) {
         let mut inner = self.inner();
-        let held = inner.tasks.get_mut(task);
-        let Some(held) = held.filter(|it| it.status.state == TaskState::Running) else {
+        let entry = inner.tasks.get_mut(task);
+        let Some(entry) = entry.filter(|found| found.status.state == TaskState::Running) else {
             return;
         };
         let exit = ExitRecord {
@@ -119,16 +137,16 @@ impl Sandbox {
             ended_at_ms: SimClock::Turmoil.wall_millis(),
             message: String::new(),
         };
-        held.status.state = TaskState::Exited(exit.clone());
-        let epoch = held.status.epoch;
+        entry.status.state = TaskState::Exited(exit.clone());
+        let epoch = entry.status.epoch;
         if let Some(events) = &inner.events {
             let task = task.clone();
-            // Without room, or without a program: its next listing tells the same.
-            let _unheard = events.try_send(Event::Exited { task, epoch, exit });
+            // If the channel is full or closed, the worker sees the exit in its next listing.
+            let _ignored = events.try_send(Event::Exited { task, epoch, exit });
         }
     }
 
-    /// The machine loses power: every task is gone with it.
+    /// Simulates a power loss, which stops every task.
     pub(super) fn lose_power(&self) {
         self.inner().events = None;
         for task in self.running() {
@@ -136,15 +154,15 @@ impl Sandbox {
         }
     }
 
-    /// The tasks that run.
+    /// Returns the running tasks.
     pub(super) fn running(&self) -> Vec<TaskId> {
         let inner = self.inner();
-        let tasks = inner.tasks.values().map(|it| &it.status);
-        let running = tasks.filter(|it| it.state == TaskState::Running);
-        running.map(|it| it.task.clone()).collect()
+        let tasks = inner.tasks.values().map(|entry| &entry.status);
+        let running = tasks.filter(|status| status.state == TaskState::Running);
+        running.map(|status| status.task.clone()).collect()
     }
 
-    /// Whether a task was handed this secret.
+    /// Returns whether a task received this secret.
     pub(super) fn has_secret(&self, task: &TaskId, name: &str, value: &[u8]) -> bool {
         let secret = (name.to_owned(), value.to_vec());
         self.inner().tasks[task].secrets.contains(&secret)
@@ -163,20 +181,26 @@ impl Inner {
         self.layers.entry(diff_id).or_insert(record).clone()
     }
 
-    fn start(&mut self, spec: &TaskSpec, values: &[u8]) -> Result<TaskStatus, Refusal> {
+    fn start(&mut self, spec: &TaskSpec, values: &[u8]) -> Result<TaskStatus, LauncherError> {
         if self.tasks.contains_key(&spec.task) {
-            return Err(Refusal::new(RefusalCode::TaskExists, "it exists"));
+            return Err(LauncherError::new(
+                LauncherErrorCode::TaskExists,
+                "the task already exists",
+            ));
         }
         if !spec.layers.iter().all(|layer| self.layers.contains_key(layer)) {
-            return Err(Refusal::new(RefusalCode::UnknownLayer, "unpack it first"));
+            return Err(LauncherError::new(
+                LauncherErrorCode::UnknownLayer,
+                "a layer is not unpacked",
+            ));
         }
         let mut rest = values;
         let mut secrets = Vec::new();
         for secret in &spec.secrets {
-            let size = usize::try_from(secret.size).map_err(broken)?;
+            let size = usize::try_from(secret.size).map_err(internal_error)?;
             let (value, after) = rest
                 .split_at_checked(size)
-                .ok_or_else(|| Refusal::new(RefusalCode::StartFailed, "a secret did not arrive whole"))?;
+                .ok_or_else(|| LauncherError::new(LauncherErrorCode::StartFailed, "a secret is truncated"))?;
             secrets.push((secret.name.clone(), value.to_vec()));
             rest = after;
         }
@@ -188,20 +212,20 @@ impl Inner {
             started_at_ms: SimClock::Turmoil.wall_millis(),
             state: TaskState::Running,
         };
-        let held = Held {
+        let entry = SimTask {
             status: status.clone(),
             secrets,
         };
-        self.tasks.insert(spec.task.clone(), held);
+        self.tasks.insert(spec.task.clone(), entry);
         Ok(status)
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> Refusal {
-    Refusal::new(RefusalCode::Internal, error.to_string())
+fn internal_error(error: impl std::fmt::Display) -> LauncherError {
+    LauncherError::new(LauncherErrorCode::Internal, error.to_string())
 }
 
-/// What a program's worker hands over, to its end.
+/// Reads all data that the worker sends over the descriptor.
 async fn read(descriptor: OwnedFd) -> io::Result<Vec<u8>> {
     let stream = std::os::unix::net::UnixStream::from(descriptor);
     stream.set_nonblocking(true)?;
@@ -210,8 +234,8 @@ async fn read(descriptor: OwnedFd) -> io::Result<Vec<u8>> {
     Ok(values)
 }
 
-fn facts() -> NodeFacts {
-    NodeFacts {
+fn facts() -> HostInfo {
+    HostInfo {
         kernel: "simulated".into(),
         cgroup: "v2".into(),
         tmpfs_noswap: true,
@@ -219,6 +243,6 @@ fn facts() -> NodeFacts {
         cpu_millis: 16_000,
         first_port: 1,
         volume_sizes: true,
-        ..NodeFacts::default()
+        ..HostInfo::default()
     }
 }

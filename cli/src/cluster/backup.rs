@@ -23,131 +23,137 @@ use zeroize::Zeroize as _;
 use super::{ca, recovery_key};
 use crate::app::App;
 use crate::connection::Control;
-use crate::new_file::{claim, give_up, unwritable};
+use crate::new_file::{create_private, discard, unwritable};
 use crate::output::{lines, text};
-use crate::refusal::{Code, OrRefuse as _, Refusal, from_status};
+use crate::refusal::{CliError, CliResultExt as _, Code, from_status};
 
-/// A manager that sends nothing more for this long has gone.
-const NEXT_PART: Duration = Duration::from_secs(30);
-/// What to do about a damaged backup.
-const OTHER_COPY: &str = "use another copy of it, or an older backup";
-/// What to do about a recovery key that does not open a backup.
-pub(super) const OTHER_KEY: &str = "name the recovery key that was in force when the backup was made";
+/// Maximum time to wait for the next chunk from the manager.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The hint for a corrupt backup.
+const OTHER_COPY: &str = "use another copy of the file, or an older backup";
+/// The hint for a recovery key that does not decrypt a backup.
+pub(super) const OTHER_KEY: &str = "use the recovery key that was active when the backup was created";
 
-/// What can be done with backups.
+/// Subcommands of `cluster backup`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum BackupVerb {
-    /// Writes the whole state of the cluster, sealed to its recovery key, without pausing the cluster
+pub(crate) enum BackupCommand {
+    /// Back up the cluster's state without pausing it. The backup is encrypted to the recovery key
     Create {
-        /// The new file
+        /// File to create
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
     },
-    /// Shows a backup's header, and with the recovery key also its contents
+    /// Show a backup's header and, with the recovery key, a summary of its contents
     Inspect {
-        /// The backup
+        /// Backup file
         file: PathBuf,
-        /// The file with the recovery key; '-' reads it from stdin
+        /// File that contains the recovery key, or '-' for stdin
         #[arg(long, value_name = "FILE")]
         recovery_key: Option<PathBuf>,
     },
-    /// Reads all of a backup, and fails unless everything is there as it was written
+    /// Decrypt a whole backup and verify its integrity
     Verify {
-        /// The backup
+        /// Backup file
         file: PathBuf,
-        /// The file with the recovery key; '-' reads it from stdin
+        /// File that contains the recovery key, or '-' for stdin
         #[arg(long, value_name = "FILE")]
         recovery_key: PathBuf,
     },
 }
 
-pub(super) async fn run(verb: BackupVerb, app: &mut App<'_>) -> Result<(), Refusal> {
-    match verb {
-        BackupVerb::Create { output } => create(&output, app).await,
-        BackupVerb::Inspect { file, recovery_key } => match recovery_key {
-            Some(key) => whole(&file, &recovery_key::read(&key, app)?)?.show(app),
-            None => sealed(&file)?.show(app),
+pub(super) async fn run(command: BackupCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
+        BackupCommand::Create { output } => create(&output, app).await,
+        BackupCommand::Inspect { file, recovery_key } => match recovery_key {
+            Some(key) => verify_backup(&file, &recovery_key::read(&key, app)?)?.show(app),
+            None => inspect_header(&file)?.show(app),
         },
-        BackupVerb::Verify { file, recovery_key } => {
-            let shown = whole(&file, &recovery_key::read(&recovery_key, app)?)?;
-            app.say("every chunk decrypts, and the state in it is complete");
-            shown.show(app)
+        BackupCommand::Verify { file, recovery_key } => {
+            let summary = verify_backup(&file, &recovery_key::read(&recovery_key, app)?)?;
+            app.info("all chunks were decrypted, and the state is complete");
+            summary.show(app)
         }
     }
 }
 
-async fn create(path: &Path, app: &mut App<'_>) -> Result<(), Refusal> {
+async fn create(path: &Path, app: &mut App<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    let mut file = claim(path)?;
-    let made = async {
+    let mut file = create_private(path)?;
+    let download = async {
         let request = CreateBackupRequest {};
-        let mut parts = connection.ask("backup", request, Control::create_backup).await?;
+        let mut parts = connection
+            .query("backup", request, Control::create_backup)
+            .await?;
         loop {
-            let Ok(part) = timeout(NEXT_PART, parts.message()).await else {
-                let reason = format!("the manager sent nothing for {} s", NEXT_PART.as_secs());
-                return Err(Refusal::new(Code::Unreachable, "backup", reason, "try again"));
+            let Ok(part) = timeout(CHUNK_TIMEOUT, parts.message()).await else {
+                let reason = format!("the manager sent nothing for {} s", CHUNK_TIMEOUT.as_secs());
+                return Err(CliError::new(Code::Unreachable, "backup", reason, "try again"));
             };
             let Some(part) = part.map_err(|status| from_status(&status, "backup"))? else {
                 file.sync_all().map_err(|error| unwritable(path, &error))?;
-                return sealed(path);
+                return inspect_header(path);
             };
             file.write_all(&part.data).map_err(|e| unwritable(path, &e))?;
         }
     };
-    let shown = made.await.inspect_err(|_| give_up(path))?;
-    app.say("images are not in it: keep their archives, and push them again after a restore");
+    let summary = download.await.inspect_err(|_| discard(path))?;
+    app.info("the backup does not include images; keep their archives and push them again after a restore");
     let path = path.display();
-    app.say(&format!(
-        "'bulkhead cluster backup verify {path} --recovery-key FILE' reads it all"
+    app.info(&format!(
+        "to verify it, run 'bulkhead cluster backup verify {path} --recovery-key FILE'"
     ));
-    shown.show(app)
+    summary.show(app)
 }
 
-/// What is known of a backup.
-pub(super) struct Shown {
+/// A summary of a backup file.
+pub(super) struct BackupSummary {
     pub(super) header: BackupHeader,
     bytes: u64,
-    /// Known only with the recovery key.
-    held: Option<Held>,
+    /// Available only with the recovery key.
+    contents: Option<BackupContents>,
 }
 
-impl Shown {
-    fn show(&self, app: &mut App<'_>) -> Result<(), Refusal> {
-        app.show(|| people(self), || machine(self))
+impl BackupSummary {
+    fn show(&self, app: &mut App<'_>) -> Result<(), CliError> {
+        app.show(|| format_text(self), || format_json(self))
     }
 }
 
-/// What is in the chunks of a backup that were opened so far.
+/// A summary of the chunks that have been decrypted so far.
 #[derive(Default)]
-struct Held {
+struct BackupContents {
     chunks: u64,
-    /// Without its keys.
+    /// The manifest, with its keys zeroized.
     manifest: BackupManifest,
     objects: u64,
     digest: StateDigest,
-    /// The root that signs, as `cluster ca status` names it.
+    /// The signing root, as `cluster ca status` displays it.
     root: String,
     kinds: BTreeMap<String, u64>,
 }
 
-impl Held {
-    /// Counts what the next chunk holds, or says why it is damaged.
-    fn take(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
+impl BackupContents {
+    /// Adds the next chunk to the summary. Returns the reason if it is corrupt.
+    fn add_chunk(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
         self.chunks += 1;
         if self.chunks == 1 {
-            self.manifest = BackupManifest::decode(chunk).or(Err("its manifest does not decode"))?;
-            self.manifest.keys.iter_mut().for_each(|it| it.key.zeroize());
+            self.manifest = BackupManifest::decode(chunk).or(Err("the manifest cannot be decoded"))?;
+            self.manifest
+                .keys
+                .iter_mut()
+                .for_each(|entry| entry.key.zeroize());
         }
-        // The second chunk is the state's own header, which only a restore reads. Then come all objects, then the audit log.
+        // The second chunk is the state's header, which only a restore reads. The objects follow, and then
+        // the audit log.
         while self.chunks > 2 && !chunk.is_empty() {
             if self.objects == self.manifest.objects {
                 let record = AuditRecord::decode_length_delimited(&mut chunk);
-                record.or(Err("a record of the audit log in it does not decode"))?;
+                record.or(Err("an audit log record cannot be decoded"))?;
                 *self.kinds.entry("audit records".to_owned()).or_default() += 1;
                 continue;
             }
             let object = Object::decode_length_delimited(&mut chunk);
-            let object = object.or(Err("an object in it does not decode"))?;
+            let object = object.or(Err("an object cannot be decoded"))?;
             self.objects += 1;
             self.digest.toggle(&object);
             if let Some(Any::Cluster(cluster)) = &object.object {
@@ -163,15 +169,21 @@ impl Held {
     }
 }
 
-fn people(Shown { header, bytes, held }: &Shown) -> String {
-    let images = if header.images { "in it" } else { "not in it" };
+fn format_text(
+    BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    }: &BackupSummary,
+) -> String {
+    let images = if header.images { "included" } else { "not included" };
     let mut out = vec![
         format!("cluster       {}", text::id(&header.cluster_id)),
-        format!("made          {}", text::from_now(header.at)),
+        format!("created       {}", text::from_now(header.at)),
         format!("state         index {} of epoch {}", header.index, header.epoch),
-        format!("sealed to     {}", fingerprint(&header.recovery_key)),
+        format!("encrypted to  {}", fingerprint(&header.recovery_key)),
         format!("images        {images}"),
-        format!("program       {}", header.program_version),
+        format!("version       {}", header.binary_version),
         format!("size          {}", text::bytes(*bytes)),
     ];
     if let Some(held) = held {
@@ -182,13 +194,19 @@ fn people(Shown { header, bytes, held }: &Shown) -> String {
         });
         let epochs: Vec<String> = held.epochs().iter().map(u32::to_string).collect();
         out.push(format!("root          {}", held.root));
-        out.push(format!("holds         {}", Vec::from_iter(counted).join(", ")));
+        out.push(format!("contains      {}", Vec::from_iter(counted).join(", ")));
         out.push(format!("key ring      epochs {}", epochs.join(", ")));
     }
     lines(&out)
 }
 
-fn machine(Shown { header, bytes, held }: &Shown) -> Value {
+fn format_json(
+    BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    }: &BackupSummary,
+) -> Value {
     json!({
         "cluster_id": text::id(&header.cluster_id),
         "epoch": header.epoch,
@@ -196,87 +214,102 @@ fn machine(Shown { header, bytes, held }: &Shown) -> Value {
         "at": text::time(header.at),
         "recovery_key": fingerprint(&header.recovery_key),
         "images": header.images,
-        "level": header.level,
-        "program_version": header.program_version,
+        "level": header.feature_version,
+        "program_version": header.binary_version,
         "bytes": bytes,
         "verified": held.is_some(),
         "root": held.as_ref().map(|held| &held.root),
         "objects": held.as_ref().map(|held| &held.kinds),
-        "key_ring": held.as_ref().map(Held::epochs),
+        "key_ring": held.as_ref().map(BackupContents::epochs),
     })
 }
 
-/// What a backup says of itself without the recovery key.
-pub(super) fn sealed(path: &Path) -> Result<Shown, Refusal> {
+/// Reads the unencrypted header of a backup.
+pub(super) fn inspect_header(path: &Path) -> Result<BackupSummary, CliError> {
     let file = File::open(path).or_unreadable(path)?;
     let bytes = file.metadata().or_unreadable(path)?.len();
     let mut start = Vec::new();
-    let mut file = file.take(2 * limits::BACKUP_HEADER_BYTES as u64);
+    let mut file = file.take(2 * limits::MAX_BACKUP_HEADER_BYTES as u64);
     let offset = file.read_to_end(&mut start).or_unreadable(path)? as u64;
-    let header = read_header(&start).and_then(|it| it.ok_or(BackupError::Truncated { offset }));
-    let header = header.map_err(|error| refused(path, &error))?;
+    let header = read_header(&start).and_then(|header| header.ok_or(BackupError::Truncated { offset }));
+    let header = header.map_err(|error| backup_error(path, &error))?;
     let held = None;
-    Ok(Shown { header, bytes, held })
+    Ok(BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    })
 }
 
-fn refused(path: &Path, error: &BackupError) -> Refusal {
+fn backup_error(path: &Path, error: &BackupError) -> CliError {
     let (code, help) = match error {
         BackupError::NotBackup | BackupError::Version => (
             Code::NotBackup,
-            "name a file that 'bulkhead cluster backup create' wrote",
+            "specify a file that was created by 'bulkhead cluster backup create'",
         ),
         BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY),
         BackupError::Header
         | BackupError::Chunk { .. }
         | BackupError::Truncated { .. }
-        | BackupError::Surplus { .. }
-        | BackupError::Large => (Code::DamagedBackup, OTHER_COPY),
+        | BackupError::TrailingData { .. }
+        | BackupError::TooLarge => (Code::DamagedBackup, OTHER_COPY),
     };
-    Refusal::new(code, path.display().to_string(), error.to_string(), help)
+    CliError::new(code, path.display().to_string(), error.to_string(), help)
 }
 
-/// Reads all of a backup: each chunk opens, and the objects are those that the state had.
-fn whole(path: &Path, key: &RecoveryKey) -> Result<Shown, Refusal> {
-    let damaged = |why| Refusal::new(Code::DamagedBackup, path.display().to_string(), why, OTHER_COPY);
+/// Decrypts a whole backup and verifies that its objects match the manifest.
+fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
+    let corrupt = |reason| {
+        CliError::new(
+            Code::DamagedBackup,
+            path.display().to_string(),
+            reason,
+            OTHER_COPY,
+        )
+    };
     let mut file = File::open(path).or_unreadable(path)?;
     let mut opener = Opener::new(key);
     let mut buffer = vec![0; limits::CHUNK_BYTES];
-    let mut held = Held::default();
+    let mut held = BackupContents::default();
     let mut bytes = 0;
     while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
         bytes += read as u64;
-        for chunk in opener.push(&buffer[..read]).map_err(|e| refused(path, &e))? {
-            held.take(&chunk).map_err(damaged)?;
+        for chunk in opener.push(&buffer[..read]).map_err(|e| backup_error(path, &e))? {
+            held.add_chunk(&chunk).map_err(corrupt)?;
         }
     }
     let header = opener.header().cloned();
-    opener.finish().map_err(|error| refused(path, &error))?;
+    opener.finish().map_err(|error| backup_error(path, &error))?;
     if held.chunks == 0 {
-        return Err(damaged("its manifest is missing"));
+        return Err(corrupt("the manifest is missing"));
     }
     if held.manifest.objects != held.objects || held.manifest.digest != held.digest.bytes() {
-        return Err(damaged("the objects in it do not match its manifest"));
+        return Err(corrupt("the objects do not match the manifest"));
     }
-    let header = header.ok_or_else(|| damaged("its header is missing"))?;
+    let header = header.ok_or_else(|| corrupt("the header is missing"))?;
     let held = Some(held);
-    Ok(Shown { header, bytes, held })
+    Ok(BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    })
 }
 
-/// The short name of a root certificate.
+/// Returns the short ID of a root certificate.
 pub(super) fn root(der: &[u8]) -> String {
     Root::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
 }
 
-/// Each state has one, so people need not be told.
+/// Every backup has exactly one cluster object, so the summary omits it.
 const CLUSTERS: &str = "clusters";
 
-/// The plural of what an object is.
+/// Returns the plural name of an object's kind.
 fn kind(object: &Object) -> String {
     match &object.object {
         Some(Any::Node(node)) => plural(text::role(node.role())),
         Some(Any::Image(_)) => "image records".to_owned(),
         Some(Any::Volume(_)) => "records of volumes".to_owned(),
-        Some(it) => plural(noun(it.kind())),
+        Some(other) => plural(noun(other.kind())),
         None => "objects of a newer version".to_owned(),
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
-use bulkhead_identity::ticket::Ticket;
+use bulkhead_identity::join_token::JoinToken;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
 use clap::Args;
@@ -12,46 +12,47 @@ use zeroize::Zeroizing;
 use crate::app::App;
 use crate::connection::Connection;
 use crate::health;
-use crate::input::{self, CHECK};
+use crate::input::{self, CHECK_PATH_HINT};
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal, from_status};
+use crate::refusal::{CliError, CliResultExt as _, Code, from_status};
 
-/// How the line of a hop that failed begins.
+/// The prefix of a failed step's line.
 pub(crate) const FAILED: &str = "FAILED";
 
-/// What every machine or operator needs to join.
+/// The arguments that every node or operator needs to join.
 #[derive(Debug, Args)]
-pub(crate) struct Admission {
-    /// The file with the ticket; '-' reads it from stdin. (--ticket TICKET works, with a warning: others can read it there)
+pub(crate) struct JoinTokenArgs {
+    /// File that contains the join token, or '-' for stdin. Passing the token itself on the command line
+    /// works with a warning, because other users can read it there
     #[arg(long, value_name = "FILE")]
-    pub(crate) ticket_file: PathBuf,
-    /// Managers of the cluster, HOST:PORT [default: the addresses in the join token]
-    #[arg(value_name = "ADDRESS", value_parser = super::advertise)]
+    pub(crate) token_file: PathBuf,
+    /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
+    #[arg(value_name = "ADDRESS", value_parser = super::parse_advertise_address)]
     pub(crate) addresses: Vec<String>,
 }
 
 /// Flags of `cluster join`.
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct ClusterJoinArgs {
     #[command(flatten)]
-    admission: Admission,
+    admission: JoinTokenArgs,
     #[command(flatten)]
     manager: super::Addresses,
-    /// This node's name [default: the host's]
+    /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
 }
 
-pub(super) async fn run(options: Join, app: &mut App<'_>) -> Result<(), Refusal> {
-    let ticket = read_ticket(&options.admission.ticket_file)?;
-    let program = app.program()?;
-    let before = health::status(&mut program.local()).await?;
+pub(super) async fn run(options: ClusterJoinArgs, app: &mut App<'_>) -> Result<(), CliError> {
+    let join_token = read_join_token(&options.admission.token_file)?;
+    let daemon = app.connect_daemon()?;
+    let before = health::status(&mut daemon.local()).await?;
     let (listen, advertise) = match before.role() {
-        Role::Manager | Role::Standby => options.manager.complete()?,
+        Role::Manager | Role::Standby => options.manager.resolve()?,
         Role::Worker | Role::Operator | Role::Unspecified => (String::new(), String::new()),
     };
     let request = JoinRequest {
-        ticket: ticket.to_string(),
+        join_token: join_token.to_string(),
         addresses: options.admission.addresses,
         listen,
         advertise,
@@ -59,54 +60,54 @@ pub(super) async fn run(options: Join, app: &mut App<'_>) -> Result<(), Refusal>
         require_name: false,
     };
     let mut progress = app.progress();
-    let node = follow(&program, request, |step, line| progress.set(step, line)).await?;
+    let node = join_with_progress(&daemon, request, |step, line| progress.set(step, line)).await?;
     app.print(&format!("{node}\n"))
 }
 
-/// Has a program join, shows each hop, and answers the id of the node that it became.
-pub(crate) async fn follow(
-    program: &Connection,
+/// Makes a daemon join a cluster, shows each step, and returns the new node's ID.
+pub(crate) async fn join_with_progress(
+    daemon: &Connection,
     request: JoinRequest,
     mut show: impl FnMut(&str, &str),
-) -> Result<String, Refusal> {
-    let refused = |status| from_status(&status, "cluster join");
-    let mut stream = program.local().join(request).await.map_err(refused)?.into_inner();
-    let mut checklist = Checklist::default();
+) -> Result<String, CliError> {
+    let to_error = |status| from_status(&status, "cluster join");
+    let mut stream = daemon.local().join(request).await.map_err(to_error)?.into_inner();
+    let mut checklist = JoinChecklist::default();
     loop {
         let step = tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => {
-                let help = "'bulkhead health --socket' shows whether the program joined";
-                return Err(Refusal::new(Code::Interrupted, "cluster join", "the program goes on joining", help));
+                let help = "run 'bulkhead health --socket' to check whether the daemon has joined";
+                return Err(CliError::new(Code::Interrupted, "cluster join", "interrupted; the daemon continues to join", help));
             }
-            step = stream.message() => step.map_err(refused)?,
+            step = stream.message() => step.map_err(to_error)?,
         };
         let Some(step) = step else { break };
-        checklist.take(&step, &mut show);
+        checklist.record(&step, &mut show);
     }
-    checklist.joined()
+    checklist.into_result()
 }
 
-/// Reads a ticket from a file or stdin, and checks that it is one before anybody is asked.
-pub(crate) fn read_ticket(path: &Path) -> Result<Zeroizing<String>, Refusal> {
-    let input = input::read(path, limits::TICKET_BYTES, CHECK)?;
+/// Reads a join token from a file or stdin, and validates its format before anything is sent.
+pub(crate) fn read_join_token(path: &Path) -> Result<Zeroizing<String>, CliError> {
+    let input = input::read(path, limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?;
     let text = input.text().trim();
-    let help = "copy the whole ticket, as 'bulkhead cluster ticket create' printed it";
-    Ticket::from_str(text).or_refuse(Code::BadTicket, &input.place, help)?;
+    let help = "copy the complete token from the output of 'bulkhead cluster join-token create'";
+    JoinToken::from_str(text).or_cli_error(Code::BadJoinToken, &input.source, help)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-/// The hops of joining, as they are reported.
+/// The state of a join, accumulated from its progress updates.
 #[derive(Debug, Default)]
-pub(crate) struct Checklist {
+pub(crate) struct JoinChecklist {
     failed: Option<JoinProgress>,
-    waits: bool,
+    is_waiting: bool,
     node: Vec<u8>,
 }
 
-impl Checklist {
-    /// Shows a step.
-    pub(crate) fn take(&mut self, step: &JoinProgress, show: &mut impl FnMut(&str, &str)) {
+impl JoinChecklist {
+    /// Records a step and shows its line.
+    pub(crate) fn record(&mut self, step: &JoinProgress, show: &mut impl FnMut(&str, &str)) {
         let detail = match step.detail.as_str() {
             "" => String::new(),
             detail => format!(" ({detail})"),
@@ -116,10 +117,10 @@ impl Checklist {
             StepState::Started => "...".to_owned(),
             StepState::Done => format!("ok{detail}"),
             StepState::Failed => format!("{FAILED}{detail}"),
-            StepState::Waiting => format!("waits {}", step.detail),
+            StepState::Waiting => format!("waiting {}", step.detail),
         };
         show(&step.step, &line);
-        self.waits = step.state() == StepState::Waiting;
+        self.is_waiting = step.state() == StepState::Waiting;
         if step.state() == StepState::Failed {
             self.failed = Some(step.clone());
         }
@@ -129,16 +130,17 @@ impl Checklist {
         }
     }
 
-    /// The id of the node that joined. A hop that failed at one address and went at the next is no failure.
-    pub(crate) fn joined(self) -> Result<String, Refusal> {
+    /// Returns the ID of the node that joined, or the last failure. A step that failed at one address and
+    /// succeeded at the next is not a failure.
+    pub(crate) fn into_result(self) -> Result<String, CliError> {
         if !self.node.is_empty() {
             return Ok(text::id(&self.node));
         }
-        if self.waits {
-            let help = "once it runs again it goes on waiting by itself; 'bulkhead health --socket' shows it";
-            let reason = "the program ended while it waited for approval";
+        if self.is_waiting {
+            let help = "it resumes waiting automatically when it is restarted; check with 'bulkhead health --socket'";
+            let reason = "the daemon exited while waiting for approval";
             let place = "cluster join, step 'approval'";
-            return Err(Refusal::new(Code::JoinFailed, place, reason, help));
+            return Err(CliError::new(Code::JoinFailed, place, reason, help));
         }
         let failed = self.failed.unwrap_or_default();
         let place = match failed.step.as_str() {
@@ -146,9 +148,9 @@ impl Checklist {
             step => format!("cluster join, step '{step}'"),
         };
         let code = Code::parse(&failed.code).unwrap_or(Code::JoinFailed);
-        let reason = text::or(&failed.detail, "the program stopped joining");
-        let help = text::or(&failed.hint, "the program's log says more");
-        Err(Refusal::new(code, place, reason, help))
+        let reason = text::or(&failed.detail, "the daemon aborted the join");
+        let help = text::or(&failed.hint, "see the daemon's log for details");
+        Err(CliError::new(code, place, reason, help))
     }
 }
 
@@ -162,10 +164,10 @@ mod tests {
             step: step.into(),
             state: state.into(),
             detail: detail.into(),
-            hint: "make a new ticket".into(),
+            hint: "create a new join token".into(),
             node_id: node.to_vec(),
             code: match state {
-                StepState::Failed => Code::TicketExpired.as_str().into(),
+                StepState::Failed => Code::JoinTokenExpired.as_str().into(),
                 _ => String::new(),
             },
         }
@@ -174,24 +176,24 @@ mod tests {
     fn joined(steps: &[JoinProgress]) -> (String, Result<String, Code>) {
         let mut out = Vec::new();
         let mut progress = Progress::new(ProgressKind::Plain, false, &mut out);
-        let mut checklist = Checklist::default();
+        let mut checklist = JoinChecklist::default();
         for step in steps {
-            checklist.take(step, &mut |step: &str, line: &str| progress.set(step, line));
+            checklist.record(step, &mut |step: &str, line: &str| progress.set(step, line));
         }
-        let end = checklist.joined().map_err(|e| e.code());
+        let end = checklist.into_result().map_err(|e| e.code());
         (String::from_utf8(out).expect("text"), end)
     }
 
     #[test]
-    fn each_hop_is_a_line() {
+    fn each_step_is_printed_as_a_line() {
         use StepState::{Done, Failed, Started};
         let (text, end) = joined(&[
             step("tcp", Started, "", &[]),
             step("tcp", Done, "2 ms", &[]),
-            step("ticket", Failed, "it expired", &[]),
+            step("token", Failed, "it expired", &[]),
         ]);
-        assert_eq!(text, "tcp: ...\ntcp: ok (2 ms)\nticket: FAILED (it expired)\n");
-        assert_eq!(end, Err(Code::TicketExpired), "the code is that of the hop");
+        assert_eq!(text, "tcp: ...\ntcp: ok (2 ms)\ntoken: FAILED (it expired)\n");
+        assert_eq!(end, Err(Code::JoinTokenExpired), "the error has the step's code");
         let (_, end) = joined(&[
             step("tcp", Failed, "refused", &[]),
             step("stream", Done, "", &[0; 16]),
@@ -203,30 +205,32 @@ mod tests {
             "for 'bulkhead node approve n'",
             &[],
         )]);
-        assert_eq!(text, "approval: waits for 'bulkhead node approve n'\n");
+        assert_eq!(text, "approval: waiting for 'bulkhead node approve n'\n");
         assert_eq!(end, Err(Code::JoinFailed));
         assert_eq!(
             joined(&[]).1,
             Err(Code::JoinFailed),
-            "a stream that ends early is no success"
+            "a stream that closes early is a failure"
         );
     }
 
     #[test]
-    fn what_is_no_ticket_is_not_sent() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("t");
+    fn invalid_join_token_is_rejected_locally() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("t");
         std::fs::write(&path, "BULKHEAD-1-hunter2").expect("writable");
-        let refused = read_ticket(&path).expect_err("too short");
-        assert_eq!(refused.code(), Code::BadTicket);
+        let error = read_join_token(&path).expect_err("too short");
+        assert_eq!(error.code(), Code::BadJoinToken);
         assert!(
-            !refused.to_string().contains("hunter2"),
-            "a mistyped ticket is mostly a real one"
+            !error.to_string().contains("hunter2"),
+            "a mistyped token is still mostly secret"
         );
         std::fs::write(&path, vec![b'x'; 4096]).expect("writable");
-        assert!(read_ticket(&path).is_err());
+        assert!(read_join_token(&path).is_err());
         assert_eq!(
-            read_ticket(Path::new("/nonexistent")).expect_err("absent").code(),
+            read_join_token(Path::new("/nonexistent"))
+                .expect_err("absent")
+                .code(),
             Code::Unreadable
         );
     }

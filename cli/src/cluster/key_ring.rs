@@ -1,30 +1,31 @@
-//! `cluster key-ring`: replaces the keys that encrypt secrets in the state, and the data on each manager's
-//! disk.
+//! `cluster key-ring`: rotates the keys that encrypt secrets in the cluster state and the data on each
+//! manager's disk.
 
 use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;
 
-use super::status::stores;
+use super::status::describe_reencryption;
 use crate::app::App;
 use crate::connection::Control;
 use crate::output::text;
-use crate::refusal::Refusal;
-use crate::wait::{self, Waiting};
+use crate::refusal::CliError;
+use crate::wait::{self, WaitOptions};
 
-/// What can be done with the key ring.
+/// Subcommands of `cluster key-ring`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum KeyRingVerb {
-    /// Begins an epoch, moves every secret and the root's key to it, and waits until no manager's disk holds the old one
-    Rotate(Waiting),
+pub(crate) enum KeyRingCommand {
+    /// Start a new key epoch, re-encrypt all secrets and the root CA key, and wait until the old key is gone
+    /// from every manager's disk
+    Rotate(WaitOptions),
 }
 
-pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<(), Refusal> {
-    let KeyRingVerb::Rotate(Waiting { detach, patience }) = verb;
+pub(super) async fn run(command: KeyRingCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    let KeyRingCommand::Rotate(WaitOptions { detach, patience }) = command;
     let mut connection = app.connect()?;
-    let place = "cluster key-ring rotate";
+    let subject = "cluster key-ring rotate";
     let request_id = text::new_id().to_vec();
     let request = RotateKeyRingRequest { request_id };
-    let begun = connection.change(place, request, Control::rotate_key_ring);
+    let begun = connection.change(subject, request, Control::rotate_key_ring);
     app.print_id(&begun.await?.id)?;
     if detach {
         return Ok(());
@@ -33,30 +34,33 @@ pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<(), Refu
     let done = async {
         loop {
             let status = connection.status().await?;
-            if let Some(said) = ended(&status) {
-                progress.set("key ring", &said);
+            if let Some(message) = completion_message(&status) {
+                progress.set("key ring", &message);
                 return Ok(());
             }
-            progress.set("key ring", &going(&status));
-            tokio::time::sleep(wait::POLL).await;
+            progress.set("key ring", &progress_message(&status));
+            tokio::time::sleep(wait::POLL_INTERVAL).await;
         }
     };
-    let help =
-        "'bulkhead cluster status' shows how far it is; a manager that is down does its part when it is back";
-    wait::bounded(patience, place, help, done).await
+    let help = "run 'bulkhead cluster status' to see the progress; a manager that is down catches up when it \
+         returns";
+    wait::with_timeout(patience, subject, help, done).await
 }
 
-fn ended(status: &ClusterStatus) -> Option<String> {
+fn completion_message(status: &ClusterStatus) -> Option<String> {
     let stores_done = status.members.iter().all(|m| m.resealed >= status.reseal);
     let done = !status.stale && status.key_ring_epochs == 1 && stores_done;
     let ring = &status.key_ring;
-    done.then(|| format!("{ring}; the last old byte is gone from every manager's disk"))
+    done.then(|| format!("{ring}; the old key and its data are gone from every manager's disk"))
 }
 
-fn going(status: &ClusterStatus) -> String {
+fn progress_message(status: &ClusterStatus) -> String {
     match status.key_ring_epochs {
-        0 | 1 => stores(status),
-        _ => format!("{} values are still under an older epoch", status.key_ring_left),
+        0 | 1 => describe_reencryption(status),
+        _ => format!(
+            "{} values are still encrypted with an older epoch",
+            status.key_ring_left
+        ),
     }
 }
 
@@ -67,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_ended_when_one_epoch_is_left_and_every_store_is_sealed_anew() {
+    fn rotation_completes_when_one_epoch_remains_and_all_stores_are_reencrypted() {
         let member = |name: &str, resealed| MemberStatus {
             name: name.into(),
             resealed,
@@ -81,15 +85,20 @@ mod tests {
             members: vec![member("m1", 3), member("m2", resealed)],
             ..Default::default()
         };
-        assert_eq!(ended(&status(2, 3)), None);
-        assert_eq!(going(&status(2, 3)), "5 values are still under an older epoch");
-        assert_eq!(ended(&status(1, 2)), None);
-        assert!(going(&status(1, 2)).ends_with("on the disk of m2"));
-        assert!(ended(&status(1, 3)).is_some_and(|said| said.contains("last old byte is gone")));
+        assert_eq!(completion_message(&status(2, 3)), None);
+        assert_eq!(
+            progress_message(&status(2, 3)),
+            "5 values are still encrypted with an older epoch"
+        );
+        assert_eq!(completion_message(&status(1, 2)), None);
+        assert!(progress_message(&status(1, 2)).ends_with("on the disk of m2"));
+        assert!(
+            completion_message(&status(1, 3)).is_some_and(|message| message.contains("are gone from every"))
+        );
         let stale = ClusterStatus {
             stale: true,
             ..status(1, 3)
         };
-        assert_eq!(ended(&stale), None);
+        assert_eq!(completion_message(&stale), None);
     }
 }

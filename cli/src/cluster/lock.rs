@@ -17,57 +17,58 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::app::App;
-use crate::connection::{Connection, Control, READ_LOG, answer};
+use crate::connection::{Connection, Control, READ_LOG, call_once};
 use crate::health;
-use crate::input::{self, CHECK};
+use crate::input::{self, CHECK_PATH_HINT};
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 use crate::wait;
 
-/// A manager that is unlocked reads its log before it answers.
-const START: Duration = Duration::from_secs(60);
-/// A manager that runs takes up a new key within seconds; one that does not is down.
-const TAKEN_UP: Duration = Duration::from_secs(10);
+/// Timeout for an unlock. The manager replays its log before it responds.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the managers to adopt a new key. A running manager does so within seconds.
+const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a refusal is about.
+/// The subject of errors in this module.
 const KEY: &str = "unlock key";
-/// What is said whenever a new unlock key is printed.
-pub(super) const KEEP_IT: &str =
-    "keep this unlock key away from the managers: without it a restarted manager cannot be unlocked";
+/// The notice that is printed with every new unlock key.
+pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
+     unlocked";
 
 /// Flags of `cluster unlock`.
 #[derive(Debug, Args)]
 pub(crate) struct Unlock {
-    /// The file with the unlock key; '-' reads it from stdin [default: asks for it]
+    /// File that contains the unlock key, or '-' for stdin [default: prompt for it]
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 
-/// What can be done with the unlock key.
+/// Subcommands of `cluster unlock-key`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum UnlockKeyVerb {
-    /// Prints the unlock key; a new key that was never shown takes effect now
+pub(crate) enum UnlockKeyCommand {
+    /// Print the unlock key. A new key that has not been shown yet takes effect now
     Show {
-        /// An older key, for a manager that has been down since it was current [default: the newest]
+        /// Print an older key, for a manager that has been down since that key was current [default: the
+        /// latest]
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         generation: Option<u32>,
     },
-    /// Makes a new unlock key and prints it; running managers switch to it automatically
+    /// Generate a new unlock key and print it. Running managers switch to it automatically
     Rotate,
 }
 
-pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    match verb {
-        UnlockKeyVerb::Show { generation } => {
-            let key = show(&mut connection, generation.unwrap_or_default()).await?;
+    match command {
+        UnlockKeyCommand::Show { generation } => {
+            let key = fetch_key(&mut connection, generation.unwrap_or_default()).await?;
             app.print(&format!("{}\n", key.unlock_key))?;
             match connection.status().await?.unlock_pending {
                 pending if pending == key.generation => confirm(&mut connection, key.generation, app).await,
                 _ => Ok(()),
             }
         }
-        UnlockKeyVerb::Rotate => {
+        UnlockKeyCommand::Rotate => {
             let place = "cluster unlock-key rotate";
             let request_id = text::new_id().to_vec();
             let request = RotateUnlockKeyRequest { request_id };
@@ -79,21 +80,21 @@ pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<(), Re
     }
 }
 
-async fn show(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, Refusal> {
+async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, CliError> {
     let request = GetUnlockKeyRequest { generation };
-    connection.ask(KEY, request, Control::get_unlock_key).await
+    connection.query(KEY, request, Control::get_unlock_key).await
 }
 
-/// Prints the newest key, then waits until the managers that run are locked with it.
-pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
-    let key = show(connection, 0).await?;
+/// Prints the latest key, and waits until the running managers are locked with it.
+pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    let key = fetch_key(connection, 0).await?;
     app.print(&format!("{}\n", key.unlock_key))?;
     confirm(connection, key.generation, app).await
 }
 
-/// Has the managers use a key, now that it was printed.
-async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), Refusal> {
-    app.say(KEEP_IT);
+/// Confirms that a key was shown to the user, so that the managers start using it.
+async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), CliError> {
+    app.info(STORE_KEY_NOTICE);
     let request_id = text::new_id().to_vec();
     let request = ConfirmUnlockKeyRequest {
         request_id,
@@ -102,124 +103,130 @@ async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>
     connection
         .change(KEY, request, Control::confirm_unlock_key)
         .await?;
-    taken_up(connection, generation, app).await
+    wait_for_adoption(connection, generation, app).await
 }
 
-/// Waits a while for every manager to seal its keys so, and says which did not.
-pub(super) async fn taken_up(
+/// Waits briefly until every manager is locked with this key generation (0: autolock is off), and reports
+/// those that are not.
+pub(super) async fn wait_for_adoption(
     connection: &mut Connection,
     generation: u32,
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
-    let until = Instant::now() + TAKEN_UP;
+) -> Result<(), CliError> {
+    let until = Instant::now() + KEY_ADOPTION_TIMEOUT;
     loop {
         let status = connection.status().await?;
         if status.unlock_generation != generation {
-            let reason = "autolock was changed meanwhile";
+            let reason = "the autolock setting was changed concurrently";
             let help = "'bulkhead cluster status' shows the current setting";
-            return Err(Refusal::new(Code::Conflict, "autolock", reason, help));
+            return Err(CliError::new(Code::Conflict, "autolock", reason, help));
         }
         let mut late = status.members;
-        late.retain(|member| member.locked_with != generation);
+        late.retain(|member| member.unlock_key_generation != generation);
         if late.is_empty() {
-            app.say(&match generation {
-                0 => "no manager is locked any more".to_owned(),
+            app.info(&match generation {
+                0 => "no manager is locked anymore".to_owned(),
                 key => format!("every manager is locked with unlock key {key}"),
             });
             return Ok(());
         }
         if Instant::now() >= until {
             for MemberStatus {
-                name, locked_with, ..
+                name,
+                unlock_key_generation: locked_with,
+                ..
             } in late
             {
-                app.say(&match locked_with {
-                    0 => format!("{name} is not locked yet: is it down?"),
-                    key => format!("{name} is down; it still waits for unlock key {key}, and catches up by itself after that"),
+                app.info(&match locked_with {
+                    0 => format!("{name} is not locked yet; it may be down"),
+                    key => format!("{name} is down and still requires unlock key {key}; it catches up automatically once \
+                     it is unlocked"),
                 });
             }
             return Ok(());
         }
-        sleep(wait::POLL).await;
+        sleep(wait::POLL_INTERVAL).await;
     }
 }
 
-pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), Refusal> {
-    let program = app.program()?;
-    let status = health::status(&mut program.local()).await?;
-    if status.locked_with == 0 {
-        let reason = format!("the program is {}", health::phase(&status));
+pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), CliError> {
+    let manager = app.connect_daemon()?;
+    let status = health::status(&mut manager.local()).await?;
+    if status.unlock_key_generation == 0 {
+        let reason = format!("the daemon is {}", health::phase(&status));
         let help = "there is nothing to unlock";
-        return Err(Refusal::new(Code::Invalid, "cluster unlock", reason, help));
+        return Err(CliError::new(Code::Invalid, "cluster unlock", reason, help));
     }
     let key = match &options.key_file {
         Some(path) => from_file(path)?,
-        None => ask(app, status.locked_with)?,
+        None => prompt_for_key(app, status.unlock_key_generation)?,
     };
-    let unlocked = match send(&program, &key).await {
-        // The key has rotated since this manager was locked: another one still shows what it needs.
-        Err(refusal) if key.generation() != status.locked_with => {
-            let Some(older) = from_cluster(app, status.locked_with).await else {
-                return Err(refusal);
+    let unlocked = match send(&manager, &key).await {
+        // The key was rotated after this manager was locked. Another manager can still provide the old one.
+        Err(error) if key.generation() != status.unlock_key_generation => {
+            let Some(older) = from_cluster(app, status.unlock_key_generation).await else {
+                return Err(error);
             };
             let needed = older.generation();
             let given = key.generation();
-            app.say(&format!(
-                "it is locked with unlock key {needed}, not {given}: use the key with that number"
+            app.info(&format!(
+                "the manager is locked with unlock key {needed}, not {given}; using key {needed}"
             ));
-            send(&program, &older).await?
+            send(&manager, &older).await?
         }
         sent => sent?,
     };
     app.print_id(&unlocked.node_id)?;
-    app.say(&format!("{} is unlocked", unlocked.name));
+    app.info(&format!("{} is unlocked", unlocked.name));
     Ok(())
 }
 
-async fn send(program: &Connection, key: &UnlockKey) -> Result<UnlockResponse, Refusal> {
+async fn send(manager: &Connection, key: &UnlockKey) -> Result<UnlockResponse, CliError> {
     let unlock_key = key.to_text().to_string();
-    let call = async { program.local().unlock(UnlockRequest { unlock_key }).await };
-    answer("cluster unlock", START, READ_LOG, call).await
+    let call = async { manager.local().unlock(UnlockRequest { unlock_key }).await };
+    call_once("cluster unlock", UNLOCK_TIMEOUT, READ_LOG, call).await
 }
 
-/// A key of before, from the cluster of the context that is selected; nothing where there is none or it does not show one.
+/// Fetches an older unlock key from the cluster of the selected context. Returns `None` on any failure.
 async fn from_cluster(app: &App<'_>, generation: u32) -> Option<UnlockKey> {
     let context = app.contexts().find(app.global.context.as_deref()).ok()?;
-    let mut connection = Connection::through(context).ok()?;
-    let answer = show(&mut connection, generation).await.ok()?;
-    Zeroizing::new(answer.unlock_key).parse().ok()
+    let mut connection = Connection::from_context(context).ok()?;
+    let response = fetch_key(&mut connection, generation).await.ok()?;
+    Zeroizing::new(response.unlock_key).parse().ok()
 }
 
-fn from_file(path: &Path) -> Result<UnlockKey, Refusal> {
-    let input = input::read(path, limits::UNLOCK_KEY_TEXT_BYTES, CHECK)?;
-    parse(input.text(), &input.place)
+fn from_file(path: &Path) -> Result<UnlockKey, CliError> {
+    let input = input::read(path, limits::MAX_UNLOCK_KEY_TEXT_BYTES, CHECK_PATH_HINT)?;
+    parse(input.text(), &input.source)
 }
 
-fn parse(text: &str, place: &str) -> Result<UnlockKey, Refusal> {
-    let help = "copy the whole key; a manager that runs shows it: 'bulkhead cluster unlock-key show'";
-    text.parse().or_refuse(Code::WrongUnlockKey, place, help)
+fn parse(text: &str, place: &str) -> Result<UnlockKey, CliError> {
+    let help =
+        "copy the complete key; 'bulkhead cluster unlock-key show' prints it if another manager is running";
+    text.parse().or_cli_error(Code::WrongUnlockKey, place, help)
 }
 
-/// Asks for the key on a terminal, where it does not show; without one it is read from stdin.
-fn ask(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, Refusal> {
+/// Prompts for the key without echo. Without a terminal, reads it from stdin.
+fn prompt_for_key(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, CliError> {
     if !app.environment.stdin_terminal {
         return from_file(Path::new("-"));
     }
-    app.say(&format!("unlock key {generation}:"));
-    let text = read_unseen().or_refuse(Code::Unreadable, "the terminal", "give it with --key-file")?;
+    app.info(&format!("unlock key {generation}:"));
+    let text =
+        read_line_without_echo().or_cli_error(Code::Unreadable, "the terminal", "pass it with --key-file")?;
     parse(&text, "the terminal")
 }
 
-/// Reads a line from the terminal while its echo is off.
-fn read_unseen() -> std::io::Result<Zeroizing<String>> {
+/// Reads a line from the terminal with echo disabled.
+fn read_line_without_echo() -> std::io::Result<Zeroizing<String>> {
     let stdin = std::io::stdin();
     let before = termios::tcgetattr(&stdin)?;
     let mut silent = before.clone();
     silent.local_flags.remove(LocalFlags::ECHO);
     termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent)?;
-    let most = limits::UNLOCK_KEY_TEXT_BYTES + 1;
-    let mut text = Zeroizing::new(String::with_capacity(most));
-    let line = stdin.lock().take(most as u64).read_line(&mut text);
+    let limit = limits::MAX_UNLOCK_KEY_TEXT_BYTES + 1;
+    let mut text = Zeroizing::new(String::with_capacity(limit));
+    let line = stdin.lock().take(limit as u64).read_line(&mut text);
     termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &before)?;
     line.map(|_| text)
 }
@@ -229,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_whole_or_refused_without_being_repeated() {
+    fn invalid_key_is_rejected_without_being_echoed() {
         let key = UnlockKey::from_bytes(2, &[5; 32]).expect("its length").to_text();
         let text = format!("{}\n", key.as_str());
         assert_eq!(parse(&text, "stdin").expect("a key").generation(), 2);
@@ -239,9 +246,9 @@ mod tests {
             "BULKHEAD-1-a-b",
             &"x".repeat(1 << 20),
         ] {
-            let refusal = parse(wrong, "stdin").expect_err("no key");
-            assert_eq!(refusal.code(), Code::WrongUnlockKey);
-            assert!(!format!("{refusal:?}").contains(&text[30..50]));
+            let error = parse(wrong, "stdin").expect_err("no key");
+            assert_eq!(error.code(), Code::WrongUnlockKey);
+            assert!(!format!("{error:?}").contains(&text[30..50]));
         }
     }
 }

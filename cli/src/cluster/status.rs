@@ -8,17 +8,17 @@ use super::ca;
 use crate::app::App;
 use crate::node::Machine;
 use crate::output::{lines, table, text};
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
 /// A node certificate is renewed before four fifths of its validity have passed. With less than this share left, it is overdue.
 const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
-/// Nodes that are listed by name under "attention".
+/// Maximum number of nodes that are listed by name under "Needs attention".
 const MAX_LISTED_NODES: usize = 10;
 
-pub(super) async fn run(app: &mut App<'_>) -> Result<(), Refusal> {
+pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
-    // A stale manager answers no other request.
+    // A stale manager serves no other request.
     let nodes: Vec<Node> = if status.stale {
         Vec::new()
     } else {
@@ -27,7 +27,7 @@ pub(super) async fn run(app: &mut App<'_>) -> Result<(), Refusal> {
     let machines = Machine::group(&nodes);
     let now = text::now_ms();
     app.show(
-        || people(&status, &machines, now),
+        || format_text(&status, &machines, now),
         || {
             let mut json = json(&status);
             json["nodes"] = json!((!status.stale).then_some(machines.len()));
@@ -38,8 +38,10 @@ pub(super) async fn run(app: &mut App<'_>) -> Result<(), Refusal> {
     )
 }
 
-fn people(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
-    let lab = status.lab.then_some(" (fault injection is allowed)");
+fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
+    let lab = status
+        .allow_fault_injection
+        .then_some(" (fault injection is allowed)");
     let id = text::id(&status.cluster_id);
     let mut out = vec![format!("cluster    {id}{}", lab.unwrap_or_default())];
     if status.stale {
@@ -117,7 +119,7 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
     if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NODES) {
         items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
     }
-    items.extend(advice(
+    items.extend(quorum_advice(
         status.members.iter().filter(|member| member.voter).count(),
     ));
     if status.pending_tasks > 0 {
@@ -128,14 +130,14 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
     if expires != 0 && expires < now.saturating_add_unsigned(overdue) {
         items.push(format!(
             "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
-            text::distance(expires, now)
+            text::relative_time(expires, now)
         ));
     }
     if status.roots.len() > 1 {
         items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());
     }
     let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
-    items.extend(failing.map(|signer| format!("external signer {}", ca::said(signer, now))));
+    items.extend(failing.map(|signer| format!("external signer {}", ca::format_signer_status(signer, now))));
     if status.key_ring_epochs > 1 {
         items.push(format!("the key ring is being rotated: {}", key_ring(status)));
     }
@@ -144,14 +146,18 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
         .iter()
         .any(|member| member.resealed < status.reseal)
     {
-        items.push(stores(status));
+        items.push(describe_reencryption(status));
     }
     if status.unlock_generation == 0
-        && (status.unlock_pending != 0 || status.members.iter().any(|member| member.locked_with != 0))
+        && (status.unlock_pending != 0
+            || status
+                .members
+                .iter()
+                .any(|member| member.unlock_key_generation != 0))
     {
         items.push(format!("autolock is {}", autolock(status)));
     }
-    if status.return_until > now {
+    if status.reenroll_until > now {
         items.push(format!("epoch {}", epoch(status, now)));
     }
     if status.recovery_key.is_none() {
@@ -170,58 +176,60 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
 
 fn epoch(status: &ClusterStatus, now: i64) -> String {
     let epoch = format!("{}: this cluster was restored or recovered", status.epoch);
-    let end = text::distance(status.return_until, now);
-    format!("{epoch}; a worker may come back with a key that is newer than the state: that ends {end}")
+    let end = text::relative_time(status.reenroll_until, now);
+    format!(
+        "{epoch}; workers can re-enroll with a key that is newer than the state; this window closes {end}"
+    )
 }
 
 fn key_ring(status: &ClusterStatus) -> String {
     let ring = &status.key_ring;
     let left = status.key_ring_left;
     let epochs = status.key_ring_epochs;
-    format!("{ring}; {epochs} epochs are kept, {left} values are still under an older one")
+    format!("{ring}; {epochs} epochs are retained, {left} values are still encrypted with an older one")
 }
 
-/// Which managers still have something on disk that was to go.
-pub(super) fn stores(status: &ClusterStatus) -> String {
+/// Describes which managers still have data on disk that has not been re-encrypted.
+pub(super) fn describe_reencryption(status: &ClusterStatus) -> String {
     let late = status.members.iter().filter(|m| m.resealed < status.reseal);
     match Vec::from_iter(late.map(|m| &*m.name)).join(", ").as_str() {
-        "" => "nothing is left on a manager's disk that was to go".to_owned(),
+        "" => "no old keys or entries remain on any manager's disk".to_owned(),
         late => format!("older keys and entries are still on the disk of {late}"),
     }
 }
 
-/// What happens to a manager that starts again, and which ones need another key than the newest.
+/// Describes the autolock setting, and lists the managers that need a key other than the latest.
 fn autolock(status: &ClusterStatus) -> String {
-    let mut said = match status.unlock_generation {
-        0 => "off: a restarted manager serves by itself".to_owned(),
+    let mut text = match status.unlock_generation {
+        0 => "off: a restarted manager needs no unlock key".to_owned(),
         key => format!("on: a restarted manager waits for unlock key {key}"),
     };
     if let key @ 1.. = status.unlock_pending {
-        said += &format!("; key {key} waits to be seen: run 'bulkhead cluster unlock-key show'");
+        text += &format!("; key {key} has not been shown yet: run 'bulkhead cluster unlock-key show'");
     }
     for member in &status.members {
-        match member.locked_with {
+        match member.unlock_key_generation {
             key if key == status.unlock_generation => {}
-            0 => said += &format!("; {} is not locked yet", member.name),
-            key => said += &format!("; {} still waits for key {key}", member.name),
+            0 => text += &format!("; {} is not locked yet", member.name),
+            key => text += &format!("; {} still waits for key {key}", member.name),
         }
     }
-    said
+    text
 }
 
-/// The arithmetic of a number of managers that is a bad one.
-fn advice(voters: usize) -> Option<String> {
+/// Returns a warning if the number of voters is 1 or even.
+fn quorum_advice(voters: usize) -> Option<String> {
     const HOW: &str = "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
     match voters {
         0 => None,
         1 => Some(format!(
-            "1 manager: if it fails nothing can change; 3 may lose one; {HOW}"
+            "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure; {HOW}"
         )),
         even if even % 2 == 0 => {
             let (quorum, spare) = (even / 2 + 1, even / 2 - 1);
             let spare = match spare {
-                0 => "none may fail, and either that fails stops the cluster".to_owned(),
-                spare => format!("{spare} may fail, as of {}", even - 1),
+                0 => "so the failure of either one stops the cluster".to_owned(),
+                spare => format!("so {spare} may fail, the same as with {}", even - 1),
             };
             Some(format!("{even} managers: a quorum is {quorum}, {spare}; {HOW}"))
         }
@@ -250,7 +258,7 @@ fn json(status: &ClusterStatus) -> Value {
         "leader_member": (status.leader_member != 0).then_some(status.leader_member),
         "leader": status.members.iter().find(|m| m.leader).map(|m| m.name.clone()),
         "can_lose": status.can_lose,
-        "lab": status.lab,
+        "lab": status.allow_fault_injection,
         "autolock": status.autolock,
         "key_ring_epochs": status.key_ring_epochs,
         "key_ring_left": status.key_ring_left,
@@ -260,13 +268,13 @@ fn json(status: &ClusterStatus) -> Value {
         "key_ring": status.key_ring,
         "epoch": status.epoch,
         "recovery_key": status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
-        "return_until": text::time(status.return_until),
-        "level": status.level,
+        "return_until": text::time(status.reenroll_until),
+        "level": status.feature_version,
         "election_timeout_ms": status.election_timeout_ms,
         "node_timeout_ms": status.node_timeout_ms,
         "roots": status.roots.iter()
             .map(|der| bulkhead_proto::Digest::of(der).to_string()).collect::<Vec<_>>(),
-        "signers": ca::signers(&status.signers),
+        "signers": ca::signers_json(&status.signers),
         "node_certificate_validity_ms": status.node_certificate_validity_ms,
         "oldest_certificate_not_after": text::time(status.oldest_certificate_not_after),
         "pending_tasks": status.pending_tasks,
@@ -276,7 +284,7 @@ fn json(status: &ClusterStatus) -> Value {
             "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
             "voter": m.voter, "reachable": m.reachable, "leader": m.leader, "matched": m.matched,
             "resealed": m.resealed,
-            "locked_with": (m.locked_with != 0).then_some(m.locked_with),
+            "locked_with": (m.unlock_key_generation != 0).then_some(m.unlock_key_generation),
         })).collect::<Vec<_>>(),
     })
 }
@@ -286,19 +294,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_numbers_of_managers_are_pointed_out() {
+    fn single_or_even_manager_count_gets_advice() {
         for (voters, want) in [
-            (1, Some("1 manager: if it fails nothing can change")),
-            (2, Some("2 managers: a quorum is 2, none may fail")),
-            (4, Some("4 managers: a quorum is 3, 1 may fail, as of 3")),
+            (1, Some("1 manager: if it fails, the cluster cannot be changed")),
+            (2, Some("2 managers: a quorum is 2, so the failure of either")),
+            (
+                4,
+                Some("4 managers: a quorum is 3, so 1 may fail, the same as with 3"),
+            ),
             (3, None),
             (5, None),
         ] {
-            let got = advice(voters);
+            let got = quorum_advice(voters);
             match want {
                 None => assert_eq!(got, None, "{voters}"),
                 Some(want) => assert!(
-                    got.as_ref().is_some_and(|it| it.starts_with(want)),
+                    got.as_ref().is_some_and(|text| text.starts_with(want)),
                     "{voters}: {got:?}"
                 ),
             }
@@ -347,36 +358,36 @@ manager-1  127.77.0.1:7443  leader
 manager-2  127.77.0.2:7443  reachable
 manager-3  127.77.0.3:7443  unreachable
 ";
-        assert_eq!(people(&status, &[], 0), want);
+        assert_eq!(format_text(&status, &[], 0), want);
         let renewed = ClusterStatus {
             reseal: 2,
             key_ring_epochs: 2,
             key_ring_left: 7,
             ..status.clone()
         };
-        assert!(people(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));
-        assert!(people(&renewed, &[], 0).contains("7 values are still under an older one"));
+        assert!(format_text(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));
+        assert!(format_text(&renewed, &[], 0).contains("7 values are still encrypted with an older one"));
         let mut locked = ClusterStatus {
             autolock: true,
             unlock_generation: 3,
             ..status
         };
         locked.members.pop();
-        locked.members[0].locked_with = 3;
-        let said = |locked: &ClusterStatus| autolock(locked);
+        locked.members[0].unlock_key_generation = 3;
+        let describe = |locked: &ClusterStatus| autolock(locked);
         assert_eq!(
-            said(&locked),
+            describe(&locked),
             "on: a restarted manager waits for unlock key 3; manager-2 is not locked yet"
         );
-        locked.members[1].locked_with = 2;
+        locked.members[1].unlock_key_generation = 2;
         assert_eq!(
-            said(&locked),
+            describe(&locked),
             "on: a restarted manager waits for unlock key 3; manager-2 still waits for key 2"
         );
         let stale = ClusterStatus {
             stale: true,
             ..ClusterStatus::default()
         };
-        assert!(people(&stale, &[], 0).contains("NO QUORUM"));
+        assert!(format_text(&stale, &[], 0).contains("NO QUORUM"));
     }
 }

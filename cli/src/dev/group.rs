@@ -1,7 +1,8 @@
-//! The processes of a node as one group, which can be listed and killed at once.
+//! The processes of a node as a group that can be listed and killed together.
 //!
-//! As root each node is a control group on the unified hierarchy: it kills a group at once, which version 1 cannot. A plain user has none,
-//! and kills what the node's unit started ([`super::started`]).
+//! As root, each node is a cgroup in the v2 hierarchy, which can kill a whole cgroup atomically; v1 cannot. A
+//! non-root user has no cgroup, and instead kills the processes that the node's unit started
+//! ([`super::started`]).
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -10,33 +11,34 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::started::Started;
-use crate::refusal::{Code, Refusal};
+use super::started::UnitProcesses;
+use crate::refusal::{CliError, Code};
 
-/// Killed processes are gone within milliseconds; one in the middle of a disk write takes longer.
-const GONE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(5);
+/// Maximum time to wait for killed processes to exit. That usually takes milliseconds, but longer during disk
+/// I/O.
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The processes of one node, or of all.
+/// The processes of one node, or of all nodes.
 #[derive(Debug, Clone)]
-pub(super) enum Group {
-    /// The control group at this path.
-    Control(PathBuf),
-    /// What units started.
-    Started(Started),
+pub(super) enum ProcessGroup {
+    /// The cgroup at this path.
+    Cgroup(PathBuf),
+    /// The processes that the units started.
+    Started(UnitProcesses),
 }
 
-/// A process of a group.
+/// A process in a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) pid: i32,
     pub(super) program: String,
 }
 
-impl Group {
-    /// Makes it. Controllers that the unified hierarchy has are passed on to those below.
+impl ProcessGroup {
+    /// Creates the cgroup, and enables the available v2 controllers for its children.
     pub(super) fn create(&self) -> io::Result<()> {
-        let Self::Control(path) = self else {
+        let Self::Cgroup(path) = self else {
             return Ok(());
         };
         match std::fs::create_dir(path) {
@@ -44,77 +46,82 @@ impl Group {
             _ => {}
         }
         let controllers = std::fs::read_to_string(path.join("cgroup.controllers"))?;
-        let passed_on: Vec<String> = controllers
+        let enabled: Vec<String> = controllers
             .split_whitespace()
-            .filter(|one| ["cpu", "memory", "pids"].contains(one))
-            .map(|one| format!("+{one}"))
+            .filter(|name| ["cpu", "memory", "pids"].contains(name))
+            .map(|name| format!("+{name}"))
             .collect();
-        if passed_on.is_empty() {
-            return Ok(()); // version 1 has them
+        if enabled.is_empty() {
+            return Ok(()); // the controllers are in the v1 hierarchy
         }
-        std::fs::write(path.join("cgroup.subtree_control"), passed_on.join(" "))
+        std::fs::write(path.join("cgroup.subtree_control"), enabled.join(" "))
     }
 
-    /// Moves the calling process in, all that it starts from now on with it.
+    /// Moves the calling process, and so all its future children, into the group.
     pub(super) fn enter(&self) -> io::Result<()> {
         match self {
-            Self::Control(path) => {
+            Self::Cgroup(path) => {
                 std::fs::create_dir_all(path)?;
                 std::fs::write(path.join("cgroup.procs"), "0")
             }
-            Self::Started(_) => Started::keep(),
+            Self::Started(_) => UnitProcesses::become_subreaper(),
         }
     }
 
-    /// Whether a process is in it or below.
+    /// Returns whether the group or a descendant has any process.
     pub(super) fn populated(&self) -> io::Result<bool> {
         let path = match self {
-            Self::Control(path) => path,
+            Self::Cgroup(path) => path,
             Self::Started(started) => return Ok(!started.processes().is_empty()),
         };
         match std::fs::read_to_string(path.join("cgroup.events")) {
             Ok(events) => Ok(populated(&events)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-            // What the kernel says of a group that goes while it is read.
+            // The kernel returns `ENODEV` if the cgroup is removed during the read.
             Err(e) if e.raw_os_error() == Some(nix::libc::ENODEV) => Ok(false),
             Err(e) => Err(e),
         }
     }
 
-    /// The processes in it, those of tasks left out as far as they are in groups below.
+    /// Returns the group's processes, excluding tasks that run in child cgroups.
     pub(super) fn processes(&self) -> Vec<Process> {
         let members = |group: &Path| std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
         let pids: Vec<i32> = match self {
-            // Where the unified hierarchy has the controllers, the launcher makes a leaf for itself.
-            Self::Control(path) => {
+            // If the controllers are in the v2 hierarchy, the launcher moves itself into a leaf cgroup.
+            Self::Cgroup(path) => {
                 let all = members(path) + &members(&path.join("launcher"));
                 all.lines().filter_map(|line| line.parse().ok()).collect()
             }
             Self::Started(started) => started.processes(),
         };
-        let known = |pid| program(pid).map(|program| Process { pid, program });
+        let known = |pid| executable_name(pid).map(|program| Process { pid, program });
         pids.into_iter().filter_map(known).collect()
     }
 
-    /// Kills everything in it and below at once, and waits until it is gone.
+    /// Kills all processes in the group and its descendants, and waits until they have exited.
     pub(super) async fn kill(&self) -> io::Result<()> {
         let gone = async {
-            self.strike()?;
+            self.send_kill()?;
             while self.populated()? {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 if let Self::Started(started) = self {
-                    started.kill(); // what was being started
+                    started.kill(); // catches processes that were being spawned
                 }
             }
             Ok(())
         };
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "killed processes have not ended in time");
-        tokio::time::timeout(GONE, gone).await.map_err(late)?
+        let late = |_| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for killed processes to exit",
+            )
+        };
+        tokio::time::timeout(KILL_TIMEOUT, gone).await.map_err(late)?
     }
 
-    fn strike(&self) -> io::Result<()> {
+    fn send_kill(&self) -> io::Result<()> {
         match self {
-            Self::Control(path) => match std::fs::write(path.join("cgroup.kill"), "1") {
+            Self::Cgroup(path) => match std::fs::write(path.join("cgroup.kill"), "1") {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
                 _ => Ok(()),
             },
@@ -125,12 +132,12 @@ impl Group {
         }
     }
 
-    /// Kills one process, if it still is of this group.
+    /// Kills one process if it is still in this group. Returns whether it was killed.
     pub(super) fn kill_process(&self, process: &Process) -> io::Result<bool> {
         let Some(pid) = Pid::from_raw(process.pid) else {
             return Ok(false);
         };
-        // The descriptor is of whoever has the number now; only then it is asked who that is.
+        // Open the pidfd before checking the process, so that PID reuse cannot redirect the signal.
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
             Err(rustix::io::Errno::SRCH) => return Ok(false),
@@ -143,7 +150,7 @@ impl Group {
         Ok(true)
     }
 
-    /// Removes it and the groups below, which must be empty of processes.
+    /// Removes the cgroup and its descendants, which must have no processes.
     pub(super) fn remove(&self) -> io::Result<()> {
         fn remove(path: &Path) -> io::Result<()> {
             for entry in std::fs::read_dir(path)? {
@@ -155,24 +162,24 @@ impl Group {
             std::fs::remove_dir(path)
         }
         match self {
-            Self::Control(path) if path.exists() => remove(path),
+            Self::Cgroup(path) if path.exists() => remove(path),
             _ => Ok(()),
         }
     }
 }
 
-/// Where the unified hierarchy is mounted.
-pub(super) fn unified() -> Result<PathBuf, Refusal> {
+/// Returns the mount point of the cgroup v2 hierarchy.
+pub(super) fn cgroup2_mount_point() -> Result<PathBuf, CliError> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounted(&mounts).ok_or_else(|| {
-        let why = "the unified hierarchy (cgroup v2) is not mounted; it is what kills a node at once";
+    find_cgroup2_mount(&mounts).ok_or_else(|| {
+        let reason = "cgroup v2 is not mounted; it is required to kill all processes of a node";
         let help =
             "mount it: mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none /sys/fs/cgroup/unified";
-        Refusal::new(Code::DevPrivilege, "control groups", why, help)
+        CliError::new(Code::DevPrivilege, "cgroups", reason, help)
     })
 }
 
-fn mounted(mountinfo: &str) -> Option<PathBuf> {
+fn find_cgroup2_mount(mountinfo: &str) -> Option<PathBuf> {
     mountinfo.lines().find_map(|line| {
         let (left, right) = line.split_once(" - ")?;
         let point = left.split(' ').nth(4)?;
@@ -184,16 +191,17 @@ fn populated(events: &str) -> bool {
     events.lines().any(|line| line == "populated 1")
 }
 
-/// The name of a process's program. Managers keep theirs from a plain user, and tell it by their command line alone.
-fn program(pid: i32) -> Option<String> {
-    let said = || {
+/// Returns the name of a process's executable. Managers hide `/proc/PID/exe` from non-root users, so this
+/// falls back to the command line.
+fn executable_name(pid: i32) -> Option<String> {
+    let from_cmdline = || {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let first = line.split(|byte| *byte == 0).next()?;
         Some(PathBuf::from(std::ffi::OsStr::from_bytes(first)))
     };
     let path = std::fs::read_link(format!("/proc/{pid}/exe"))
         .ok()
-        .or_else(said)?;
+        .or_else(from_cmdline)?;
     let name = path.file_name()?.to_str()?;
     Some(name.trim_end_matches(" (deleted)").to_owned())
 }
@@ -203,25 +211,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unified_hierarchy_is_found_beside_version_1() {
+    fn cgroup2_mount_is_found_in_hybrid_hierarchy() {
         let text = "30 24 0:26 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                     31 24 0:27 / /sys/fs/cgroup/unified rw,nosuid shared:5 - cgroup2 cgroup2 rw\n";
-        assert_eq!(mounted(text), Some("/sys/fs/cgroup/unified".into()));
-        assert_eq!(mounted("30 24 0:26 / /sys rw - sysfs sysfs rw\n"), None);
+        assert_eq!(find_cgroup2_mount(text), Some("/sys/fs/cgroup/unified".into()));
+        assert_eq!(
+            find_cgroup2_mount("30 24 0:26 / /sys rw - sysfs sysfs rw\n"),
+            None
+        );
     }
 
     #[test]
-    fn a_group_says_whether_anybody_is_in_it() {
+    fn populated_flag_is_parsed() {
         assert!(populated("populated 1\nfrozen 0\n"));
         assert!(!populated("populated 0\nfrozen 0\n"));
     }
 
     #[test]
-    fn a_process_is_known_by_its_program() {
+    fn executable_name_is_found_by_pid() {
         let own = std::env::current_exe().expect("a test has a path");
         let name = own.file_name().expect("a name").to_string_lossy().into_owned();
         let pid = i32::try_from(std::process::id()).expect("a pid");
-        assert_eq!(program(pid), Some(name));
-        assert_eq!(program(0), None);
+        assert_eq!(executable_name(pid), Some(name));
+        assert_eq!(executable_name(0), None);
     }
 }

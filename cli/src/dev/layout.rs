@@ -1,34 +1,35 @@
-//! The layout of a local cluster: its nodes' names, addresses and users, and the folders that hold their data.
+//! The layout of a local cluster: its nodes' names, addresses and users, and their data directories.
 
 use std::fs::{DirBuilder, File};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use bulkhead_identity::store::own_folder;
+use bulkhead_identity::store::ensure_private_dir;
 use bulkhead_proto::limits;
 use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 
-use super::group::Group;
-use super::started::Started;
-use crate::refusal::{Code, Refusal};
+use super::group::ProcessGroup;
+use super::started::UnitProcesses;
+use crate::refusal::{CliError, Code};
 
-/// Root's, below a folder that every user may pass: managers are users of their own.
-const FOLDER: &str = "/var/lib/bulkhead-dev";
-/// Users of nodes: above accounts, below the users of tasks.
+/// The default directory for root. Every user can traverse its parent, because each manager runs as its own
+/// user.
+const DEFAULT_ROOT_DIR: &str = "/var/lib/bulkhead-dev";
+/// First UID for nodes: above regular accounts and below the UIDs of tasks.
 const FIRST_UID: u32 = 0x6fff_f000;
-/// The file that says what the cluster is made of.
-const CLUSTER: &str = "cluster.json";
+/// The file that describes the cluster.
+const CLUSTER_FILE: &str = "cluster.json";
 
-/// What a node is.
+/// The kind of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
     Manager,
     Worker,
     Standby,
-    /// One program that is many workers, on which nothing runs.
+    /// One process that simulates many workers, which run no tasks.
     Simulated,
 }
 
@@ -42,17 +43,17 @@ impl Kind {
         }
     }
 
-    /// The program that the unit starts.
+    /// Returns the binary that the node's unit starts.
     pub(super) fn program(self) -> &'static str {
         self.programs()[0]
     }
 
-    /// The program that speaks with the cluster.
+    /// Returns the binary that communicates with the cluster.
     pub(super) fn agent(self) -> &'static str {
         self.programs()[usize::from(self == Kind::Worker)]
     }
 
-    /// All that a node runs, the one that starts the others first.
+    /// Returns all binaries that a node runs, starting with the one that spawns the others.
     pub(super) fn programs(self) -> &'static [&'static str] {
         match self {
             Kind::Manager | Kind::Standby => &["bulkhead-manager"],
@@ -68,33 +69,33 @@ pub(super) struct Node {
     pub(super) name: String,
     pub(super) kind: Kind,
     pub(super) address: Ipv4Addr,
-    /// The user of the manager or worker program.
+    /// The UID of the manager or worker daemon.
     pub(super) uid: u32,
 }
 
 impl Node {
-    /// Where a manager listens.
+    /// Returns the listen address of a manager.
     pub(super) fn listen(&self) -> String {
         format!("{}:{}", self.address, limits::MANAGER_PORT)
     }
 }
 
-/// What the cluster is made of.
+/// The description of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cluster {
-    /// The context that `up` made.
+    /// The context that `up` created.
     pub(super) context: String,
-    /// The control group of all nodes; a plain user has none.
+    /// The parent cgroup of all nodes. `None` in rootless mode.
     pub(super) group: Option<PathBuf>,
     pub(super) nodes: Vec<Node>,
-    /// Workers on which nothing runs, all of one program.
+    /// The number of simulated workers, all in one process.
     pub(super) simulated: u16,
-    /// Where the workers send logs; nothing: nowhere.
+    /// The workers' `--send-logs` destination, if any.
     pub(super) send_logs: Option<String>,
 }
 
 impl Cluster {
-    /// Names, addresses and users for so many nodes of each kind, one address after the other.
+    /// Assigns names, consecutive addresses and UIDs to the given number of nodes of each kind.
     pub(super) fn plan(
         counts: [(Kind, u8); 3],
         simulated: u16,
@@ -107,17 +108,18 @@ impl Cluster {
             .flat_map(|(kind, count)| (1..=count).map(move |n| (kind, n)));
         let kinds = kinds.chain((simulated > 0).then_some((Kind::Simulated, 1)));
         let own = nix::unistd::geteuid();
-        let node = |(place, (kind, n)): (u8, (Kind, u8))| Node {
+        let node = |(index, (kind, n)): (u8, (Kind, u8))| Node {
             name: match kind {
                 Kind::Simulated => kind.as_str().to_owned(),
                 _ => format!("{}-{n}", kind.as_str()),
             },
             kind,
-            address: Ipv4Addr::new(subnet[0], subnet[1], subnet[2], place),
-            // A plain user's managers are that user; its workers are users of their launcher's namespace.
+            address: Ipv4Addr::new(subnet[0], subnet[1], subnet[2], index),
+            // In rootless mode, managers run as the current user, and workers as users in their launcher's
+            // namespace.
             uid: match kind {
                 Kind::Manager | Kind::Standby | Kind::Simulated if !own.is_root() => own.as_raw(),
-                _ => FIRST_UID + u32::from(place),
+                _ => FIRST_UID + u32::from(index),
             },
         };
         Cluster {
@@ -133,29 +135,29 @@ impl Cluster {
         self.nodes.iter().filter(move |node| node.kind == kind)
     }
 
-    /// Everybody who joins by itself, and answers on a socket of its own.
-    pub(super) fn single(&self) -> impl Iterator<Item = &Node> {
+    /// Returns the nodes that are not simulated. Each joins individually and has its own socket.
+    pub(super) fn real_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| node.kind != Kind::Simulated)
     }
 
-    /// Whether a context with these managers is this cluster's: its name may be another cluster's by now, and its key
-    /// the only one.
-    pub(super) fn is_of(&self, managers: &[String]) -> bool {
+    /// Returns whether a context with these managers belongs to this cluster. Its name may have been reused
+    /// for another cluster, whose only key it holds.
+    pub(super) fn owns_context(&self, managers: &[String]) -> bool {
         let mut own = self.of(Kind::Manager);
         own.any(|manager| managers.contains(&manager.listen()))
     }
 
-    /// The node of this name.
-    pub(super) fn node(&self, name: &str) -> Result<&Node, Refusal> {
+    /// Returns the node with this name.
+    pub(super) fn node(&self, name: &str) -> Result<&Node, CliError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            let why = format!("there is no node '{name}'");
-            let help = format!("there are: {}", names.join(", "));
-            Refusal::new(Code::NotFound, "local cluster", why, help)
+            let reason = format!("node '{name}' does not exist");
+            let help = format!("available nodes: {}", names.join(", "));
+            CliError::new(Code::NotFound, "local cluster", reason, help)
         })
     }
 
-    /// The cluster in a few words.
+    /// Returns a one-line summary of the cluster.
     pub(super) fn summary(&self) -> String {
         let count = |count: usize, what: &str| match count {
             1 => format!("1 {what}"),
@@ -175,34 +177,34 @@ impl Cluster {
     }
 }
 
-/// The folder of the local cluster that is meant where none is named.
-pub(super) fn usual_folder() -> PathBuf {
+/// Returns the default directory of the local cluster.
+pub(super) fn default_dir() -> PathBuf {
     match nix::unistd::geteuid().is_root() {
-        true => FOLDER.into(),
-        false => crate::environment::data_folder().join("bulkhead-dev"),
+        true => DEFAULT_ROOT_DIR.into(),
+        false => crate::environment::data_directory().join("bulkhead-dev"),
     }
 }
 
-/// The folder of one local cluster.
+/// The directory of one local cluster.
 #[derive(Debug, Clone)]
-pub(super) struct Folder {
+pub(super) struct ClusterDir {
     root: PathBuf,
 }
 
-impl Folder {
-    /// The folder at this path, which need not exist.
-    pub(super) fn at(path: &Path) -> Result<Self, Refusal> {
-        // A unit and its programs run in another working folder, and socket names are short.
-        let root = std::path::absolute(path).map_err(|e| unusable(path, &e))?;
-        // A socket's whole path has 107 characters; the longest name below the folder is a worker's.
+impl ClusterDir {
+    /// Returns the cluster directory at this path, which need not exist.
+    pub(super) fn at(path: &Path) -> Result<Self, CliError> {
+        // Make the path absolute, because the units and daemons run in another working directory.
+        let root = std::path::absolute(path).map_err(|e| io_error(path, &e))?;
+        // A socket path is limited to 107 characters. A worker's socket has the longest path.
         let longest = root.join("manager-250/data/worker/worker.sock");
         if longest.as_os_str().len() > 107 {
-            let why = "this path is too long for the sockets below it";
-            return Err(about(
+            let reason = "the path is too long for the Unix sockets in this directory";
+            return Err(path_error(
                 &root,
                 Code::BadField,
-                why,
-                "name a shorter folder with --dir",
+                reason,
+                "choose a shorter path with --dir",
             ));
         }
         Ok(Self { root })
@@ -212,107 +214,107 @@ impl Folder {
         &self.root
     }
 
-    /// What runs of a cluster that is kept here.
-    pub(super) fn group(&self, cluster: &Cluster) -> Group {
+    /// Returns the process group of the whole cluster.
+    pub(super) fn group(&self, cluster: &Cluster) -> ProcessGroup {
         match &cluster.group {
-            Some(path) => Group::Control(path.clone()),
-            None => Group::Started(Started {
-                folder: self.root.clone(),
+            Some(path) => ProcessGroup::Cgroup(path.clone()),
+            None => ProcessGroup::Started(UnitProcesses {
+                directory: self.root.clone(),
                 node: None,
             }),
         }
     }
 
-    /// What runs of one of its nodes.
-    pub(super) fn group_of(&self, cluster: &Cluster, node: &Node) -> Group {
+    /// Returns the process group of one node.
+    pub(super) fn group_of(&self, cluster: &Cluster, node: &Node) -> ProcessGroup {
         match self.group(cluster) {
-            Group::Control(path) => Group::Control(path.join(&node.name)),
-            Group::Started(all) => Group::Started(Started {
+            ProcessGroup::Cgroup(path) => ProcessGroup::Cgroup(path.join(&node.name)),
+            ProcessGroup::Started(all) => ProcessGroup::Started(UnitProcesses {
                 node: Some(node.name.clone()),
                 ..all
             }),
         }
     }
 
-    /// The cluster that is kept here, if there is one.
-    pub(super) fn load(&self) -> Result<Option<Cluster>, Refusal> {
-        let path = self.root.join(CLUSTER);
+    /// Loads the cluster in this directory, if there is one.
+    pub(super) fn load(&self) -> Result<Option<Cluster>, CliError> {
+        let path = self.root.join(CLUSTER_FILE);
         let read = std::fs::metadata(&path).and_then(|file| Ok((file.uid(), std::fs::read(&path)?)));
         let (owner, text) = match read {
             Ok(read) => read,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(unusable(&path, &e)),
+            Err(e) => return Err(io_error(&path, &e)),
         };
-        // It names a control group that 'kill' and 'down' kill: only its maker's word counts.
+        // The file names a cgroup that 'kill' and 'down' kill, so trust it only if the current user owns it.
         if owner != nix::unistd::geteuid().as_raw() {
-            let reason = format!("the local cluster here is user {owner}'s");
-            let help = "run this as that user, or name another folder with --dir";
-            return Err(about(&path, Code::DevPrivilege, reason, help));
+            let reason = format!("this local cluster belongs to user {owner}");
+            let help = "run the command as that user, or choose another directory with --dir";
+            return Err(path_error(&path, Code::DevPrivilege, reason, help));
         }
-        let help = "it was not written by this program; move it away";
-        let parsed = serde_json::from_slice(&text).map_err(|e| about(&path, Code::Unreadable, e, help));
+        let help = "the file was not written by bulkhead; move it elsewhere";
+        let parsed = serde_json::from_slice(&text).map_err(|e| path_error(&path, Code::Unreadable, e, help));
         parsed.map(Some)
     }
 
-    /// The cluster that is kept here.
-    pub(super) fn cluster(&self) -> Result<Cluster, Refusal> {
-        let help = "'bulkhead dev up' makes one; --dir names another folder";
-        let absent = || about(&self.root, Code::DevAbsent, "there is no local cluster", help);
+    /// Loads the cluster in this directory, and fails if there is none.
+    pub(super) fn cluster(&self) -> Result<Cluster, CliError> {
+        let help = "create one with 'bulkhead dev up', or choose another directory with --dir";
+        let absent = || path_error(&self.root, Code::DevAbsent, "there is no local cluster", help);
         self.load()?.ok_or_else(absent)
     }
 
-    /// Makes the folder, which must be empty or absent, and its nodes' folders.
-    pub(super) fn create(&self, cluster: &Cluster) -> Result<(), Refusal> {
-        make(&self.root)?;
-        own_folder(&self.root).map_err(|e| unusable(&self.root, &e))?;
-        let mut entries = std::fs::read_dir(&self.root).map_err(|e| unusable(&self.root, &e))?;
+    /// Creates the cluster directory, which must be empty or absent, and the nodes' directories.
+    pub(super) fn create(&self, cluster: &Cluster) -> Result<(), CliError> {
+        create_traversable_dir(&self.root)?;
+        ensure_private_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
+        let mut entries = std::fs::read_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
         if entries.next().is_some() {
-            let why = "it is not empty, and holds no local cluster";
-            let help = "name an empty folder, or one that is not there, with --dir";
-            return Err(about(&self.root, Code::Unwritable, why, help));
+            let reason = "the directory is not empty and does not contain a local cluster";
+            let help = "choose an empty or nonexistent directory with --dir";
+            return Err(path_error(&self.root, Code::Unwritable, reason, help));
         }
-        // First, so that 'down' finds whatever was begun.
-        let text = serde_json::to_vec_pretty(cluster).map_err(|e| unusable(&self.root, &e.into()))?;
-        let path = self.root.join(CLUSTER);
-        std::fs::write(&path, text).map_err(|e| unusable(&path, &e))?;
+        // Write the description first, so that 'down' can clean up a partially created cluster.
+        let text = serde_json::to_vec_pretty(cluster).map_err(|e| io_error(&self.root, &e.into()))?;
+        let path = self.root.join(CLUSTER_FILE);
+        std::fs::write(&path, text).map_err(|e| io_error(&path, &e))?;
         for node in &cluster.nodes {
-            make(&self.node(node))?;
+            create_traversable_dir(&self.node(node))?;
             let data = self.data(node);
             match node.kind {
-                Kind::Worker => make(&data)?, // the launcher's, which makes the worker's own
+                Kind::Worker => create_traversable_dir(&data)?, // owned by the launcher, which creates the worker's directory
                 Kind::Manager | Kind::Standby | Kind::Simulated => {
-                    make_for(&data, node.uid).map_err(|e| unusable(&data, &e))?;
+                    create_private_dir(&data, node.uid).map_err(|e| io_error(&data, &e))?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Removes everything.
-    pub(super) fn remove(&self) -> Result<(), Refusal> {
-        std::fs::remove_dir_all(&self.root).map_err(|e| unusable(&self.root, &e))
+    /// Removes the directory and all its contents.
+    pub(super) fn remove(&self) -> Result<(), CliError> {
+        std::fs::remove_dir_all(&self.root).map_err(|e| io_error(&self.root, &e))
     }
 
     fn node(&self, node: &Node) -> PathBuf {
         self.root.join(&node.name)
     }
 
-    /// The data folder of a node's program.
+    /// Returns the data directory of a node's daemon.
     pub(super) fn data(&self, node: &Node) -> PathBuf {
         self.node(node).join("data")
     }
 
-    /// What workers offer of this machine, if that was said.
-    pub(super) fn offers(&self) -> PathBuf {
-        self.root.join("offers")
+    /// Returns the path of the workers' host allowlist, which is optional.
+    pub(super) fn allowlist(&self) -> PathBuf {
+        self.root.join("allowlist")
     }
 
-    /// What a node's programs log.
+    /// Returns the path of a node's log file.
     pub(super) fn log(&self, node: &Node) -> PathBuf {
         self.node(node).join("log")
     }
 
-    /// The local socket of a node's manager or worker program.
+    /// Returns the local socket of a node's manager or worker.
     pub(super) fn socket(&self, node: &Node) -> PathBuf {
         match node.kind {
             Kind::Manager | Kind::Standby => self.data(node).join("manager.sock"),
@@ -322,43 +324,44 @@ impl Folder {
     }
 }
 
-/// Folders that others may pass and nobody else may list.
-fn make(path: &Path) -> Result<(), Refusal> {
-    let made = DirBuilder::new().recursive(true).mode(0o711).create(path);
-    made.map_err(|e| unusable(path, &e))
+/// Creates directories that other users can traverse but not list.
+fn create_traversable_dir(path: &Path) -> Result<(), CliError> {
+    let created = DirBuilder::new().recursive(true).mode(0o711).create(path);
+    created.map_err(|e| io_error(path, &e))
 }
 
-/// A folder of one user alone: closed from the first instant, and given away by its descriptor.
-fn make_for(path: &Path, uid: u32) -> std::io::Result<()> {
+/// Creates a directory that only `uid` can access. It is private from the start, and its owner is changed
+/// through a descriptor.
+fn create_private_dir(path: &Path, uid: u32) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)?;
     let itself = (OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW).bits();
-    give(&File::options().read(true).custom_flags(itself).open(path)?, uid)
+    set_owner(&File::options().read(true).custom_flags(itself).open(path)?, uid)
 }
 
-/// Makes an open file or folder this user's.
-pub(super) fn give(file: &File, uid: u32) -> std::io::Result<()> {
+/// Changes the owner of an open file or directory to `uid`.
+pub(super) fn set_owner(file: &File, uid: u32) -> std::io::Result<()> {
     match uid == nix::unistd::geteuid().as_raw() {
         true => Ok(()),
         false => std::os::unix::fs::fchown(file, Some(uid), Some(uid)),
     }
 }
 
-/// A refusal that concerns a file or folder.
-pub(super) fn about(path: &Path, code: Code, why: impl ToString, help: &str) -> Refusal {
-    Refusal::new(code, path.display().to_string(), why.to_string(), help)
+/// Returns an error about a file or directory.
+pub(super) fn path_error(path: &Path, code: Code, reason: impl ToString, help: &str) -> CliError {
+    CliError::new(code, path.display().to_string(), reason.to_string(), help)
 }
 
-pub(super) fn unusable(path: &Path, e: &std::io::Error) -> Refusal {
-    let help = "check the folder's owner, mode and free space; --dir names another one";
-    about(path, Code::DevFailed, e, help)
+pub(super) fn io_error(path: &Path, e: &std::io::Error) -> CliError {
+    let help = "check the directory's owner, mode and free space, or choose another one with --dir";
+    path_error(path, Code::DevFailed, e, help)
 }
 
-/// Three numbers of a loopback network, like 127.77.0.
+/// Parses the first three octets of a loopback network, such as 127.77.0.
 pub(super) fn subnet(text: &str) -> Result<[u8; 3], String> {
     let parts: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();
     match parts.as_deref() {
         Ok(&[127, b, c]) if (b, c) != (0, 0) => Ok([127, b, c]),
-        _ => Err("write three numbers of the loopback network, like 127.77.0".to_owned()),
+        _ => Err("expected the first three octets of a loopback network, for example 127.77.0".to_owned()),
     }
 }
 
@@ -376,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_numbered_and_differ_in_address_and_user() {
+    fn nodes_get_distinct_names_addresses_and_uids() {
         let cluster = plan(3, 2);
         let shown: Vec<String> = cluster
             .nodes
@@ -400,13 +403,13 @@ mod tests {
             cluster.summary(),
             "3 managers and 2 workers at 127.77.0.1 to 127.77.0.5"
         );
-        assert!(cluster.is_of(&["127.77.0.2:7443".into()]));
+        assert!(cluster.owns_context(&["127.77.0.2:7443".into()]));
         for other in [
             vec![],
             vec!["127.77.0.4:7443".into()],
             vec!["10.0.0.1:7443".into()],
         ] {
-            assert!(!cluster.is_of(&other), "{other:?}");
+            assert!(!cluster.owns_context(&other), "{other:?}");
         }
         assert_eq!(
             cluster.node("worker-9").map_err(|e| e.code()),
@@ -415,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_networks_are_taken() {
+    fn only_loopback_subnets_are_accepted() {
         assert_eq!(subnet("127.77.0"), Ok([127, 77, 0]));
         for bad in [
             "127.0.0",
@@ -431,31 +434,31 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_made_whole_found_again_and_never_taken_from_others() {
-        let place = tempfile::tempdir().expect("a folder");
-        let folder = Folder::at(&place.path().join("dev")).expect("short enough");
-        assert_eq!(folder.cluster().map_err(|e| e.code()), Err(Code::DevAbsent));
+    fn cluster_dir_round_trips_and_foreign_dirs_are_rejected() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let directory = ClusterDir::at(&temp.path().join("dev")).expect("short enough");
+        assert_eq!(directory.cluster().map_err(|e| e.code()), Err(Code::DevAbsent));
         let uid = nix::unistd::geteuid().as_raw();
         let mut cluster = plan(1, 1);
         cluster.nodes.iter_mut().for_each(|node| node.uid = uid);
-        folder.create(&cluster).expect("made");
-        assert_eq!(folder.load(), Ok(Some(cluster.clone())));
+        directory.create(&cluster).expect("made");
+        assert_eq!(directory.load(), Ok(Some(cluster.clone())));
         if uid == 0 {
-            let file = folder.path().join(CLUSTER);
+            let file = directory.path().join(CLUSTER_FILE);
             std::os::unix::fs::chown(&file, Some(65_534), None).expect("root may");
-            assert_eq!(folder.load().map_err(|e| e.code()), Err(Code::DevPrivilege));
+            assert_eq!(directory.load().map_err(|e| e.code()), Err(Code::DevPrivilege));
         }
-        folder.remove().expect("ours");
+        directory.remove().expect("ours");
 
-        std::fs::create_dir(folder.path()).expect("a folder");
-        std::fs::write(folder.path().join("thesis"), "x").expect("written");
+        std::fs::create_dir(directory.path()).expect("a directory");
+        std::fs::write(directory.path().join("thesis"), "x").expect("written");
         assert_eq!(
-            folder.create(&cluster).map_err(|e| e.code()),
+            directory.create(&cluster).map_err(|e| e.code()),
             Err(Code::Unwritable)
         );
-        let long = place.path().join("x".repeat(90));
+        let long = temp.path().join("x".repeat(90));
         assert_eq!(
-            Folder::at(&long).map(|_| ()).map_err(|e| e.code()),
+            ClusterDir::at(&long).map(|_| ()).map_err(|e| e.code()),
             Err(Code::BadField)
         );
     }

@@ -1,38 +1,38 @@
-//! `dev logs`: what a node's programs wrote.
+//! `dev logs`: prints the logs of a node's daemons.
 
 use std::io::{Read, Seek, SeekFrom};
 use std::time::Duration;
 
 use clap::Args;
 
-use super::layout::{Folder, unusable};
+use super::layout::{ClusterDir, io_error};
 use crate::app::App;
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::{CliError, Exit};
 
-/// How often a followed file is looked at.
-const LOOK: Duration = Duration::from_millis(200);
-/// Bytes of a log that are looked at for its last lines.
+/// Poll interval for `--follow`.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of bytes at the end of the log that `--tail` searches.
 const TAIL_BYTES: u64 = 4 << 20;
-/// Bytes that are printed at once.
+/// Maximum number of bytes that are printed at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Flags of `dev logs`.
 #[derive(Debug, Args)]
 pub(super) struct Logs {
-    /// The node
+    /// Name of the node
     node: String,
-    /// Keeps printing new lines, until Ctrl-C
+    /// Keep printing new lines until Ctrl-C
     #[arg(short, long)]
     follow: bool,
-    /// Prints only this many lines from the end
+    /// Print only this many lines from the end
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<usize>,
 }
 
-pub(super) async fn run(folder: &Folder, options: Logs, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let cluster = folder.cluster()?;
-    let path = folder.log(cluster.node(&options.node)?);
-    let failed = |e: std::io::Error| unusable(&path, &e);
+pub(super) async fn run(directory: &ClusterDir, options: Logs, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
+    let path = directory.log(cluster.node(&options.node)?);
+    let failed = |e: std::io::Error| io_error(&path, &e);
     let mut file = std::fs::File::open(&path).map_err(failed)?;
     let length = file.metadata().map_err(failed)?.len();
     if let Some(lines) = options.tail {
@@ -53,12 +53,12 @@ pub(super) async fn run(folder: &Folder, options: Logs, app: &mut App<'_>) -> Re
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => return Ok(Exit::Done),
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// What comes next.
+/// Reads up to `bytes` bytes as text.
 fn read(file: &mut std::fs::File, bytes: u64) -> std::io::Result<String> {
     let mut raw = Vec::new();
     file.take(bytes).read_to_end(&mut raw)?;
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_are_whole() {
+    fn last_lines_returns_complete_lines() {
         for (text, count, want) in [
             ("a\nb\nc\n", 2, "b\nc\n"),
             ("a\nb\nc", 1, "c"),

@@ -7,35 +7,39 @@ use bulkhead_proto::wire::{LocalStatus, Phase};
 use serde_json::json;
 
 use super::group::Process;
-use super::layout::{Cluster, Folder, Kind, Node, about, unusable};
+use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error};
 use super::{simulated, unit};
 use crate::app::App;
 use crate::connection::Connection;
 use crate::health;
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 
-/// The word for whoever leads.
+/// The node name that selects the current leader.
 const LEADER: &str = "leader";
-/// How often a node is looked at that has just been told something.
-pub(super) const LOOK: Duration = Duration::from_millis(20);
-/// A program that ended so often at its start does not get further.
-const ENDS: usize = 3;
+/// Poll interval while waiting for a node to change state.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A daemon that exits this many times during startup has failed to start.
+const MAX_STARTUP_EXITS: usize = 3;
 
 /// Lists the nodes.
-pub(super) async fn status(folder: &Folder, filters: &Filters, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let cluster = folder.cluster()?;
+pub(super) async fn status(
+    directory: &ClusterDir,
+    filters: &Filters,
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
     let mut rows = Vec::new();
     for node in &cluster.nodes {
-        let group = folder.group_of(&cluster, node);
-        let runs = group.populated().map_err(|e| unusable(folder.path(), &e))?;
-        let status = match runs {
-            true => ask(folder, node).await,
+        let group = directory.group_of(&cluster, node);
+        let is_running = group.populated().map_err(|e| io_error(directory.path(), &e))?;
+        let status = match is_running {
+            true => local_status(directory, node).await,
             false => None,
         };
         rows.push(match node.kind {
-            Kind::Simulated => simulated::row(folder, &cluster, node, runs),
-            _ => row(node, runs, status.as_ref(), &group.processes()),
+            Kind::Simulated => simulated::row(directory, &cluster, node, is_running),
+            _ => row(node, is_running, status.as_ref(), &group.processes()),
         });
     }
     let listing = Listing {
@@ -47,8 +51,8 @@ pub(super) async fn status(folder: &Folder, filters: &Filters, app: &mut App<'_>
     Ok(Exit::Done)
 }
 
-fn row(node: &Node, runs: bool, status: Option<&LocalStatus>, processes: &[Process]) -> Row {
-    let state = match (runs, status) {
+fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &[Process]) -> Row {
+    let state = match (is_running, status) {
         (false, _) => "killed",
         (true, None) => "starting",
         (true, Some(status)) if status.ready => "ready",
@@ -56,7 +60,7 @@ fn row(node: &Node, runs: bool, status: Option<&LocalStatus>, processes: &[Proce
         (true, Some(_)) => "not ready",
     };
     let leader = status.is_some_and(|status| status.leader);
-    // A standby may be a manager by now, and the other way round.
+    // A standby may have been promoted, or a manager demoted.
     let role = status.map_or(node.kind.as_str(), |status| text::role(status.role()));
     let is_ours = |process: &&Process| node.kind.programs().contains(&process.program.as_str());
     let ours = processes.iter().filter(is_ours);
@@ -90,79 +94,83 @@ fn row(node: &Node, runs: bool, status: Option<&LocalStatus>, processes: &[Proce
 }
 
 /// Starts nodes that were killed.
-pub(super) async fn start(folder: &Folder, names: &[String], app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let cluster = folder.cluster()?;
+pub(super) async fn start(
+    directory: &ClusterDir,
+    names: &[String],
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
     for name in names {
         let node = cluster.node(name)?;
-        let runs = folder.group_of(&cluster, node).populated();
-        if runs.map_err(|e| unusable(folder.path(), &e))? {
+        let runs = directory.group_of(&cluster, node).populated();
+        if runs.map_err(|e| io_error(directory.path(), &e))? {
             let help = "'bulkhead dev status' shows the nodes";
-            return Err(Refusal::new(
+            return Err(CliError::new(
                 Code::DevRunning,
                 name,
                 "this node is already running",
                 help,
             ));
         }
-        simulated::starts(folder, node);
-        unit::spawn(folder, node)?;
-        started(folder, node).await?;
+        simulated::clear_ready(directory, node);
+        unit::spawn(directory, node)?;
+        wait_until_started(directory, node).await?;
         app.print(&format!("{name}\n"))?;
     }
     Ok(Exit::Done)
 }
 
-/// Waits until a node's program answers, or ended so often that it will not.
-pub(super) async fn started(folder: &Folder, node: &Node) -> Result<(), Refusal> {
-    let before = unit::ends(&folder.log(node)).0;
-    let answers = async {
-        while ask(folder, node).await.is_none() && !simulated::stand(folder, node) {
-            let (ends, last_words) = unit::ends(&folder.log(node));
-            if ends >= before + ENDS {
-                return Err(last_words);
+/// Waits until a node's daemon responds. Fails if it keeps exiting.
+pub(super) async fn wait_until_started(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+    let before = unit::exit_history(&directory.log(node)).0;
+    let responding = async {
+        while local_status(directory, node).await.is_none() && !simulated::is_ready(directory, node) {
+            let (exits, last_error) = unit::exit_history(&directory.log(node));
+            if exits >= before + MAX_STARTUP_EXITS {
+                return Err(last_error);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
-    let patience = Duration::from_secs(120);
-    let late = |_| Err("its program does not answer".to_owned());
-    let answered = tokio::time::timeout(patience, answers).await.unwrap_or_else(late);
-    answered.map_err(|why| {
-        let help = format!("'bulkhead dev logs {}' shows all that it said", node.name);
-        Refusal::new(Code::DevFailed, &node.name, why, help)
+    let limit = Duration::from_secs(120);
+    let late = |_| Err("the daemon does not respond".to_owned());
+    let result = tokio::time::timeout(limit, responding).await.unwrap_or_else(late);
+    result.map_err(|reason| {
+        let help = format!("run 'bulkhead dev logs {}' for the full log", node.name);
+        CliError::new(Code::DevFailed, &node.name, reason, help)
     })
 }
 
-/// Waits for a node to get somewhere. `late` says what is wrong if it does not within `limit`.
-pub(super) async fn within(
+/// Awaits a condition on a node. `late` describes the failure if it does not hold within `limit`.
+pub(super) async fn wait_for_node(
     limit: Duration,
     node: &Node,
     late: &str,
     wait: impl Future<Output = ()>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     tokio::time::timeout(limit, wait).await.map_err(|_| {
         let reason = format!("{late} after {} s", limit.as_secs());
-        let help = format!("'bulkhead dev logs {}' says why", node.name);
-        Refusal::new(Code::DevFailed, &node.name, reason, help)
+        let help = format!("run 'bulkhead dev logs {}' to see the cause", node.name);
+        CliError::new(Code::DevFailed, &node.name, reason, help)
     })
 }
 
-/// Kills nodes, or only their programs.
+/// Kills nodes, or only their daemons.
 pub(super) async fn kill(
-    folder: &Folder,
+    directory: &ClusterDir,
     names: &[String],
     agent_only: bool,
     app: &mut App<'_>,
-) -> Result<Exit, Refusal> {
-    let cluster = folder.cluster()?;
+) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
     for name in names {
         let node = match name.as_str() {
-            LEADER => leader(folder, &cluster).await?,
+            LEADER => leader(directory, &cluster).await?,
             name => cluster.node(name)?,
         };
-        let group = folder.group_of(&cluster, node);
-        let failed = |e: std::io::Error| unusable(folder.path(), &e);
+        let group = directory.group_of(&cluster, node);
+        let failed = |e: std::io::Error| io_error(directory.path(), &e);
         let killed = if agent_only && node.kind != Kind::Simulated {
             let mut processes = group.processes().into_iter();
             let agent = processes.find(|process| process.program == node.kind.agent());
@@ -176,70 +184,78 @@ pub(super) async fn kill(
             ran
         };
         if !killed {
-            let help = format!("'bulkhead dev start {}' starts it", node.name);
-            return Err(Refusal::new(Code::DevAbsent, &node.name, "it does not run", help));
+            let help = format!("start it with 'bulkhead dev start {}'", node.name);
+            return Err(CliError::new(
+                Code::DevAbsent,
+                &node.name,
+                "this node is not running",
+                help,
+            ));
         }
         app.print(&format!("{}\n", node.name))?;
     }
     Ok(Exit::Done)
 }
 
-/// The manager that says it leads.
-async fn leader<'a>(folder: &Folder, cluster: &'a Cluster) -> Result<&'a Node, Refusal> {
+/// Returns the manager that reports being the leader.
+async fn leader<'a>(directory: &ClusterDir, cluster: &'a Cluster) -> Result<&'a Node, CliError> {
     for node in cluster.of(Kind::Manager) {
-        if ask(folder, node).await.is_some_and(|status| status.leader) {
+        if local_status(directory, node)
+            .await
+            .is_some_and(|status| status.leader)
+        {
             return Ok(node);
         }
     }
-    let help =
-        "wait for an election, or start managers until a majority runs; 'bulkhead dev status' lists them";
-    Err(Refusal::new(Code::NoQuorum, LEADER, "no manager leads", help))
+    let help = "wait for an election, or start managers until a majority is running; 'bulkhead dev status' lists \
+         them";
+    Err(CliError::new(Code::NoQuorum, LEADER, "there is no leader", help))
 }
 
-/// What a node's program says of itself; nothing if it does not answer.
-pub(super) async fn ask(folder: &Folder, node: &Node) -> Option<LocalStatus> {
-    let program = Connection::to_socket(&folder.socket(node));
-    health::status(&mut program.local()).await.ok()
+/// Returns the status of a node's daemon, or `None` if it does not respond.
+pub(super) async fn local_status(directory: &ClusterDir, node: &Node) -> Option<LocalStatus> {
+    let daemon = Connection::to_socket(&directory.socket(node));
+    health::status(&mut daemon.local()).await.ok()
 }
 
-/// Ends everything and removes it.
-pub(super) async fn down(folder: &Folder, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let cluster = folder.cluster()?;
-    let all = folder.group(&cluster);
-    all.kill().await.map_err(|e| unusable(folder.path(), &e))?;
+/// Kills all nodes and removes the cluster.
+pub(super) async fn down(directory: &ClusterDir, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
+    let all = directory.group(&cluster);
+    all.kill().await.map_err(|e| io_error(directory.path(), &e))?;
     for node in cluster.of(Kind::Worker) {
-        let data = folder.data(node);
-        // A launcher that never ran keeps nothing outside.
+        let data = directory.data(node);
+        // A launcher that never ran has no state outside its directory.
         if data.join("launcher").is_dir() {
             delete(&data)?;
         }
     }
-    all.remove().map_err(|e| unusable(folder.path(), &e))?;
+    all.remove().map_err(|e| io_error(directory.path(), &e))?;
     let contexts = app.contexts();
     if let Ok(context) = contexts.find(Some(&cluster.context))
-        && cluster.is_of(&context.managers().unwrap_or_default())
+        && cluster.owns_context(&context.managers().unwrap_or_default())
     {
         contexts.remove(&cluster.context)?;
     }
-    // Last: as long as it is there, 'down' can be tried again.
-    folder.remove()?;
-    app.say(&format!("{} are gone", cluster.summary()));
+    // Remove the directory last, so that 'down' can be retried after a failure.
+    directory.remove()?;
+    app.info(&format!("removed {}", cluster.summary()));
     Ok(Exit::Done)
 }
 
-/// Has a launcher delete its folder, in which files are of users that it alone may act for, and what it keeps outside: control groups and
-/// claimed ids.
-fn delete(data: &Path) -> Result<(), Refusal> {
+/// Runs the launcher to delete its data directory, whose files belong to users that only it can act as, and
+/// its external state: cgroups and allocated IDs.
+fn delete(data: &Path) -> Result<(), CliError> {
     let help = "fix the cause, and run 'bulkhead dev down' again";
-    let refuse = |reason: String| about(data, Code::DevFailed, reason, help);
-    let output = std::process::Command::new(unit::program(Kind::Worker.program())?)
+    let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);
+    let output = std::process::Command::new(unit::binary_path(Kind::Worker.program())?)
         .arg("--data")
         .arg(data)
         .arg("--delete")
         .output()
-        .map_err(|e| refuse(e.to_string()))?;
+        .map_err(|e| failed(e.to_string()))?;
     if output.status.success() {
         return Ok(());
     }
-    Err(refuse(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }

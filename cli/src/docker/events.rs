@@ -1,4 +1,4 @@
-//! What changes in the cluster, as Docker's clients read it: one JSON object after the other.
+//! Streams cluster events in Docker's format: a sequence of JSON objects.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use crate::connection::{Connection, Control};
 use crate::output::text;
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
-/// The kinds of objects that Docker has events of.
+/// The kinds of objects for which Docker has events.
 const KINDS: [Kind; 6] = [
     Kind::Service,
     Kind::Node,
@@ -22,8 +22,8 @@ const KINDS: [Kind; 6] = [
     Kind::Volume,
 ];
 
-/// Events from now on, or from a time on as far as they are kept, until another time.
-pub(super) async fn follow(connection: &mut Connection, query: Query) -> Result<Body, Refusal> {
+/// Streams events from now, or the retained events from `since`, up to `until`.
+pub(super) async fn follow(connection: &mut Connection, query: Query) -> Result<Body, CliError> {
     let since = query.time_ms("since");
     let until = query.time_ms("until");
     let request = WatchRequest {
@@ -31,24 +31,31 @@ pub(super) async fn follow(connection: &mut Connection, query: Query) -> Result<
         kinds: KINDS.map(i32::from).to_vec(),
         oldest: since.is_some(),
     };
-    let events = connection.ask("events", request, Control::watch).await?;
+    let events = connection.query("events", request, Control::watch).await?;
     let left = until.map(|until| u64::try_from(until - text::now_ms()).unwrap_or(0));
     let over = async move {
         match left {
-            // What is kept comes at once.
+            // Leave time for the retained events, which arrive immediately.
             Some(left) => tokio::time::sleep(Duration::from_millis(left.max(500))).await,
             None => std::future::pending().await,
         }
     };
-    let lines = move |answer: WatchResponse| {
-        let events = answer.events.iter().filter(|it| it.at >= since.unwrap_or(0));
-        let told = events.filter_map(told).filter(|it| is_wanted(it, &query));
-        told.flat_map(|it| format!("{it}\n").into_bytes()).collect()
+    let lines = move |response: WatchResponse| {
+        let events = response
+            .events
+            .iter()
+            .filter(|event| event.at >= since.unwrap_or(0));
+        let wanted = events
+            .filter_map(to_docker_event)
+            .filter(|event| matches_filters(event, &query));
+        wanted
+            .flat_map(|event| format!("{event}\n").into_bytes())
+            .collect()
     };
-    Ok(super::streamed(events.take_until(over), lines))
+    Ok(super::streaming_body(events.take_until(over), lines))
 }
 
-fn told(event: &Event) -> Option<Value> {
+fn to_docker_event(event: &Event) -> Option<Value> {
     let (kind, id, name, action) = match event.change.as_ref()? {
         Change::Put(object) => {
             let any = object.object.as_ref()?;
@@ -68,8 +75,9 @@ fn told(event: &Event) -> Option<Value> {
     }))
 }
 
-/// Of several values of a filter one has to hold.
-fn is_wanted(event: &Value, query: &Query) -> bool {
+/// Returns whether `event` passes the query's filters. A filter with several values matches if any of them
+/// does.
+fn matches_filters(event: &Value, query: &Query) -> bool {
     let name = event["Actor"]["Attributes"]["name"].as_str().unwrap_or_default();
     let id = event["Actor"]["ID"].as_str().unwrap_or_default();
     let is_named = |value: &String| value == name || id.starts_with(value.as_str());
@@ -77,10 +85,10 @@ fn is_wanted(event: &Value, query: &Query) -> bool {
         let values = query.filter(key);
         values.is_empty() || values.iter().any(is_it)
     };
-    let is_of_kind = |kind: &&str| holds(kind, &|it| event["Type"] == *kind && is_named(it));
-    holds("type", &|it| event["Type"] == it.as_str())
-        && holds("event", &|it| event["Action"] == it.as_str())
-        && holds("scope", &|it| it == "swarm")
+    let is_of_kind = |kind: &&str| holds(kind, &|value| event["Type"] == *kind && is_named(value));
+    holds("type", &|value| event["Type"] == value.as_str())
+        && holds("event", &|value| event["Action"] == value.as_str())
+        && holds("scope", &|value| value == "swarm")
         && KINDS.map(noun).iter().all(is_of_kind)
 }
 
@@ -89,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_those_that_are_asked_for() {
+    fn events_are_filtered_by_query() {
         let event = json!({ "Type": "service", "Action": "update", "Actor": { "ID": "abc", "Attributes": { "name": "web" } } });
         for (filters, expected) in [
             ("{}", true),
@@ -99,8 +107,8 @@ mod tests {
             (r#"{"service":["db"]}"#, false),
             (r#"{"network":["web"]}"#, false),
         ] {
-            let query = Query::of(&format!("filters={filters}"));
-            assert_eq!(is_wanted(&event, &query), expected, "{filters}");
+            let query = Query::parse(&format!("filters={filters}"));
+            assert_eq!(matches_filters(&event, &query), expected, "{filters}");
         }
     }
 }

@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use crate::connection::{Connection, Control};
 use crate::output::text;
-use crate::refusal::Refusal;
+use crate::refusal::CliError;
 
-/// The lines of a service or task that there are, and with `follow` those that come.
-pub(super) async fn follow(connection: &mut Connection, of: &Value, query: Query) -> Result<Body, Refusal> {
-    let id = |it: &Value| it.as_str().unwrap_or_default().to_owned();
+/// Streams the existing log lines of a service or task, and with `follow` also new ones.
+pub(super) async fn follow(connection: &mut Connection, of: &Value, query: Query) -> Result<Body, CliError> {
+    let id = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut request = LogsRequest {
         follow: query.is_on("follow"),
         tail: query.option("tail").parse().ok(),
@@ -25,20 +25,23 @@ pub(super) async fn follow(connection: &mut Connection, of: &Value, query: Query
     }
     let service = id(of.get("ServiceID").unwrap_or(&of["ID"]));
     let tasks = connection.list(crate::service::tasks(&service)).await?;
-    let tasks = tasks.iter().filter_map(|it| it.of::<Task>());
-    let nodes: BTreeMap<_, _> = tasks.map(|it| (it.id.clone(), text::id(&it.node_id))).collect();
-    let frames = move |answer: LogsResponse| {
+    let tasks = tasks.iter().filter_map(|item| item.of::<Task>());
+    let nodes: BTreeMap<_, _> = tasks
+        .map(|task| (task.id.clone(), text::id(&task.node_id)))
+        .collect();
+    let frames = move |response: LogsResponse| {
         let framed = |line: &LogLine| {
             let node = nodes.get(&line.task_id).map_or("", String::as_str);
             frame(line, &query, &service, node)
         };
-        answer.lines.iter().flat_map(framed).collect()
+        response.lines.iter().flat_map(framed).collect()
     };
-    let lines = connection.ask("logs", request, Control::logs).await?;
-    Ok(super::streamed(lines, frames))
+    let lines = connection.query("logs", request, Control::logs).await?;
+    Ok(super::streaming_body(lines, frames))
 }
 
-/// A line as the query asks for it; nothing if it is of a stream that is not asked for. Clients look `service` and `node` up by their ids.
+/// Encodes a line as the query requests, or returns nothing if its stream was not requested. Clients look up
+/// `service` and `node` by id.
 fn frame(line: &LogLine, query: &Query, service: &str, node: &str) -> Vec<u8> {
     if !query.is_on(if line.stderr { "stderr" } else { "stdout" }) {
         return Vec::new();

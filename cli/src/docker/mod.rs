@@ -1,7 +1,7 @@
 //! `api docker`: serves a part of Docker's API on a local socket. Tools can read the cluster through it, and
 //! change the cluster if `--allow-changes` is given.
 //!
-//! A request that has no true answer here gets an error that says why.
+//! A request that cannot be served accurately gets an error that explains why.
 
 mod change;
 mod events;
@@ -12,7 +12,10 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_docker::{Body, Cluster, Failure, Query, listed, look, named, parts, plain, serve, text, view};
+use bulkhead_docker::{
+    ApiError, Body, ClusterReader, Query, find_by_selector, handle_get, json_body, kind_for_segment,
+    path_segments, serve, url_decode, view,
+};
 use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
 use bytes::Bytes;
 use clap::Subcommand;
@@ -29,36 +32,37 @@ use tonic::Status;
 
 use crate::app::App;
 use crate::connection::Connection;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 
-/// Programs that ask at once.
-const CLIENTS: usize = 64;
+/// Maximum number of concurrent clients.
+const MAX_CLIENTS: usize = 64;
 
-/// Other APIs that the cluster speaks.
+/// Compatibility APIs that the cluster can serve.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ApiVerb {
-    /// Answers programs that speak Docker's API, until it is interrupted. It serves the swarm part of that API
+pub(crate) enum ApiCommand {
+    /// Serve the swarm part of the Docker Engine API until interrupted
     Docker {
-        /// The Unix socket that is made, which only you can open; DOCKER_HOST=unix://PATH names it to others
+        /// Unix socket to create, accessible only to you; point clients at it with DOCKER_HOST=unix://PATH
         #[arg(long, value_name = "PATH")]
         listen: PathBuf,
-        /// Lets those programs change the cluster with your rights, so that 'docker service create' and 'docker stack deploy' work
+        /// Allow clients to change the cluster with your permissions, so that 'docker service create' and
+        /// 'docker stack deploy' work
         #[arg(long)]
         allow_changes: bool,
     },
 }
 
-pub(crate) async fn run(verb: ApiVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let ApiVerb::Docker {
+pub(crate) async fn run(verb: ApiCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let ApiCommand::Docker {
         listen,
         allow_changes,
     } = verb;
     app.connect()?.status().await?;
     let listener = bind(&listen).await?;
-    app.say(&format!("export DOCKER_HOST=unix://{}", listen.display()));
+    app.info(&format!("export DOCKER_HOST=unix://{}", listen.display()));
     let mut terminated = signal(SignalKind::terminate()).map_err(|error| {
         let help = "are there too many open files?";
-        Refusal::new(Code::Internal, "signals", error.to_string(), help)
+        CliError::new(Code::Internal, "signals", error.to_string(), help)
     })?;
     let mut clients = FuturesUnordered::new();
     let ended = loop {
@@ -66,38 +70,38 @@ pub(crate) async fn run(verb: ApiVerb, app: &mut App<'_>) -> Result<Exit, Refusa
             _ = tokio::signal::ctrl_c() => break Exit::Interrupted,
             _ = terminated.recv() => break Exit::Done,
             Some(()) = clients.next() => {}
-            client = listener.accept(), if clients.len() < CLIENTS => match client {
+            client = listener.accept(), if clients.len() < MAX_CLIENTS => match client {
                 Ok((client, _)) => match app.connect() {
-                    Ok(connection) => clients.push(attend(client, Operator {
+                    Ok(connection) => clients.push(serve_client(client, OperatorBackend {
                         connection: Mutex::new(connection),
                         may_change: allow_changes,
                     })),
-                    Err(refusal) => app.say(&refusal.to_string()),
+                    Err(refusal) => app.info(&refusal.to_string()),
                 },
-                Err(error) => tracing::debug!(%error, "a client is gone already"),
+                Err(error) => tracing::debug!(%error, "failed to accept a client"),
             },
         }
     };
-    let _ = std::fs::remove_file(&listen); // somebody may have taken it away
+    let _ = std::fs::remove_file(&listen); // it may have been removed already
     Ok(ended)
 }
 
-/// The socket, in place of one that nobody listens at any more. Nobody else may open it.
-async fn bind(path: &Path) -> Result<UnixListener, Refusal> {
+/// Binds a socket that only this user can open, replacing a stale one.
+async fn bind(path: &Path) -> Result<UnixListener, CliError> {
     let refuse = |why: String| {
-        let help = "name another path, in a folder that is yours";
-        Refusal::new(Code::BadField, path.display().to_string(), why, help)
+        let help = "choose another path in a directory that you own";
+        CliError::new(Code::BadField, path.display().to_string(), why, help)
     };
     let in_use = UnixStream::connect(path).await.is_ok();
-    // A file that is no socket is somebody's, and stays.
+    // Never replace a file that is not a socket.
     if in_use || (path.exists() && !is_socket(path)) {
-        return Err(refuse("it is in use".to_owned()));
+        return Err(refuse("the path is in use".to_owned()));
     }
-    // It has its rights before others can see it.
+    // Set the permissions before the socket becomes visible to other users.
     let make = || {
-        let beside = path.parent().filter(|it| *it != Path::new(""));
-        let folder = tempfile::tempdir_in(beside.unwrap_or(Path::new(".")))?;
-        let hidden = folder.path().join("s");
+        let beside = path.parent().filter(|parent| *parent != Path::new(""));
+        let directory = tempfile::tempdir_in(beside.unwrap_or(Path::new(".")))?;
+        let hidden = directory.path().join("s");
         let listener = UnixListener::bind(&hidden)?;
         std::fs::set_permissions(&hidden, Permissions::from_mode(0o600))?;
         std::fs::rename(&hidden, path)?;
@@ -108,21 +112,21 @@ async fn bind(path: &Path) -> Result<UnixListener, Refusal> {
 
 fn is_socket(path: &Path) -> bool {
     use std::os::unix::fs::FileTypeExt as _;
-    std::fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket())
+    std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-/// Whom a client speaks with: the cluster, as the operator sees it.
-struct Operator {
+/// Backend of one client connection: the cluster, accessed with the operator's credentials.
+struct OperatorBackend {
     connection: Mutex<Connection>,
     may_change: bool,
 }
 
-async fn attend(client: UnixStream, operator: Operator) {
-    serve(client, |request| answer(&operator, request)).await;
+async fn serve_client(client: UnixStream, operator: OperatorBackend) {
+    serve(client, |request| handle_request(&operator, request)).await;
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
+impl From<CliError> for ApiError {
+    fn from(refusal: CliError) -> Self {
         let status = match refusal.code() {
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::NameTaken | Code::InUse => StatusCode::CONFLICT,
@@ -130,7 +134,7 @@ impl From<Refusal> for Failure {
                 StatusCode::BAD_REQUEST
             }
             Code::Denied => StatusCode::FORBIDDEN,
-            // The words by which Docker's own clients know that somebody was quicker.
+            // Docker's clients recognize a concurrent update by this text.
             Code::Conflict => {
                 let why = format!("update out of sequence: {}", refusal.reason());
                 return (StatusCode::INTERNAL_SERVER_ERROR, why);
@@ -141,8 +145,8 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl Cluster for Operator {
-    async fn list(&self, kind: Kind) -> Result<Vec<Value>, Failure> {
+impl ClusterReader for OperatorBackend {
+    async fn list(&self, kind: Kind) -> Result<Vec<Value>, ApiError> {
         let mut connection = self.connection.lock().await;
         let status = match kind {
             Kind::Node => connection.status().await?,
@@ -153,30 +157,33 @@ impl Cluster for Operator {
             ..ListRequest::of(kind)
         };
         let found = connection.list(request).await?;
-        let shown = found.iter().filter_map(|it| view::object(it, &status, &()));
+        let shown = found.iter().filter_map(|item| view::object(item, &status, &()));
         Ok(shown.collect())
     }
 
-    async fn info(&self) -> Result<Value, Failure> {
+    async fn info(&self) -> Result<Value, ApiError> {
         let status = self.connection.lock().await.status().await?;
         Ok(view::info(&status, &self.list(Kind::Node).await?))
     }
 }
 
-/// The body of an answer that goes on as long as a stream of the cluster does. A stream that breaks just ends: Docker's API cannot
-/// report an error after the answer has begun.
-fn streamed<T: Send + 'static>(
+/// Returns a response body that streams the items of `from`. An error just ends the body, because Docker's
+/// API cannot report an error after the response has begun.
+fn streaming_body<T: Send + 'static>(
     from: impl Stream<Item = Result<T, Status>> + Send + 'static,
     write: impl Fn(T) -> Vec<u8> + Send + 'static,
 ) -> Body {
     let frames =
-        tokio_stream::StreamExt::map_while(from, move |it| Some(Ok(Frame::data(write(it.ok()?).into()))));
+        tokio_stream::StreamExt::map_while(from, move |item| Some(Ok(Frame::data(write(item.ok()?).into()))));
     StreamBody::new(frames).boxed_unsync()
 }
 
-async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(StatusCode, Body), Failure> {
+async fn handle_request(
+    operator: &OperatorBackend,
+    request: Request<Incoming>,
+) -> Result<(StatusCode, Body), ApiError> {
     let path = request.uri().path().to_owned();
-    let query = Query::of(request.uri().query().unwrap_or_default());
+    let query = Query::parse(request.uri().query().unwrap_or_default());
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         if !operator.may_change {
             let why = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
@@ -184,34 +191,34 @@ async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(Stat
         }
         return Box::pin(change::change(operator, request, &path, &query)).await;
     }
-    let body = match parts(&path)[..] {
+    let body = match path_segments(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
         ["events"] => events::follow(&mut *operator.connection.lock().await, query).await?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
-            let kind = listed(kind).expect("it is one of them");
-            let found = named(operator.list(kind).await?, selector);
-            let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("there is no {selector}")))?;
+            let kind = kind_for_segment(kind).expect("services and tasks can be listed");
+            let found = find_by_selector(operator.list(kind).await?, selector);
+            let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("{selector} not found")))?;
             logs::follow(&mut *operator.connection.lock().await, &found, query).await?
         }
         ["configs", selector] => {
-            // One that is asked for by itself comes with its content.
+            // Inspecting a single config includes its content.
             let mut connection = operator.connection.lock().await;
-            text(&view::config(&connection.get(&plain(selector)).await?))
+            json_body(&view::config(&connection.get(&url_decode(selector)).await?))
         }
-        ["distribution", .., "json"] => text(&distribution(operator, &path).await?),
-        _ => text(&look(operator, &path, &query).await?),
+        ["distribution", .., "json"] => json_body(&distribution(operator, &path).await?),
+        _ => json_body(&handle_get(operator, &path, &query).await?),
     };
     Ok((StatusCode::OK, body))
 }
 
-/// What a name of an image stands for, which Docker's own command asks before it creates a service.
-async fn distribution(operator: &Operator, path: &str) -> Result<Value, Failure> {
+/// Resolves an image name to its digest. The Docker CLI requests this before it creates a service.
+async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Value, ApiError> {
     let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
-    let name = plain(rest.strip_suffix("/json").unwrap_or_default());
+    let name = url_decode(rest.strip_suffix("/json").unwrap_or_default());
     let name = name.trim_start_matches("docker.io/");
     let name = name.trim_start_matches("library/");
     let mut connection = operator.connection.lock().await;
-    crate::image::provide_silently(&mut connection, name).await?;
+    crate::image::pull_if_missing_quietly(&mut connection, name).await?;
     let image: Image = connection.get(name).await?;
     Ok(json!({
         "Descriptor": {
@@ -228,17 +235,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_socket_that_nobody_listens_at_is_replaced() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("docker.sock");
-        drop(UnixListener::bind(&path).expect("as a program that was killed leaves it"));
-        let listener = bind(&path).await.expect("it is replaced");
-        let mode = std::fs::metadata(&path).expect("there").permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "nobody else opens it");
-        assert!(bind(&path).await.is_err(), "it is in use");
+    async fn bind_replaces_only_a_stale_socket() {
+        let directory = tempfile::tempdir().expect("temporary directory");
+        let path = directory.path().join("docker.sock");
+        drop(UnixListener::bind(&path).expect("stale socket"));
+        let listener = bind(&path).await.expect("stale socket is replaced");
+        let mode = std::fs::metadata(&path)
+            .expect("socket exists")
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o777, 0o600, "only the owner has access");
+        assert!(bind(&path).await.is_err(), "socket is in use");
         drop(listener);
 
-        let file = folder.path().join("notes.txt");
+        let file = directory.path().join("notes.txt");
         std::fs::write(&file, "mine").expect("written");
         assert!(bind(&file).await.is_err());
         assert_eq!(std::fs::read_to_string(&file).expect("still there"), "mine");

@@ -1,46 +1,47 @@
-//! Translates Docker's description of a service into a stack file with this one service. So the rules of stack files hold for it, and it is refused
-//! with the same messages.
+//! Translates a Docker service spec into a stack file with that one service, so that the same validation
+//! rules and error messages apply.
 
-use bulkhead_docker::{named, view};
+use bulkhead_docker::{find_by_selector, view};
 use bulkhead_proto::wire::{PublishedPort, ServiceSpec};
 use serde_json::{Map, Value, json};
 
 use crate::service::set_image;
 use crate::stack::{self, without_empty};
 
-/// A service that Docker described.
-pub(super) struct Described {
+/// A service spec translated from Docker's format.
+pub(super) struct TranslatedSpec {
     pub(super) spec: ServiceSpec,
-    /// What is not as it was asked for.
+    /// Warnings about settings that were not applied as requested.
     pub(super) notes: Vec<String>,
 }
 
-/// Reads a service. `networks` are those of the cluster, which it may name by their ids.
-pub(super) fn read(spec: &Value, networks: &[Value]) -> Result<Described, String> {
+/// Translates a service spec. `networks` are the cluster's networks, which the spec may refer to by id.
+pub(super) fn read(spec: &Value, networks: &[Value]) -> Result<TranslatedSpec, String> {
     let name = spec["Name"].as_str().unwrap_or_default();
-    let stack = spec["Labels"][view::STACK].as_str().unwrap_or_default();
+    let stack = spec["Labels"][view::STACK_LABEL].as_str().unwrap_or_default();
     let (mut read, notes) = stack::service_of(&document(name, spec, networks)?)?;
     stack.clone_into(&mut read.stack);
-    read.forced = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
-    Ok(Described { spec: read, notes })
+    read.force_update = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
+    Ok(TranslatedSpec { spec: read, notes })
 }
 
-/// The service as it is, but for what somebody changed in what Docker's API shows of it: that has no word for much of what a service has here.
-pub(super) fn changed(
+/// Applies to `current` only the differences between `shown` and `requested`, because Docker's API cannot
+/// express many of a service's settings.
+pub(super) fn apply_changes(
     current: &ServiceSpec,
     shown: &Value,
-    asked: &Value,
+    requested: &Value,
     networks: &[Value],
-) -> Result<Described, String> {
-    let (mut shown, mut asked) = (shown.clone(), asked.clone());
-    forget_equal(&mut shown, &mut asked, &["Name", "Labels", "TaskTemplate"]);
+) -> Result<TranslatedSpec, String> {
+    let (mut shown, mut requested) = (shown.clone(), requested.clone());
+    remove_equal_entries(&mut shown, &mut requested, &["Name", "Labels", "TaskTemplate"]);
     for part in ["/TaskTemplate", "/TaskTemplate/ContainerSpec"] {
-        if let (Some(shown), Some(asked)) = (shown.pointer_mut(part), asked.pointer_mut(part)) {
-            forget_equal(shown, asked, &["ContainerSpec", "Image"]);
+        if let (Some(shown), Some(requested)) = (shown.pointer_mut(part), requested.pointer_mut(part)) {
+            remove_equal_entries(shown, requested, &["ContainerSpec", "Image"]);
         }
     }
     let before = read(&shown, networks)?.spec;
-    let Described { spec: after, notes } = read(&asked, networks)?;
+    let TranslatedSpec { spec: after, notes } = read(&requested, networks)?;
     let mut spec = current.clone();
     macro_rules! take {
         ($($field:ident)*) => {
@@ -51,40 +52,41 @@ pub(super) fn changed(
     }
     take!(labels replicas command arguments environment user tmpfs secrets configs ports constraints reservation
         limit restart update rollback stop_grace_ms read_only volumes health working_dir stop_signal init ulimits sysctls
-        shm_bytes capabilities_added capabilities_dropped networks global most_per_node forced spread host_folders resources host_network);
-    keep_unsaid(current, &mut spec);
+        shm_bytes capabilities_added capabilities_dropped networks global max_replicas_per_node force_update spread bind_mounts resources host_network);
+    preserve_native_settings(current, &mut spec);
     if after.image_name != before.image_name {
         set_image(&mut spec, &after.image_name);
     }
-    Ok(Described { spec, notes })
+    Ok(TranslatedSpec { spec, notes })
 }
 
-/// What Docker has no word for in what it did change: certificates at ports, addresses of ports, and that lost work is not done again.
-fn keep_unsaid(current: &ServiceSpec, spec: &mut ServiceSpec) {
+/// Preserves settings that Docker cannot express within the changed fields: TLS certificates and addresses of
+/// ports, and run-at-most-once.
+fn preserve_native_settings(current: &ServiceSpec, spec: &mut ServiceSpec) {
     if spec.secrets != current.secrets {
-        let sites = current.secrets.iter().filter(|it| it.tls_port != 0);
+        let sites = current.secrets.iter().filter(|secret| secret.tls_port != 0);
         spec.secrets.extend(sites.cloned());
     }
     if spec.ports != current.ports {
         let mut known: Vec<&PublishedPort> = current.ports.iter().collect();
         for port in &mut spec.ports {
-            let same = |it: &&PublishedPort| (it.host, it.udp) == (port.host, port.udp);
+            let same = |old: &&PublishedPort| (old.host, old.udp) == (port.host, port.udp);
             let found = known.iter().position(same).map(|at| known.remove(at));
-            if let Some(address) = found.and_then(PublishedPort::at) {
-                *port = port.clone().on(address);
+            if let Some(address) = found.and_then(PublishedPort::listen_address) {
+                *port = port.clone().with_listen_address(address);
             }
         }
         let is_published = |at: u32| spec.ports.iter().any(|port| port.host == at);
         spec.secrets
-            .retain(|it| it.tls_port == 0 || is_published(it.tls_port));
+            .retain(|secret| secret.tls_port == 0 || is_published(secret.tls_port));
     }
     if let Some((restart, known)) = spec.restart.as_mut().zip(current.restart) {
         restart.once = known.once;
     }
 }
 
-/// Takes out of both what is the same in both, but for these keys.
-fn forget_equal(one: &mut Value, other: &mut Value, kept: &[&str]) {
+/// Removes from both objects the entries that are equal in both, except for the keys in `kept`.
+fn remove_equal_entries(one: &mut Value, other: &mut Value, kept: &[&str]) {
     let (Some(one), Some(other)) = (one.as_object_mut(), other.as_object_mut()) else {
         return;
     };
@@ -97,8 +99,8 @@ fn forget_equal(one: &mut Value, other: &mut Value, kept: &[&str]) {
     });
 }
 
-/// What Docker has in nanoseconds.
-const TIMES: [&str; 7] = [
+/// Keys whose values Docker gives in nanoseconds.
+const DURATION_KEYS: [&str; 7] = [
     "Delay",
     "Monitor",
     "Window",
@@ -108,10 +110,10 @@ const TIMES: [&str; 7] = [
     "StartInterval",
 ];
 
-/// The same in the words of stack files, which are mostly Docker's: `StartPeriod` is `start_period`.
-fn plain(of: &Value) -> Value {
+/// Converts an object's keys and durations to stack file syntax: `StartPeriod` becomes `start_period`.
+fn to_stack_syntax(of: &Value) -> Value {
     let entry = |(name, value): (&String, &Value)| {
-        let is_time = TIMES.contains(&&**name);
+        let is_time = DURATION_KEYS.contains(&&**name);
         let mut plain = String::new();
         for letter in name.chars() {
             if letter.is_ascii_uppercase() && !plain.is_empty() {
@@ -119,38 +121,45 @@ fn plain(of: &Value) -> Value {
             }
             plain.push(letter.to_ascii_lowercase());
         }
-        (plain, if is_time { time(value) } else { value.clone() })
+        (
+            plain,
+            if is_time {
+                to_duration(value)
+            } else {
+                value.clone()
+            },
+        )
     };
     without_empty(of.as_object().into_iter().flatten().map(entry).collect())
 }
 
-/// Nanoseconds as a duration; nothing where there are none.
-fn time(nanos: &Value) -> Value {
-    let nanos = nanos.as_u64().filter(|it| *it > 0);
-    nanos.map(|it| format!("{}ms", it / 1_000_000)).into()
+/// Formats nanoseconds as a duration, or returns null for zero.
+fn to_duration(nanos: &Value) -> Value {
+    let nanos = nanos.as_u64().filter(|nanos| *nanos > 0);
+    nanos.map(|nanos| format!("{}ms", nanos / 1_000_000)).into()
 }
 
-/// A number that stands for something, which 0 does not.
-fn number(value: &Value) -> Value {
-    value.as_u64().filter(|it| *it > 0).into()
+/// Returns the number, or null for 0, which means unset.
+fn nonzero(value: &Value) -> Value {
+    value.as_u64().filter(|number| *number > 0).into()
 }
 
-fn each(list: &Value, one: impl FnMut(&Value) -> Value) -> Value {
+fn map_array(list: &Value, one: impl FnMut(&Value) -> Value) -> Value {
     list.as_array().into_iter().flatten().map(one).collect()
 }
 
-fn amounts(amounts: &Value) -> Value {
-    let cpus = amounts["NanoCPUs"].as_f64().filter(|it| *it > 0.0);
-    let counted = |it: &Value| json!({ "discrete_resource_spec": plain(&it["DiscreteResourceSpec"]) });
+fn resource_amounts(amounts: &Value) -> Value {
+    let cpus = amounts["NanoCPUs"].as_f64().filter(|nanos| *nanos > 0.0);
+    let counted = |resource: &Value| json!({ "discrete_resource_spec": to_stack_syntax(&resource["DiscreteResourceSpec"]) });
     without_empty(json!({
-        "cpus": cpus.map(|it| format!("{:.3}", it / 1e9)),
+        "cpus": cpus.map(|nanos| format!("{:.3}", nanos / 1e9)),
         "memory": amounts["MemoryBytes"],
         "pids": amounts["Pids"],
-        "generic_resources": each(&amounts["GenericResources"], counted),
+        "generic_resources": map_array(&amounts["GenericResources"], counted),
     }))
 }
 
-/// The labels that are not Docker's own, also those without a value.
+/// Returns all labels except Docker's stack labels, including those without a value.
 fn labels(labels: &Value) -> Map<String, Value> {
     let mut own = labels.as_object().cloned().unwrap_or_default();
     own.retain(|key, _| !key.starts_with("com.docker.stack."));
@@ -159,7 +168,7 @@ fn labels(labels: &Value) -> Map<String, Value> {
 
 fn deploy(spec: &Value) -> Value {
     let template = &spec["TaskTemplate"];
-    let mode = spec["Mode"].as_object().and_then(|it| it.iter().next());
+    let mode = spec["Mode"].as_object().and_then(|modes| modes.iter().next());
     let (mode, replicas) = match mode.map(|(mode, about)| (mode.as_str(), about)) {
         Some(("Global", _)) => ("global", &Value::Null),
         Some(("GlobalJob", _)) => ("global-job", &Value::Null),
@@ -168,7 +177,8 @@ fn deploy(spec: &Value) -> Value {
         None => ("replicated", &Value::Null),
     };
     let (resources, placement) = (&template["Resources"], &template["Placement"]);
-    let spread = |it: &Value| without_empty(json!({ "spread": it["Spread"]["SpreadDescriptor"] }));
+    let spread =
+        |preference: &Value| without_empty(json!({ "spread": preference["Spread"]["SpreadDescriptor"] }));
     without_empty(json!({
         "mode": mode,
         "replicas": replicas,
@@ -176,58 +186,59 @@ fn deploy(spec: &Value) -> Value {
         "endpoint_mode": spec["EndpointSpec"]["Mode"],
         "placement": without_empty(json!({
             "constraints": placement["Constraints"],
-            "preferences": each(&placement["Preferences"], spread),
+            "preferences": map_array(&placement["Preferences"], spread),
             "max_replicas_per_node": placement["MaxReplicas"],
         })),
-        "resources": without_empty(json!({ "limits": amounts(&resources["Limits"]), "reservations": amounts(&resources["Reservations"]) })),
-        "restart_policy": plain(&template["RestartPolicy"]),
-        "update_config": plain(&spec["UpdateConfig"]),
-        "rollback_config": plain(&spec["RollbackConfig"]),
+        "resources": without_empty(json!({ "limits": resource_amounts(&resources["Limits"]), "reservations": resource_amounts(&resources["Reservations"]) })),
+        "restart_policy": to_stack_syntax(&template["RestartPolicy"]),
+        "update_config": to_stack_syntax(&spec["UpdateConfig"]),
+        "rollback_config": to_stack_syntax(&spec["RollbackConfig"]),
     }))
 }
 
-/// A secret or config, which is added to those that are `known` to the stack file under its id. `ids` are the keys that can name it.
-fn file(it: &Value, ids: [&str; 2], known: &mut Value) -> Value {
-    let mut said = ids.iter().filter_map(|id| it[id].as_str());
-    let id = said.find(|id| !id.is_empty()).unwrap_or_default();
+/// Translates a secret or config reference and declares it in `known` under its id. `ids` are the keys that
+/// can identify it.
+fn file(reference: &Value, ids: [&str; 2], known: &mut Value) -> Value {
+    let mut candidates = ids.iter().filter_map(|id| reference[id].as_str());
+    let id = candidates.find(|id| !id.is_empty()).unwrap_or_default();
     known[id] = json!({ "external": true, "name": id });
-    let file = &it["File"];
+    let file = &reference["File"];
     let mode = file["Mode"].as_u64().map(|mode| format!("{mode:04o}"));
     without_empty(
         json!({ "source": id, "target": file["Name"], "uid": file["UID"], "gid": file["GID"], "mode": mode }),
     )
 }
 
-/// A mount, whose volume is added to those that are `known` to the stack file.
-fn mount(it: &Value, known: &mut Value) -> Value {
-    let source = it["Source"].as_str().unwrap_or_default();
-    let options = &it["VolumeOptions"];
-    if !source.is_empty() && it["Type"] != "bind" && it["Type"] != "tmpfs" {
+/// Translates a mount and declares its volume in `known`.
+fn mount(spec: &Value, known: &mut Value) -> Value {
+    let source = spec["Source"].as_str().unwrap_or_default();
+    let options = &spec["VolumeOptions"];
+    if !source.is_empty() && spec["Type"] != "bind" && spec["Type"] != "tmpfs" {
         let driver = &options["DriverConfig"];
         known[source] = without_empty(
             json!({ "driver": driver["Name"], "driver_opts": driver["Options"], "name": source }),
         );
     }
     without_empty(json!({
-        "type": it["Type"],
-        "source": it["Source"],
-        "target": it["Target"],
-        "read_only": it["ReadOnly"],
+        "type": spec["Type"],
+        "source": spec["Source"],
+        "target": spec["Target"],
+        "read_only": spec["ReadOnly"],
         "volume": without_empty(json!({ "nocopy": options["NoCopy"] })),
-        "tmpfs": without_empty(json!({ "size": number(&it["TmpfsOptions"]["SizeBytes"]) })),
+        "tmpfs": without_empty(json!({ "size": nonzero(&spec["TmpfsOptions"]["SizeBytes"]) })),
     }))
 }
 
-fn port(it: &Value) -> Value {
+fn port(spec: &Value) -> Value {
     without_empty(json!({
-        "target": it["TargetPort"],
-        "published": number(&it["PublishedPort"]),
-        "protocol": it["Protocol"],
-        "mode": it["PublishMode"],
+        "target": spec["TargetPort"],
+        "published": nonzero(&spec["PublishedPort"]),
+        "protocol": spec["Protocol"],
+        "mode": spec["PublishMode"],
     }))
 }
 
-/// What of the sandbox it wants to be turned off.
+/// Returns the `security_opt` entries for the sandbox features that `privileges` disables.
 fn security(privileges: &Value) -> Vec<&'static str> {
     let off = [
         (privileges["Seccomp"]["Mode"] == "unconfined").then_some("seccomp=unconfined"),
@@ -237,13 +248,13 @@ fn security(privileges: &Value) -> Vec<&'static str> {
     off.into_iter().flatten().collect()
 }
 
-/// The networks of a service with its aliases in each. They are added to those that are `known` to the stack file.
+/// Returns a service's networks with its aliases in each, and declares the networks in `known`.
 fn networks(spec: &Value, all: &[Value], known: &mut Value) -> Value {
     let mut member = json!({});
     let targets = [&spec["TaskTemplate"]["Networks"], &spec["Networks"]];
-    for wanted in targets.iter().filter_map(|it| it.as_array()).flatten() {
+    for wanted in targets.iter().filter_map(|target| target.as_array()).flatten() {
         let target = wanted["Target"].as_str().unwrap_or_default();
-        let found = named(all.to_vec(), target).unwrap_or_default();
+        let found = find_by_selector(all.to_vec(), target).unwrap_or_default();
         let name = found["Name"].as_str().unwrap_or(target);
         known[name] = json!({ "external": true, "name": name });
         member[name] = without_empty(json!({ "aliases": wanted["Aliases"] }));
@@ -258,16 +269,16 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
         return Err("only services of containers are supported, not plugins".to_owned());
     }
     let image = container["Image"].as_str().unwrap_or_default();
-    // What a name stands for is fixed by the cluster itself.
+    // The cluster pins a tag to its digest itself.
     let image = match image.split_once('@') {
-        Some((name, _)) if name.rsplit('/').next().is_some_and(|it| it.contains(':')) => name,
+        Some((name, _)) if name.rsplit('/').next().is_some_and(|last| last.contains(':')) => name,
         _ => image,
     };
     let mut document = json!({});
     let ulimits = container["Ulimits"].as_array().into_iter().flatten();
-    let ulimits = ulimits.map(|it| {
-        let limits = json!({ "soft": it["Soft"], "hard": it["Hard"] });
-        (it["Name"].as_str().unwrap_or_default(), limits)
+    let ulimits = ulimits.map(|ulimit| {
+        let limits = json!({ "soft": ulimit["Soft"], "hard": ulimit["Hard"] });
+        (ulimit["Name"].as_str().unwrap_or_default(), limits)
     });
     document["services"][name] = without_empty(json!({
         "image": image,
@@ -282,7 +293,7 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
         "init": container["Init"],
         "read_only": container["ReadOnly"],
         "stop_signal": container["StopSignal"],
-        "stop_grace_period": time(&container["StopGracePeriod"]),
+        "stop_grace_period": to_duration(&container["StopGracePeriod"]),
         "dns": container["DNSConfig"]["Nameservers"],
         "sysctls": container["Sysctls"],
         "cap_add": container["CapabilityAdd"],
@@ -291,12 +302,12 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
         "security_opt": security(&container["Privileges"]),
         "credential_spec": container["Privileges"]["CredentialSpec"],
         "logging": template["LogDriver"],
-        "healthcheck": plain(&container["Healthcheck"]),
-        "volumes": each(&container["Mounts"], |it| mount(it, &mut document["volumes"])),
-        "secrets": each(&container["Secrets"], |it| file(it, ["SecretID", "SecretName"], &mut document["secrets"])),
-        "configs": each(&container["Configs"], |it| file(it, ["ConfigID", "ConfigName"], &mut document["configs"])),
+        "healthcheck": to_stack_syntax(&container["Healthcheck"]),
+        "volumes": map_array(&container["Mounts"], |entry| mount(entry, &mut document["volumes"])),
+        "secrets": map_array(&container["Secrets"], |entry| file(entry, ["SecretID", "SecretName"], &mut document["secrets"])),
+        "configs": map_array(&container["Configs"], |entry| file(entry, ["ConfigID", "ConfigName"], &mut document["configs"])),
         "networks": networks(spec, all_networks, &mut document["networks"]),
-        "ports": each(&spec["EndpointSpec"]["Ports"], port),
+        "ports": map_array(&spec["EndpointSpec"]["Ports"], port),
         "deploy": deploy(spec),
     }));
     Ok(without_empty(document))
@@ -305,11 +316,11 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{Listed, SecretReference, Service, ServiceVersion};
+    use bulkhead_proto::wire::{ListItem, SecretReference, Service, ServiceVersion};
 
     use super::*;
 
-    fn shown(spec: &ServiceSpec) -> Value {
+    fn docker_view(spec: &ServiceSpec) -> Value {
         let version = ServiceVersion {
             number: 1,
             spec: Some(spec.clone()),
@@ -319,7 +330,7 @@ mod tests {
             versions: vec![version],
             ..Default::default()
         };
-        let summary = Listed {
+        let summary = ListItem {
             object: Some(service.into_object()),
             ..Default::default()
         };
@@ -348,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_docker_s_becomes_a_spec() {
+    fn docker_service_is_translated_to_a_spec() {
         let networks = [json!({ "Id": "n1", "Name": "front" })];
         let spec = read(&web(), &networks).unwrap_or_else(|why| panic!("{why}")).spec;
         assert_eq!(
@@ -369,8 +380,8 @@ mod tests {
             ),
             ("abc", "key", None)
         );
-        assert_eq!(spec.limit.expect("said").cpu_millis, 500);
-        assert_eq!(spec.health.expect("said").interval_ms, 2_000);
+        assert_eq!(spec.limit.expect("limit is set").cpu_millis, 500);
+        assert_eq!(spec.health.expect("health check is set").interval_ms, 2_000);
         assert_eq!(
             (&*spec.networks[0].name, &spec.networks[0].aliases[..]),
             ("front", &["web".to_owned()][..])
@@ -378,41 +389,45 @@ mod tests {
     }
 
     #[test]
-    fn what_no_sandbox_gives_is_refused_with_the_words_of_stack_files() {
+    fn docker_socket_mount_is_rejected_with_stack_file_error() {
         let mut spec = web();
         spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
             json!([{ "Type": "bind", "Source": "/var/run/docker.sock", "Target": "/x" }]);
-        let refused = read(&spec, &[]).err().expect("the engine's socket");
-        assert!(refused.contains("is root of its host"), "{refused}");
+        let error = read(&spec, &[]).err().expect("the engine's socket");
+        assert!(error.contains("root access to its host"), "{error}");
     }
 
     #[test]
-    fn an_update_changes_what_the_client_changed_and_nothing_else() {
+    fn update_applies_only_the_clients_changes() {
         let networks = [json!({ "Id": "n1", "Name": "front" })];
         let mut current = ServiceSpec {
-            callers: vec!["proxy".into()],
+            allow_from: vec!["proxy".into()],
             capabilities_added: vec!["NET_RAW".into()],
             workload_api: true,
             ..read(&web(), &networks).unwrap_or_else(|why| panic!("{why}")).spec
         };
-        // On this machine only, and with TLS that ends there.
-        current.ports[0] = current.ports[0].clone().on(std::net::Ipv4Addr::LOCALHOST.into());
+        // Published on loopback only, with TLS termination.
+        current.ports[0] = current.ports[0]
+            .clone()
+            .with_listen_address(std::net::Ipv4Addr::LOCALHOST.into());
         current.secrets.push(SecretReference {
             name: "site".into(),
             tls_port: 8080,
             ..Default::default()
         });
-        let shown = shown(&current);
-        let same = changed(&current, &shown, &shown, &networks).unwrap_or_else(|why| panic!("{why}"));
+        let shown = docker_view(&current);
+        let same = apply_changes(&current, &shown, &shown, &networks).unwrap_or_else(|why| panic!("{why}"));
         assert_eq!(same.spec, current);
-        let mut asked = shown.clone();
-        asked["Mode"]["Replicated"]["Replicas"] = 5.into();
+        let mut requested = shown.clone();
+        requested["Mode"]["Replicated"]["Replicas"] = 5.into();
         let port =
             json!({ "Protocol": "tcp", "TargetPort": 81, "PublishedPort": 8081, "PublishMode": "ingress" });
-        let ports = asked["EndpointSpec"]["Ports"].as_array_mut().expect("it has one");
+        let ports = requested["EndpointSpec"]["Ports"]
+            .as_array_mut()
+            .expect("ports are set");
         ports.push(port);
-        asked["TaskTemplate"]["ContainerSpec"]["Image"] = "web:2".into();
-        let spec = changed(&current, &shown, &asked, &networks)
+        requested["TaskTemplate"]["ContainerSpec"]["Image"] = "web:2".into();
+        let spec = apply_changes(&current, &shown, &requested, &networks)
             .unwrap_or_else(|why| panic!("{why}"))
             .spec;
         let mut expected = ServiceSpec {

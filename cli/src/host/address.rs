@@ -6,15 +6,15 @@ use bulkhead_identity::resolve;
 use bulkhead_proto::limits::MANAGER_PORT;
 use nix::net::if_::InterfaceFlags;
 
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
 /// Name prefixes of interfaces that lead only to containers or virtual machines on this host.
 const LOCAL_BRIDGES: [&str; 7] = ["docker", "br-", "veth", "virbr", "lxcbr", "cni", "podman"];
 
 /// Returns the address of the only network interface that other hosts can reach, as `IP:PORT`.
-pub(super) fn detect() -> Result<String, Refusal> {
+pub(super) fn detect() -> Result<String, CliError> {
     let interfaces = nix::ifaddrs::getifaddrs();
-    let interfaces = interfaces.or_refuse(Code::BadField, "--advertise", "add --advertise ADDRESS")?;
+    let interfaces = interfaces.or_cli_error(Code::BadField, "--advertise", "add --advertise ADDRESS")?;
     let active = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
     let addresses = active.filter_map(|interface| {
         let address = interface.address?;
@@ -26,7 +26,7 @@ pub(super) fn detect() -> Result<String, Refusal> {
 }
 
 /// Returns the local address from which this host reaches the first routable manager, as `IP:PORT`.
-pub(super) async fn toward(managers: &[String]) -> Result<String, Refusal> {
+pub(super) async fn toward(managers: &[String]) -> Result<String, CliError> {
     for manager in managers {
         let targets = resolve(manager).await.unwrap_or_default();
         if let Some(ip) = targets.into_iter().find_map(source_address) {
@@ -62,7 +62,7 @@ fn with_port(ip: IpAddr) -> String {
 }
 
 /// Picks the only usable address. IPv6 addresses count only on a host without IPv4.
-fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, Refusal> {
+fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, CliError> {
     candidates.retain(|(interface, ip)| {
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
@@ -87,14 +87,14 @@ fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, Refusal> {
         }
     };
     let help = "add --advertise with the address at which the other nodes reach this host";
-    Err(Refusal::new(Code::BadField, "--advertise", reason, help))
+    Err(CliError::new(Code::BadField, "--advertise", reason, help))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn choose_from(addresses: &[(&str, &str)]) -> Result<String, Refusal> {
+    fn choose_from(addresses: &[(&str, &str)]) -> Result<String, CliError> {
         let parsed = addresses
             .iter()
             .map(|(interface, ip)| ((*interface).to_owned(), ip.parse().expect("an address")));

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::connection::Connection;
 use crate::health;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
 /// How long a daemon may take to answer or to become ready on a slow host.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -55,7 +55,7 @@ impl Daemon {
     pub(super) fn port(self) -> u16 {
         match self {
             Self::Manager => limits::MANAGER_PORT,
-            Self::Worker => limits::CALLS_PORT,
+            Self::Worker => limits::MESH_PORT,
         }
     }
 
@@ -65,7 +65,7 @@ impl Daemon {
     }
 
     /// Returns the daemon's status, or an error if it does not respond.
-    pub(super) async fn status(self) -> Result<LocalStatus, Refusal> {
+    pub(super) async fn status(self) -> Result<LocalStatus, CliError> {
         health::status(&mut self.connect().local()).await
     }
 
@@ -78,25 +78,25 @@ impl Daemon {
     }
 
     /// Enables and starts the unit, and returns the daemon's first status.
-    pub(super) async fn start(self) -> Result<LocalStatus, Refusal> {
+    pub(super) async fn start(self) -> Result<LocalStatus, CliError> {
         self.systemctl("enable").await?;
         self.wait_until(|_| true).await
     }
 
     /// Stops and disables the unit.
-    pub(super) async fn stop(self) -> Result<(), Refusal> {
+    pub(super) async fn stop(self) -> Result<(), CliError> {
         self.systemctl("disable").await
     }
 
     /// Waits until the daemon serves its cluster, or has no join in progress.
-    pub(super) async fn settle(self) -> Result<LocalStatus, Refusal> {
+    pub(super) async fn settle(self) -> Result<LocalStatus, CliError> {
         self.wait_until(|status| {
-            status.ready || matches!(status.phase(), Phase::Uninitialised | Phase::Locked)
+            status.ready || matches!(status.phase(), Phase::Uninitialized | Phase::Locked)
         })
         .await
     }
 
-    async fn wait_until(self, is_done: impl Fn(&LocalStatus) -> bool) -> Result<LocalStatus, Refusal> {
+    async fn wait_until(self, is_done: impl Fn(&LocalStatus) -> bool) -> Result<LocalStatus, CliError> {
         let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let reason = match self.status().await {
@@ -112,14 +112,14 @@ impl Daemon {
     }
 
     /// Returns the error for a daemon that did not become ready.
-    pub(super) fn not_ready(self, reason: &str) -> Refusal {
+    pub(super) fn not_ready(self, reason: &str) -> CliError {
         let help = format!(
             "run 'bulkhead doctor', check that the other nodes can reach TCP port {} of this host, read 'journalctl -u {}', \
              and run the command again",
             self.port(),
             self.unit()
         );
-        Refusal::new(Code::NotReady, self.unit(), reason, help)
+        CliError::new(Code::NotReady, self.unit(), reason, help)
     }
 
     /// Returns whether the unit is enabled although the daemon does not respond.
@@ -129,28 +129,28 @@ impl Daemon {
         self.status().await.is_err() && command.output().await.is_ok_and(|output| output.status.success())
     }
 
-    async fn systemctl(self, verb: &str) -> Result<(), Refusal> {
+    async fn systemctl(self, verb: &str) -> Result<(), CliError> {
         let unit = self.unit();
         let help = format!("check that the Bulkhead package is installed, and read 'journalctl -u {unit}'");
         let output = Command::new("systemctl")
             .args([verb, "--now", "--quiet", &unit])
             .output()
             .await;
-        let output = output.or_refuse(Code::HostUnfit, "systemctl", &help)?;
+        let output = output.or_cli_error(Code::HostUnfit, "systemctl", &help)?;
         if output.status.success() {
             return Ok(());
         }
         let reason = String::from_utf8_lossy(&output.stderr);
-        Err(Refusal::new(Code::HostUnfit, unit, reason.trim(), help))
+        Err(CliError::new(Code::HostUnfit, unit, reason.trim(), help))
     }
 }
 
 /// Fails if only one of this host's daemons could leave the cluster, before either one has left.
-pub(crate) async fn check_may_leave() -> Result<(), Refusal> {
+pub(crate) async fn check_may_leave() -> Result<(), CliError> {
     for daemon in Daemon::ALL {
         if daemon.is_unresponsive().await {
             let help = format!("run 'systemctl start {}' first", daemon.unit());
-            return Err(Refusal::new(
+            return Err(CliError::new(
                 Code::NotReady,
                 daemon.unit(),
                 "the daemon does not respond",
@@ -176,7 +176,7 @@ pub(crate) async fn check_may_leave() -> Result<(), Refusal> {
         return Ok(());
     }
     let help = "add or start other managers first, or repeat with --force to give up the cluster's quorum";
-    Err(Refusal::new(
+    Err(CliError::new(
         Code::Unsafe,
         "cluster leave",
         "the remaining managers would have no quorum",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_identity::tls;
-use bulkhead_proto::limits::CLOCK_SKEW;
+use bulkhead_proto::limits::MAX_CLOCK_SKEW;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use futures::future::join_all;
@@ -17,7 +17,7 @@ use tokio::process::Command;
 use super::{Daemon, setup};
 use crate::app::App;
 use crate::output::{lines, text};
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
 const MIN_KERNEL: (u32, u32) = (6, 1);
 const LOW_DISK_BYTES: u64 = 1 << 30;
@@ -95,7 +95,7 @@ impl Finding {
     }
 }
 
-pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(), CliError> {
     setup::require_root("doctor")?;
     let token = options.token_file.as_deref().map(setup::read_token).transpose()?;
     let mut managers = token.map(|(_, hints)| hints.managers).unwrap_or_default();
@@ -140,21 +140,21 @@ pub(super) async fn preflight(
     manager_port: u16,
     managers: &[String],
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     let mut findings = check_host(daemons, manager_port).await;
     findings.extend(check_managers(managers).await);
     for finding in findings.iter().filter(|finding| finding.severity != Severity::Ok) {
-        app.tell(finding.render().trim_end());
+        app.print_stderr(finding.render().trim_end());
     }
     verdict(&findings)
 }
 
-fn verdict(findings: &[Finding]) -> Result<(), Refusal> {
+fn verdict(findings: &[Finding]) -> Result<(), CliError> {
     match findings
         .iter()
         .find(|finding| finding.severity == Severity::Error)
     {
-        Some(first) => Err(Refusal::new(
+        Some(first) => Err(CliError::new(
             Code::HostUnfit,
             first.check,
             &first.detail,
@@ -183,8 +183,8 @@ async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
         let phase = daemon
             .status()
             .await
-            .map_or(Phase::Uninitialised, |status| status.phase());
-        if phase == Phase::Uninitialised {
+            .map_or(Phase::Uninitialized, |status| status.phase());
+        if phase == Phase::Uninitialized {
             findings.push(check_port(if daemon == Daemon::Manager {
                 manager_port
             } else {
@@ -366,7 +366,7 @@ async fn check_managers(managers: &[String]) -> Vec<Finding> {
 
 async fn check_manager(address: &str) -> Finding {
     const CHECK: &str = "manager path";
-    let theirs = match tls::ask_clock(address).await {
+    let theirs = match tls::fetch_clock(address).await {
         Ok(theirs) => theirs,
         Err(error) => {
             let fix = format!("check that the manager is running, and that firewalls allow TCP to {address}");
@@ -374,10 +374,10 @@ async fn check_manager(address: &str) -> Finding {
         }
     };
     let skew = Duration::from_millis(text::now_ms().abs_diff(theirs));
-    if skew > CLOCK_SKEW {
+    if skew > MAX_CLOCK_SKEW {
         let detail = format!(
             "the clock of {address} differs from this host's by {}",
-            text::rough(skew)
+            text::rough_duration(skew)
         );
         return Finding::error("clock", detail, "synchronize both clocks with NTP");
     }

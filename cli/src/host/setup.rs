@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use bulkhead_identity::ticket::{JoinHints, Ticket};
+use bulkhead_identity::join_token::{JoinHints, JoinToken};
 use bulkhead_proto::Role;
-use bulkhead_proto::limits::NAME_CHARS;
+use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase};
 use clap::Args;
 use zeroize::Zeroizing;
@@ -12,10 +12,10 @@ use zeroize::Zeroizing;
 use super::daemon::READY_TIMEOUT;
 use super::{Daemon, address, doctor, ssh};
 use crate::app::App;
-use crate::cluster::{self, join, read_ticket, ticket};
-use crate::connection::{READ_LOG, answer};
+use crate::cluster::{self, join, join_token, read_join_token};
+use crate::connection::{READ_LOG, call_once};
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
 /// The token that `init` prints admits the two machines that complete a cluster of three managers.
 const INITIAL_TOKEN_USES: u32 = 2;
@@ -24,7 +24,7 @@ const INITIAL_TOKEN_USES: u32 = 2;
 #[derive(Debug, Args)]
 pub(crate) struct NodeOptions {
     /// Address at which the other nodes reach this manager, HOST or HOST:PORT [default: detected]
-    #[arg(long, value_name = "ADDRESS", value_parser = cluster::advertise)]
+    #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_advertise_address)]
     pub(super) advertise: Option<String>,
     /// Name of the node [default: the host name]
     #[arg(long, value_parser = node_name)]
@@ -69,14 +69,14 @@ pub(crate) struct JoinOptions {
 /// Validates a node name as a DNS label (RFC 1123), so that the cluster does not normalize it to another one.
 fn node_name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if (1..=NAME_CHARS).contains(&text.len())
+    if (1..=MAX_NAME_CHARS).contains(&text.len())
         && text.bytes().all(is_allowed)
         && text.trim_matches('-') == text
     {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "use 1 to {NAME_CHARS} lowercase letters, digits and inner dashes"
+        "use 1 to {MAX_NAME_CHARS} lowercase letters, digits and inner dashes"
     ))
 }
 
@@ -99,7 +99,7 @@ impl NodeOptions {
     }
 }
 
-pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), CliError> {
     let node = &options.node;
     if let Some(destination) = options.ssh {
         return ssh::init(&destination, options.package.as_deref(), node, app).await;
@@ -119,14 +119,14 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
     };
     Daemon::Manager.start().await?;
     match (Daemon::Manager.settle().await?.phase(), advertise) {
-        (Phase::Uninitialised, Some(advertise)) => {
+        (Phase::Uninitialized, Some(advertise)) => {
             let request = InitRequest {
                 listen: address::listen_for(&advertise),
                 advertise,
                 name: node.name.clone().unwrap_or_default(),
                 ..Default::default()
             };
-            answer(
+            call_once(
                 "init",
                 READY_TIMEOUT,
                 READ_LOG,
@@ -134,27 +134,27 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
             )
             .await?;
         }
-        _ => app.say("This host is already a manager; no new cluster was created."),
+        _ => app.info("This host is already a manager; no new cluster was created."),
     }
     let name = finish_manager(node, app).await?;
     if app.global.quiet {
         return app.print_id(&Daemon::Manager.status().await?.cluster_id);
     }
-    let token = ticket::issue_for(
+    let token = join_token::issue_for(
         &mut Daemon::Manager.connect(),
         wire::Role::Manager,
         INITIAL_TOKEN_USES,
     )
     .await?;
-    app.say(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
+    app.info(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
     app.print(&format!("sudo bulkhead join {}\n", token.as_str()))?;
-    app.say(
+    app.info(
         "For a machine that only runs tasks, create a token with 'sudo bulkhead cluster join-token worker'.",
     );
     Ok(())
 }
 
-pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), CliError> {
     let (token, hints) = read_token(&options.token_file)?;
     let node = &options.node;
     let daemons = daemons_for(hints.role, node)?;
@@ -168,9 +168,9 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
     first.start().await?;
     // A daemon that was stopped reports its cluster only now.
     check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
-    if first.settle().await?.phase() == Phase::Uninitialised {
+    if first.settle().await?.phase() == Phase::Uninitialized {
         let mut request = JoinRequest {
-            ticket: token.to_string(),
+            join_token: token.to_string(),
             name: node.name.clone().unwrap_or_default(),
             require_name: true,
             ..Default::default()
@@ -188,29 +188,29 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
         }
         enroll(first, request, app).await?;
     } else {
-        app.say("This host has already joined the cluster; the token was not used.");
+        app.info("This host has already joined the cluster; the token was not used.");
     }
     let name = match first {
         Daemon::Manager => finish_manager(node, app).await?,
         Daemon::Worker => wait_ready(first, node).await?.name,
     };
-    app.say(&format!("Node {name} is ready."));
+    app.info(&format!("Node {name} is ready."));
     Ok(())
 }
 
 /// Returns the daemons that a token of this role starts. The first one presents the token.
-fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], Refusal> {
+fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliError> {
     let help =
         "create a token with 'bulkhead cluster join-token manager' or 'bulkhead cluster join-token worker'";
     match role {
         Role::Manager => Ok(node.manager_daemons()),
         Role::Worker if node.no_worker || node.advertise.is_some() => {
             let reason = "--no-worker and --advertise apply to managers, but this is a worker token";
-            Err(Refusal::new(Code::TicketRole, "join", reason, help))
+            Err(CliError::new(Code::JoinTokenRole, "join", reason, help))
         }
         Role::Worker => Ok(&[Daemon::Worker]),
-        Role::Standby | Role::Operator => Err(Refusal::new(
-            Code::TicketRole,
+        Role::Standby | Role::Operator => Err(CliError::new(
+            Code::JoinTokenRole,
             "join",
             format!("the token has the role {role}"),
             help,
@@ -219,11 +219,11 @@ fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], Refu
 }
 
 /// Waits for the manager, adds the worker to its machine unless `--no-worker` is set, and returns the node's name.
-async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, Refusal> {
+async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, CliError> {
     let manager = wait_ready(Daemon::Manager, node).await?;
     if manager.role() != wire::Role::Manager {
         let help = format!("run 'bulkhead node promote {}' on a manager", manager.name);
-        return Err(Refusal::new(
+        return Err(CliError::new(
             Code::AlreadyMember,
             "this host",
             "it was demoted to a standby",
@@ -245,11 +245,11 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     if node.no_worker {
         return Ok(manager.name);
     }
-    if Daemon::Worker.start().await?.phase() == Phase::Uninitialised {
+    if Daemon::Worker.start().await?.phase() == Phase::Uninitialized {
         // The worker gets its own single-use token, so that it never sees one that admits a manager.
-        let token = ticket::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
+        let token = join_token::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
         let request = JoinRequest {
-            ticket: token.to_string(),
+            join_token: token.to_string(),
             ..Default::default()
         };
         enroll(Daemon::Worker, request, app).await?;
@@ -267,11 +267,11 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
 }
 
 /// Has a daemon join, and shows its steps.
-async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), Refusal> {
+async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), CliError> {
     let connection = daemon.connect();
     let (step_sender, mut steps) = tokio::sync::watch::channel(false);
     let mut progress = app.progress();
-    let joined = join::follow(&connection, request, |step, line| {
+    let joined = join::join_with_progress(&connection, request, |step, line| {
         step_sender.send_replace(step == "raft");
         progress.set(daemon.name(), &format!("{step}: {line}"));
     });
@@ -288,7 +288,7 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
         && daemon
             .status()
             .await
-            .is_ok_and(|status| status.phase() == Phase::Uninitialised)
+            .is_ok_and(|status| status.phase() == Phase::Uninitialized)
     {
         // The join's error matters more, and a unit that stays enabled only waits on its socket.
         let _ = daemon.stop().await;
@@ -296,7 +296,7 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
     result
 }
 
-async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, Refusal> {
+async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, CliError> {
     let status = daemon.settle().await?;
     if !status.ready {
         return Err(daemon.not_ready(&status.detail));
@@ -311,7 +311,7 @@ async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, R
 }
 
 /// Fails if a daemon of this host belongs to a cluster other than the expected one.
-async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), Refusal> {
+async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), CliError> {
     for daemon in Daemon::ALL {
         if let Some(status) = daemon.membership().await
             && expected != Some(&status.cluster_id)
@@ -327,8 +327,8 @@ async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), Refusal> 
     Ok(())
 }
 
-fn already_member(reason: &str) -> Refusal {
-    Refusal::new(
+fn already_member(reason: &str) -> CliError {
+    CliError::new(
         Code::AlreadyMember,
         "this host",
         reason,
@@ -337,26 +337,26 @@ fn already_member(reason: &str) -> Refusal {
 }
 
 /// Reads a join token and returns its text and its hints.
-pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinHints), Refusal> {
-    let text = read_ticket(path)?;
+pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinHints), CliError> {
+    let text = read_join_token(path)?;
     let hints = token_hints(&text)?;
     Ok((text, hints))
 }
 
-pub(super) fn token_hints(text: &str) -> Result<JoinHints, Refusal> {
+pub(super) fn token_hints(text: &str) -> Result<JoinHints, CliError> {
     let help = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
     let token = text
-        .parse::<Ticket>()
-        .or_refuse(Code::BadTicket, "join token", help)?;
+        .parse::<JoinToken>()
+        .or_cli_error(Code::BadJoinToken, "join token", help)?;
     let hints = token.hints().cloned().ok_or("it contains no manager address");
-    hints.or_refuse(Code::BadTicket, "join token", help)
+    hints.or_cli_error(Code::BadJoinToken, "join token", help)
 }
 
-pub(super) fn require_root(command: &str) -> Result<(), Refusal> {
+pub(super) fn require_root(command: &str) -> Result<(), CliError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Refusal::new(
+    Err(CliError::new(
         Code::DevPrivilege,
         command,
         "this command must run as root",

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use bulkhead_proto::limits::{MANAGER_PORT, TICKET_BYTES};
+use bulkhead_proto::limits::{MANAGER_PORT, MAX_JOIN_TOKEN_BYTES};
 use bulkhead_proto::wire::{Kind, Node, Role};
 use clap::Args;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,13 +15,13 @@ use zeroize::Zeroizing;
 use super::Daemon;
 use super::setup::{NodeOptions, token_hints};
 use crate::app::App;
-use crate::cluster::ticket;
+use crate::cluster::join_token;
 use crate::connection::{Connection, removal};
 use crate::output::text;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
 /// Bytes that are kept of a remote command's stdout.
-const MAX_OUTPUT_BYTES: u64 = 4 * TICKET_BYTES as u64;
+const MAX_OUTPUT_BYTES: u64 = 4 * MAX_JOIN_TOKEN_BYTES as u64;
 /// Bytes of a remote command's stderr that are printed as one line.
 const MAX_LINE_BYTES: u64 = 4_096;
 /// A rotation changes the trusted roots twice.
@@ -39,7 +39,7 @@ pub(crate) struct AddOptions {
     #[arg(value_name = "[USER@]HOST", value_parser = destination)]
     destination: String,
     /// manager (which also runs tasks) or worker
-    #[arg(long, default_value = "manager", value_parser = ticket::role)]
+    #[arg(long, default_value = "manager", value_parser = join_token::parse_node_role)]
     role: Role,
     /// Debian package to install on the server first
     #[arg(long, value_name = "FILE")]
@@ -61,7 +61,7 @@ pub(super) async fn init(
     package: Option<&Path>,
     node: &NodeOptions,
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     install(destination, package, app).await?;
     // With --quiet, the server prints the cluster's id and creates no manager token.
     let command = bulkhead_command(&["init", "--quiet"], Some(node))?;
@@ -79,7 +79,15 @@ pub(super) async fn init(
         let enrolled = async {
             let socket = Daemon::Manager.socket().display().to_string();
             let create = [
-                "--socket", &socket, "cluster", "ticket", "create", "--role", "operator", "--ttl", "10m",
+                "--socket",
+                &socket,
+                "cluster",
+                "join-token",
+                "create",
+                "--role",
+                "operator",
+                "--ttl",
+                "10m",
                 "-q",
             ];
             let token = run(destination, &bulkhead_command(&create, None)?, b"", app).await?;
@@ -89,9 +97,9 @@ pub(super) async fn init(
             addresses.truncate(1);
             addresses.push(format!("{host}:{MANAGER_PORT}"));
             let user = app.environment.user.clone();
-            Box::pin(context.enrol(token.trim(), addresses, user, &mut app.progress())).await
+            Box::pin(context.enroll(token.trim(), addresses, user, &mut app.progress())).await
         };
-        let interrupted = Refusal::new(
+        let interrupted = CliError::new(
             Code::Interrupted,
             "init",
             "no context was created",
@@ -104,16 +112,16 @@ pub(super) async fn init(
         result.inspect_err(|_| contexts.discard(&context))?;
     }
     contexts.select(&name)?;
-    app.say(&format!("The cluster is ready, and the context '{name}' is selected. Add servers with 'bulkhead node add USER@HOST'."));
+    app.info(&format!("The cluster is ready, and the context '{name}' is selected. Add servers with 'bulkhead node add USER@HOST'."));
     Ok(())
 }
 
-pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     // Fails before anything is installed if the cluster is unreachable.
     connection.all::<Node>().await?;
     install(&options.destination, options.package.as_deref(), app).await?;
-    let token_options = ticket::Create::for_uses(options.role, 1);
+    let token_options = join_token::Create::for_uses(options.role, 1);
     join(
         &options.destination,
         &token_options,
@@ -130,7 +138,7 @@ pub(crate) async fn add_manager(
     worker: &Node,
     connection: &mut Connection,
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     // On any other machine, the token would give this node the manager role without a manager on it.
     let socket = Daemon::Worker.socket().display().to_string();
     let health = bulkhead_command(&["--socket", &socket, "health", "--format", "json"], None)?;
@@ -139,9 +147,9 @@ pub(crate) async fn add_manager(
     if status["node_id"] != text::id(&worker.id) {
         let reason = format!("it does not run the worker of node {}", worker.name);
         let help = "pass the address of that node's machine to --ssh";
-        return Err(Refusal::new(Code::BadField, destination, reason, help));
+        return Err(CliError::new(Code::BadField, destination, reason, help));
     }
-    let token_options = ticket::Create::for_node_id(Role::Manager, &worker.id);
+    let token_options = join_token::Create::for_node_id(Role::Manager, &worker.id);
     join(destination, &token_options, None, connection, app).await
 }
 
@@ -150,18 +158,18 @@ pub(crate) async fn add_manager(
 /// The removal of a manager starts a rotation, so this is common when a server is replaced.
 async fn join(
     destination: &str,
-    token_options: &ticket::Create,
+    token_options: &join_token::Create,
     node: Option<&NodeOptions>,
     connection: &mut Connection,
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     for _ in 0..MAX_JOIN_RETRIES {
         let roots = connection.status().await?.roots;
         let result = join_once(destination, token_options, node, connection, app).await;
         if result.is_ok() || connection.status().await?.roots == roots {
             return result;
         }
-        app.say("The root CA was rotated during the join. Retrying with a new token.");
+        app.info("The root CA was rotated during the join. Retrying with a new token.");
     }
     join_once(destination, token_options, node, connection, app).await
 }
@@ -169,31 +177,31 @@ async fn join(
 /// Runs `join` on the server with a new single-use token.
 async fn join_once(
     destination: &str,
-    token_options: &ticket::Create,
+    token_options: &join_token::Create,
     node: Option<&NodeOptions>,
     connection: &mut Connection,
     app: &mut App<'_>,
-) -> Result<(), Refusal> {
-    let mut issued = ticket::issue(connection, token_options).await?;
-    let token = Zeroizing::new(std::mem::take(&mut issued.ticket));
+) -> Result<(), CliError> {
+    let mut issued = join_token::issue(connection, token_options).await?;
+    let token = Zeroizing::new(std::mem::take(&mut issued.join_token));
     let command = bulkhead_command(&["join", "--token-file", "-"], node)?;
     let joined = run(destination, &command, token.as_bytes(), app).await;
     // The token is still valid if the join failed, or if the server was already a member.
     let revoked = connection
-        .remove("join token", removal(Kind::Ticket, &issued.id))
+        .remove("join token", removal(Kind::JoinToken, &issued.id))
         .await;
     joined.and(revoked)
 }
 
-async fn install(destination: &str, package: Option<&Path>, app: &mut App<'_>) -> Result<(), Refusal> {
+async fn install(destination: &str, package: Option<&Path>, app: &mut App<'_>) -> Result<(), CliError> {
     let Some(package) = package else { return Ok(()) };
     let content = std::fs::read(package).or_unreadable(package)?;
-    app.say(&format!("Installing {} on {destination}", package.display()));
+    app.info(&format!("Installing {} on {destination}", package.display()));
     run(destination, INSTALL, &content, app).await.map(drop)
 }
 
 /// Returns the shell command that runs `bulkhead` as root with these arguments and the node's flags.
-fn bulkhead_command(arguments: &[&str], node: Option<&NodeOptions>) -> Result<String, Refusal> {
+fn bulkhead_command(arguments: &[&str], node: Option<&NodeOptions>) -> Result<String, CliError> {
     let mut words: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
     if let Some(node) = node {
         words.extend(
@@ -210,8 +218,8 @@ fn bulkhead_command(arguments: &[&str], node: Option<&NodeOptions>) -> Result<St
     ))
 }
 
-fn quote<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<String, Refusal> {
-    shlex::try_join(words).or_refuse(
+fn quote<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<String, CliError> {
+    shlex::try_join(words).or_cli_error(
         Code::BadField,
         "ssh",
         "remove the control characters from the arguments",
@@ -224,7 +232,7 @@ async fn run(
     script: &str,
     input: &[u8],
     app: &mut App<'_>,
-) -> Result<Zeroizing<String>, Refusal> {
+) -> Result<Zeroizing<String>, CliError> {
     // The login shell may not be a POSIX shell.
     let remote = quote(["sh", "-c", &format!("{AS_ROOT} {script}")])?;
     let mut command = Command::new("ssh");
@@ -236,7 +244,7 @@ async fn run(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let mut child = child.or_refuse(Code::RemoteFailed, "ssh", "install an OpenSSH client")?;
+    let mut child = child.or_cli_error(Code::RemoteFailed, "ssh", "install an OpenSSH client")?;
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let mut stdout = child.stdout.take().expect("stdout is piped");
     let mut stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
@@ -258,7 +266,7 @@ async fn run(
             .read_until(b'\n', &mut line)
             .await
         {
-            app.tell(&format!(
+            app.print_stderr(&format!(
                 "{destination}: {}",
                 String::from_utf8_lossy(&line).trim_end()
             ));
@@ -270,9 +278,9 @@ async fn run(
     let status = child
         .wait()
         .await
-        .or_refuse(Code::RemoteFailed, destination, help)?;
+        .or_cli_error(Code::RemoteFailed, destination, help)?;
     if !status.success() {
-        return Err(Refusal::new(
+        return Err(CliError::new(
             Code::RemoteFailed,
             destination,
             format!("ssh failed ({status})"),

@@ -15,35 +15,36 @@ use sha2::Digest as _;
 use super::media;
 use super::read::ConfigFile;
 
-/// Entries of an archive. A layout has a handful beside its layers; this bounds the table that is kept in memory.
-const ENTRIES: usize = 4_096;
-/// Bytes of a compressed archive once it is unpacked, to a file that ends with this program.
-const UNPACKED_BYTES: u64 = 64 << 30;
+/// Maximum number of entries in an archive, which bounds the in-memory index. A layout has only a few besides
+/// its layers.
+const MAX_ENTRIES: usize = 4_096;
+/// Maximum decompressed size of an archive, which is written to a temporary file.
+const MAX_UNPACKED_BYTES: u64 = 64 << 30;
 
 /// A file inside an archive.
 #[derive(Debug, Clone)]
-pub(super) struct Part {
+pub(super) struct ArchiveEntry {
     file: Arc<File>,
-    at: u64,
-    left: u64,
+    offset: u64,
+    remaining: u64,
 }
 
-impl Part {
-    /// All of a file.
+impl ArchiveEntry {
+    /// Returns an entry that covers the whole file.
     pub(super) fn whole(file: File, size: u64) -> Self {
         Self {
             file: Arc::new(file),
-            at: 0,
-            left: size,
+            offset: 0,
+            remaining: size,
         }
     }
 
-    /// Bytes that are left to read.
+    /// Returns the number of bytes left to read.
     pub(super) fn size(&self) -> u64 {
-        self.left
+        self.remaining
     }
 
-    /// The digest of what is left.
+    /// Returns the digest of the remaining bytes.
     pub(super) fn digest(mut self) -> io::Result<Digest> {
         let mut hasher = sha2::Sha256::new();
         io::copy(&mut self, &mut hasher)?;
@@ -51,26 +52,28 @@ impl Part {
     }
 }
 
-/// Read at its own place: clones of a descriptor share one.
-impl Read for Part {
+/// Uses positional reads, because clones of a file descriptor share one offset.
+impl Read for ArchiveEntry {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
-        let got = self.file.read_at(&mut buffer[..most], self.at)?;
-        self.at += got as u64;
-        self.left -= got as u64;
+        let most = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
+        let got = self.file.read_at(&mut buffer[..most], self.offset)?;
+        self.offset += got as u64;
+        self.remaining -= got as u64;
         Ok(got)
     }
 }
 
-/// The files of an archive by their names.
-pub(super) type Parts = BTreeMap<String, Part>;
+/// The files of an archive, by name.
+pub(super) type ArchiveEntries = BTreeMap<String, ArchiveEntry>;
 
 /// Opens an archive of any kind as an OCI layout.
-pub(super) fn open(file: File) -> io::Result<Parts> {
-    let Index { mut files, links } = index(unpacked(file)?)?;
+pub(super) fn open(file: File) -> io::Result<ArchiveEntries> {
+    let Index { mut files, links } = index(decompress(file)?)?;
     if files.contains_key("oci-layout") || !files.contains_key("manifest.json") {
         return match links.first_key_value() {
-            Some((link, _)) => refuse(format!("'{link}' is a link, not a file or folder")),
+            Some((link, _)) => invalid_archive(format!("'{link}' is a link, not a file or directory")),
             None => Ok(files),
         };
     }
@@ -79,47 +82,54 @@ pub(super) fn open(file: File) -> io::Result<Parts> {
             files.insert(link, part);
         }
     }
-    convert(&mut files).or_else(|why| refuse(format!("manifest.json of 'docker save': {why}")))?;
+    convert(&mut files).or_else(|why| invalid_archive(format!("manifest.json of 'docker save': {why}")))?;
     Ok(files)
 }
 
-fn refuse<T>(reason: impl Into<String>) -> io::Result<T> {
+fn invalid_archive<T>(reason: impl Into<String>) -> io::Result<T> {
     Err(io::Error::other(reason.into()))
 }
 
-/// The tar itself.
-fn unpacked(mut file: File) -> io::Result<File> {
+/// Returns the uncompressed tar.
+fn decompress(mut file: File) -> io::Result<File> {
     let mut magic = [0; 6];
     let got = file.read_at(&mut magic, 0)?;
     let source: Box<dyn Read + '_> = match &magic[..got] {
         [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(&mut file)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(&mut file)?),
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => return refuse("it is compressed: unpack it with 'xz -d' first"),
-        [b'B', b'Z', b'h', ..] => return refuse("it is compressed: unpack it with 'bzip2 -d' first"),
+        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
+            return invalid_archive("xz compression is not supported: decompress it with 'xz -d' first");
+        }
+        [b'B', b'Z', b'h', ..] => {
+            return invalid_archive(
+                "bzip2 compression is not supported: decompress it with 'bzip2 -d' first",
+            );
+        }
         _ => return Ok(file),
     };
     let mut tar = tempfile::tempfile()?;
-    match io::copy(&mut source.take(UNPACKED_BYTES + 1), &mut tar) {
-        Ok(..=UNPACKED_BYTES) => tar.rewind().map(|()| tar),
-        Ok(_) => refuse("it unpacks to more than 64 GiB"),
-        Err(cause) => refuse(format!("it cannot be unpacked into $TMPDIR: {cause}")),
+    match io::copy(&mut source.take(MAX_UNPACKED_BYTES + 1), &mut tar) {
+        Ok(..=MAX_UNPACKED_BYTES) => tar.rewind().map(|()| tar),
+        Ok(_) => invalid_archive("the archive decompresses to more than 64 GiB"),
+        Err(cause) => invalid_archive(format!("cannot decompress the archive into $TMPDIR: {cause}")),
     }
 }
 
 struct Index {
-    files: Parts,
-    /// Names and what they lead to.
+    files: ArchiveEntries,
+    /// Symbolic links and their targets.
     links: BTreeMap<String, String>,
 }
 
-/// Notes where each regular file of a tar begins. Devices and paths that climb are refused: no layout has any.
+/// Records the offset of each regular file in a tar. Devices and path traversal are rejected, since no valid
+/// layout has them.
 fn index(file: File) -> io::Result<Index> {
     let shared = Arc::new(file);
     let mut archive = tar::Archive::new(&*shared);
     let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
     for (count, entry) in archive.entries_with_seek()?.enumerate() {
-        if count == ENTRIES {
-            return refuse(format!("it has more than {ENTRIES} entries"));
+        if count == MAX_ENTRIES {
+            return invalid_archive(format!("the archive has more than {MAX_ENTRIES} entries"));
         }
         let entry = entry?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -129,29 +139,32 @@ fn index(file: File) -> io::Result<Index> {
             tar::EntryType::Directory | tar::EntryType::XGlobalHeader => continue,
             tar::EntryType::Regular => {}
             tar::EntryType::Symlink => {
-                let target = entry.link_name_bytes().map(|it| text(&it)).unwrap_or_default();
-                links.insert(path.to_owned(), beside(path, &target));
+                let target = entry
+                    .link_name_bytes()
+                    .map(|bytes| text(&bytes))
+                    .unwrap_or_default();
+                links.insert(path.to_owned(), resolve_link(path, &target));
                 continue;
             }
-            other => return refuse(format!("'{path}' is a {other:?}, not a file or folder")),
+            other => return invalid_archive(format!("'{path}' is a {other:?}, not a file or directory")),
         }
         if path.starts_with('/') || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return refuse(format!("'{path}' is not a plain relative path"));
+            return invalid_archive(format!("'{path}' is not a normalized relative path"));
         }
-        let part = Part {
+        let part = ArchiveEntry {
             file: shared.clone(),
-            at: entry.raw_file_position(),
-            left: entry.size(),
+            offset: entry.raw_file_position(),
+            remaining: entry.size(),
         };
         if files.insert(path.to_owned(), part).is_some() {
-            return refuse(format!("'{path}' is there twice"));
+            return invalid_archive(format!("duplicate entry '{path}'"));
         }
     }
     Ok(Index { files, links })
 }
 
-/// Where a link leads, as a name in the archive.
-fn beside(link: &str, target: &str) -> String {
+/// Resolves a link's target to a path within the archive.
+fn resolve_link(link: &str, target: &str) -> String {
     let mut parts: Vec<&str> = link.split('/').collect();
     parts.pop();
     for part in target.split('/') {
@@ -167,40 +180,45 @@ fn beside(link: &str, target: &str) -> String {
 /// One image in the `manifest.json` of `docker save` (moby, image/spec/v1.2.md).
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerSaveImage {
     config: String,
     repo_tags: Option<Vec<String>>,
     layers: Vec<String>,
 }
 
-/// Adds what an OCI layout has to an archive of `docker save`; its layers and configurations are the same.
-fn convert(files: &mut Parts) -> io::Result<()> {
+/// Adds the OCI layout's files to a `docker save` archive. Layers and configs are the same in both formats.
+fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
     let saved = files.clone();
     let part = |path: &str| match saved.get(path) {
         Some(part) => Ok(part.clone()),
-        None => refuse(format!("it names '{path}', which is not there")),
+        None => invalid_archive(format!(
+            "it refers to '{path}', which is missing from the archive"
+        )),
     };
     let images = part("manifest.json")?;
-    if images.size() > limits::MANIFEST_BYTES as u64 {
-        return refuse("it is too long");
+    if images.size() > limits::MAX_MANIFEST_BYTES as u64 {
+        return invalid_archive("the file is too large");
     }
     let mut listed = Vec::new();
-    for image in serde_json::from_reader::<_, Vec<Saved>>(BufReader::new(images))? {
-        // Before their content is read, as often as they are named.
-        if image.layers.len() > limits::IMAGE_LAYERS {
-            return refuse(format!("an image has more than {} layers", limits::IMAGE_LAYERS));
+    for image in serde_json::from_reader::<_, Vec<DockerSaveImage>>(BufReader::new(images))? {
+        // Check the count before reading: a layer is read once per reference to it.
+        if image.layers.len() > limits::MAX_IMAGE_LAYERS {
+            return invalid_archive(format!(
+                "an image has more than {} layers",
+                limits::MAX_IMAGE_LAYERS
+            ));
         }
         let config = part(&image.config)?;
-        let said = diff_ids(&config);
-        let config = blob(files, media::CONFIG, config, None)?;
+        let declared = diff_ids(&config);
+        let config = add_blob(files, media::CONFIG, config, None)?;
         let mut layers = Vec::new();
         for (at, path) in image.layers.iter().enumerate() {
             let layer = part(path)?;
-            let said = said.get(at).copied().filter(|_| is_plain_tar(&layer));
-            layers.push(blob(files, media_type(&layer)?, layer, said)?);
+            let declared = declared.get(at).copied().filter(|_| is_plain_tar(&layer));
+            layers.push(add_blob(files, media_type(&layer)?, layer, declared)?);
         }
         let manifest = document(&media::manifest(&config, &layers))?;
-        let mut manifest = blob(files, media::MANIFEST, manifest, None)?;
+        let mut manifest = add_blob(files, media::MANIFEST, manifest, None)?;
         let tags = image.repo_tags.unwrap_or_default();
         if tags.is_empty() {
             listed.push(manifest.clone());
@@ -216,29 +234,35 @@ fn convert(files: &mut Parts) -> io::Result<()> {
     Ok(())
 }
 
-/// The digests of an image's layers before they are compressed, as its configuration says; none where it cannot be read.
-fn diff_ids(config: &Part) -> Vec<Digest> {
-    let config = BufReader::new(config.clone().take(limits::MANIFEST_BYTES as u64));
+/// Returns the digests of the uncompressed layers from an image's config, or none if the config is
+/// unreadable.
+fn diff_ids(config: &ArchiveEntry) -> Vec<Digest> {
+    let config = BufReader::new(config.clone().take(limits::MAX_MANIFEST_BYTES as u64));
     let read = serde_json::from_reader::<_, ConfigFile>(config);
     read.map_or_else(|_| Vec::new(), |config| config.diff_ids())
 }
 
-/// Whether a layer is not compressed: then its digest is the one that the configuration says.
-fn is_plain_tar(layer: &Part) -> bool {
+/// Returns whether a layer is uncompressed, in which case its digest equals its diff id.
+fn is_plain_tar(layer: &ArchiveEntry) -> bool {
     let mut block = [0; 512];
     layer.clone().read_exact(&mut block).is_ok() && block[257..262] == *b"ustar"
 }
 
-/// Puts a part where layouts have it, and describes it. A digest that is `said` saves reading it here; it is held against the content
-/// before anything is sent.
-fn blob(files: &mut Parts, media_type: &str, part: Part, said: Option<Digest>) -> io::Result<Value> {
+/// Adds a blob at its layout path and returns its descriptor. A `declared` digest avoids hashing the blob
+/// here; it is verified against the content before anything is sent.
+fn add_blob(
+    files: &mut ArchiveEntries,
+    media_type: &str,
+    part: ArchiveEntry,
+    declared: Option<Digest>,
+) -> io::Result<Value> {
     let size = part.size();
-    let digest = said.map_or_else(|| part.clone().digest(), Ok)?;
+    let digest = declared.map_or_else(|| part.clone().digest(), Ok)?;
     files.insert(media::path(digest), part);
     Ok(media::descriptor(media_type, digest, size))
 }
 
-fn media_type(layer: &Part) -> io::Result<&'static str> {
+fn media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
     let mut magic = [0; 4];
     let got = layer.clone().read(&mut magic)?;
     Ok(match &magic[..got] {
@@ -248,10 +272,10 @@ fn media_type(layer: &Part) -> io::Result<&'static str> {
     })
 }
 
-fn document(content: &str) -> io::Result<Part> {
+fn document(content: &str) -> io::Result<ArchiveEntry> {
     let mut file = tempfile::tempfile()?;
     file.write_all(content.as_bytes())?;
-    Ok(Part::whole(file, content.len() as u64))
+    Ok(ArchiveEntry::whole(file, content.len() as u64))
 }
 
 #[cfg(test)]
@@ -260,7 +284,8 @@ mod tests {
     use crate::image::read::Layout;
     use crate::refusal::Code;
 
-    /// What `docker save` of version 1.10 to 24 writes: a folder for each layer, and links where two are the same.
+    /// Returns an archive as `docker save` 1.10 to 24 writes it: a directory per layer, and links for
+    /// duplicate layers.
     fn saved(layers: &[&str]) -> Vec<u8> {
         let mut tar = tar::Builder::new(Vec::new());
         let mut add = |path: &str, content: &[u8]| {
@@ -286,15 +311,15 @@ mod tests {
 
     fn read(archive: &[u8]) -> Result<(Option<String>, usize), Code> {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
-        file.write_all(archive).expect("room");
+        file.write_all(archive).expect("write the archive");
         let image = Layout::open(file.path()).and_then(|layout| layout.verify(None));
         image
-            .map(|it| (it.reference, it.layers.len()))
+            .map(|image| (image.reference, image.layers.len()))
             .map_err(|e| e.code())
     }
 
     #[test]
-    fn an_archive_of_docker_is_an_image_compressed_or_not() {
+    fn docker_archive_is_read_with_any_compression() {
         let tar = saved(&["one/layer.tar", "two/layer.tar"]);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&tar).expect("memory");
@@ -306,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_to_a_name_in_the_archive() {
+    fn link_resolves_within_the_archive() {
         for (link, target, name) in [
             ("a/layer.tar", "../b/layer.tar", "b/layer.tar"),
             ("a", "b", "b"),
             ("a/b", "../../../etc/passwd", "etc/passwd"),
         ] {
-            assert_eq!(beside(link, target), name);
+            assert_eq!(resolve_link(link, target), name);
         }
     }
 }

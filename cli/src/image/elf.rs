@@ -1,31 +1,31 @@
-//! Checks that a file is a statically linked program. It reads only the ELF header and the program headers.
+//! Checks that a file is a statically linked binary. Reads only the ELF header and the program headers.
 
 const EXECUTABLE: u16 = 2;
-const SHARED: u16 = 3; // position-independent programs too
-const INTERPRETER: u32 = 3; // PT_INTERP: the program asks for a dynamic linker
+const SHARED: u16 = 3; // includes position-independent executables
+const INTERPRETER: u32 = 3; // PT_INTERP: the binary needs a dynamic linker
 const HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;
 
-/// The OCI architecture of a static 64-bit program, or why it is none.
+/// Returns the OCI architecture of a static 64-bit binary, or the reason why the file is not one.
 pub(super) fn static_architecture(file: &[u8]) -> Result<&'static str, &'static str> {
-    let too_short = "it is too short to be a program";
+    let too_short = "the file is too short to be an ELF binary";
     let header: &[u8; HEADER_BYTES] = file.first_chunk().ok_or(too_short)?;
     if header[..4] != *b"\x7fELF" {
-        return Err("it is not an ELF file; a script needs its interpreter in the image");
+        return Err("not an ELF file; a script needs its interpreter in the image");
     }
     if header[4..6] != [2, 1] {
-        return Err("it is not a 64-bit little-endian program");
+        return Err("not a 64-bit little-endian binary");
     }
     let half = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
     let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
     if !matches!(half(16), EXECUTABLE | SHARED) || word(24) == 0 {
-        return Err("it is a library or an object file, it has no entry point");
+        return Err("the file is a library or an object file and has no entry point");
     }
     // System V ABI, `e_machine`.
     let architecture = match half(18) {
         62 => "amd64",
         183 => "arm64",
-        _ => return Err("it is for another processor than amd64 or arm64"),
+        _ => return Err("unsupported architecture; expected amd64 or arm64"),
     };
     if usize::from(half(54)) != PROGRAM_HEADER_BYTES {
         return Err("its program headers have an unknown size");
@@ -36,7 +36,7 @@ pub(super) fn static_architecture(file: &[u8]) -> Result<&'static str, &'static 
     for _ in 0..half(56) {
         let kind = headers.next().and_then(|header| header.first_chunk());
         if u32::from_le_bytes(*kind.ok_or("its program headers lie outside the file")?) == INTERPRETER {
-            return Err("it is dynamically linked: it would not find its libraries in the image");
+            return Err("the binary is dynamically linked and would not find its libraries in the image");
         }
     }
     Ok(architecture)
@@ -46,7 +46,7 @@ pub(super) fn static_architecture(file: &[u8]) -> Result<&'static str, &'static 
 pub(super) mod tests {
     use super::*;
 
-    /// The smallest file that passes, with program headers of these kinds.
+    /// Returns a minimal ELF file with program headers of these kinds.
     pub(in crate::image) fn program(kinds: &[u32]) -> Vec<u8> {
         let mut file = vec![0; HEADER_BYTES];
         file[..6].copy_from_slice(b"\x7fELF\x02\x01");
@@ -64,7 +64,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_static_programs_pass() {
+    fn only_static_binaries_are_accepted() {
         assert_eq!(static_architecture(&program(&[1, 1])), Ok("amd64"));
         let with = |at: usize, byte: u8| {
             let mut file = program(&[1]);

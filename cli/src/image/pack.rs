@@ -1,7 +1,7 @@
-//! Makes an OCI image of one static program.
+//! Builds an OCI image from one static binary.
 //!
-//! The same program and options give the same bytes: no time, host name or user of the packer enters the archive,
-//! so a digest can be compared across machines.
+//! The output is reproducible: the archive contains no timestamp, host name or user name, so digests can be
+//! compared across machines.
 
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::FileOwner;
@@ -10,60 +10,60 @@ use serde_json::json;
 
 use super::{elf, media};
 use crate::command::{numeric_user, variable};
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// Unprivileged by default: `nobody` is shared by other software, this number is not.
-const USER: &str = "65532:65532";
-/// Where the program stands in the image.
-const FOLDER: &str = "bin";
+/// The default, unprivileged user. Unlike `nobody`, this id is not shared with other software.
+const DEFAULT_USER: &str = "65532:65532";
+/// The binary's directory in the image.
+const BINARY_DIR: &str = "bin";
 
-/// What the image says beside its program.
+/// The image's metadata and runtime configuration.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct PackOptions {
-    /// The program's file name in the image.
+    /// The binary's file name in the image.
     #[arg(skip)]
     pub(crate) program_name: String,
     /// The image's name inside the layout.
     #[arg(skip)]
     pub(crate) reference: Option<String>,
-    /// Entry point instead of the program; once for each word
+    /// Entry point to use instead of the binary; repeat for each argument
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) entrypoint: Vec<String>,
-    /// NAME=value in every task of the image
+    /// Set an environment variable (NAME=value) in the image
     #[arg(short, long, value_parser = variable)]
     pub(crate) env: Vec<String>,
-    /// uid[:gid] that it runs as; by default not root
+    /// uid[:gid] to run as [default: a non-root user]
     #[arg(short, long, value_parser = numeric_user)]
     pub(crate) user: Option<String>,
 }
 
-/// An image in memory: one tar of an OCI layout, and its name by content.
+/// An image in memory: a tar of an OCI layout, and its manifest digest.
 #[derive(Debug)]
-pub(crate) struct Packed {
+pub(crate) struct PackedImage {
     /// The layout as a tar.
     pub(crate) archive: Vec<u8>,
     /// Digest of the manifest.
     pub(crate) manifest: Digest,
 }
 
-/// Packs `program`; refuses what could not run alone.
-pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<Packed, Refusal> {
+/// Packs `program` into an image. Rejects a binary that is not self-contained.
+pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
     let name = &options.program_name;
     let help = "link it statically: a musl target, or -C target-feature=+crt-static";
-    let architecture = elf::static_architecture(program).or_refuse(Code::NotStaticProgram, name, help)?;
+    let architecture = elf::static_architecture(program).or_cli_error(Code::NotStaticProgram, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";
         let reason = format!("'{name}' is not a valid file name");
-        return Err(Refusal::new(Code::BadField, "program", reason, help));
+        return Err(CliError::new(Code::BadField, "program", reason, help));
     }
 
-    let path = format!("{FOLDER}/{name}");
+    let path = format!("{BINARY_DIR}/{name}");
     let layer = [
-        (FOLDER, None, of_root(0o755)),
-        (&path, Some(program), of_root(0o755)),
+        (BINARY_DIR, None, owned_by_root(0o755)),
+        (&path, Some(program), owned_by_root(0o755)),
     ];
-    let layer = tar(layer).map_err(refuse)?;
+    let layer = tar(layer).map_err(archive_error)?;
     let entrypoint = match options.entrypoint.as_slice() {
         [] => vec![format!("/{path}")],
         given => given.to_vec(),
@@ -71,14 +71,14 @@ pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<Packed, Refu
     let run = json!({
         "Entrypoint": entrypoint,
         "Env": options.env,
-        "User": options.user.as_deref().unwrap_or(USER),
+        "User": options.user.as_deref().unwrap_or(DEFAULT_USER),
         "WorkingDir": "/",
     });
     layout(&layer, architecture, &run, options.reference.as_deref())
 }
 
-/// An image of files alone, which nothing runs by itself.
-pub(crate) fn pack_layer(layer: &[u8]) -> Result<Packed, Refusal> {
+/// Packs one layer into an image that has no entry point.
+pub(crate) fn pack_layer(layer: &[u8]) -> Result<PackedImage, CliError> {
     let architecture = match std::env::consts::ARCH {
         "aarch64" => "arm64",
         _ => "amd64",
@@ -86,13 +86,13 @@ pub(crate) fn pack_layer(layer: &[u8]) -> Result<Packed, Refusal> {
     layout(layer, architecture, &json!({}), None)
 }
 
-/// An image of one layer, whose tasks run so.
+/// Builds a single-layer image with the runtime configuration `run`.
 fn layout(
     layer: &[u8],
     architecture: &str,
     run: &serde_json::Value,
     reference: Option<&str>,
-) -> Result<Packed, Refusal> {
+) -> Result<PackedImage, CliError> {
     let config = json!({
         "architecture": architecture,
         "os": "linux",
@@ -118,19 +118,19 @@ fn layout(
         (&blob(config.as_bytes()), config.as_bytes()),
         (&blob(layer), layer),
     ];
-    let files = files.map(|(path, content)| (path, Some(content), of_root(0o644)));
-    Ok(Packed {
-        archive: tar(files).map_err(refuse)?,
+    let files = files.map(|(path, content)| (path, Some(content), owned_by_root(0o644)));
+    Ok(PackedImage {
+        archive: tar(files).map_err(archive_error)?,
         manifest: Digest::of(manifest.as_bytes()),
     })
 }
 
-fn refuse(e: std::io::Error) -> Refusal {
-    let help = "give the program a shorter, plain name";
-    Refusal::new(Code::BadField, "archive", e.to_string(), help)
+fn archive_error(e: std::io::Error) -> CliError {
+    let help = "give the binary a shorter, simpler name";
+    CliError::new(Code::BadField, "archive", e.to_string(), help)
 }
 
-/// A tar of files, and of folders where there is no content. Nothing in it says when and where it was made.
+/// Builds a reproducible tar. An entry without content is a directory.
 pub(crate) fn tar<'a>(
     entries: impl IntoIterator<Item = (&'a str, Option<&'a [u8]>, FileOwner)>,
 ) -> std::io::Result<Vec<u8>> {
@@ -152,8 +152,8 @@ pub(crate) fn tar<'a>(
     tar.into_inner()
 }
 
-/// Root's, with these rights.
-pub(crate) fn of_root(mode: u32) -> FileOwner {
+/// Returns root ownership with the given mode.
+pub(crate) fn owned_by_root(mode: u32) -> FileOwner {
     FileOwner {
         mode,
         ..FileOwner::default()
@@ -166,7 +166,7 @@ mod tests {
     use crate::image::elf::tests::program;
 
     #[test]
-    fn the_same_program_gives_the_same_bytes() {
+    fn packing_is_reproducible() {
         let options = PackOptions {
             program_name: "web".into(),
             ..Default::default()
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_libraries_or_has_a_strange_name_is_refused() {
+    fn dynamic_binary_or_invalid_name_is_rejected() {
         let named = |name: &str| PackOptions {
             program_name: name.into(),
             ..Default::default()

@@ -1,8 +1,8 @@
-//! Reads an OCI image layout, a folder or an archive, that any tool may have made. Nothing in it is trusted.
+//! Reads an OCI image layout (a directory or an archive) written by any tool. Its content is untrusted.
 //!
-//! The walk is index → manifest → config and layers; every size is checked before a byte is read for it, and every digest before
-//! anything is believed that a blob says. Of a layer nothing is believed: whoever stores it holds it against its digest, and so does
-//! [`Layout::verify`]. Content outside that walk is never looked at.
+//! The traversal is index → manifest → config and layers. Each blob's size is checked before it is read, and
+//! its digest before its content is used. Layers are verified against their digests by the manager that
+//! stores them, and by [`Layout::verify`]. Content outside this traversal is never read.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,14 +14,14 @@ use bulkhead_layer::{Compression, Hash};
 use bulkhead_proto::{Digest, limits};
 use serde::Deserialize;
 
-use super::archive::{self, Part, Parts};
+use super::archive::{self, ArchiveEntries, ArchiveEntry};
 use super::media;
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 
-/// What a cluster of these programs can run.
+/// The architecture that the cluster can run.
 const ARCHITECTURE: &str = "amd64";
-/// What to do about a damaged image.
-const GET_AGAIN: &str = "fetch or build the image again";
+/// Hint for a corrupt image.
+const CORRUPT_IMAGE_HINT: &str = "fetch or build the image again";
 
 /// A descriptor (image-spec, descriptor.md), with the fields that are used.
 #[derive(Debug, Clone, Deserialize)]
@@ -43,24 +43,24 @@ struct Platform {
 }
 
 impl Platform {
-    fn fits(&self) -> bool {
+    fn is_supported(&self) -> bool {
         self.os == "linux" && self.architecture == ARCHITECTURE
     }
 }
 
 impl Descriptor {
-    /// The name of the image, as people see it where it was made.
+    /// Returns the image's name in its familiar short form.
     fn name(&self) -> Option<&str> {
-        let whole = self.annotations.get(media::WHOLE_NAME).map(|name| {
+        let whole = self.annotations.get(media::FULL_NAME).map(|name| {
             let name = name.strip_prefix("docker.io/").unwrap_or(name);
             name.strip_prefix("library/").unwrap_or(name)
         });
         whole.or_else(|| self.annotations.get(media::REF_NAME).map(String::as_str))
     }
 
-    /// Whether it is for this cluster, as far as it says.
-    fn fits(&self) -> bool {
-        self.platform.as_ref().is_none_or(Platform::fits)
+    /// Returns whether the platform is supported or unspecified.
+    fn is_supported(&self) -> bool {
+        self.platform.as_ref().is_none_or(Platform::is_supported)
     }
 }
 
@@ -89,46 +89,48 @@ struct RootFs {
 }
 
 impl ConfigFile {
-    /// The digests of the layers before they were compressed; none where one of them is not understood, since they count by their place.
+    /// Returns the digests of the uncompressed layers, or none if any is invalid, since they are matched to
+    /// layers by position.
     pub(super) fn diff_ids(&self) -> Vec<Digest> {
         let ids: Result<_, _> = self.rootfs.diff_ids.iter().map(|id| id.parse()).collect();
         ids.unwrap_or_default()
     }
 }
 
-/// A part of an image.
+/// The digest and size of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Blob {
-    /// Its name by content.
+    /// The digest of the content.
     pub(crate) digest: Digest,
-    /// Its bytes.
+    /// The size in bytes.
     pub(crate) size: u64,
 }
 
 /// A layer of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Layer {
-    /// As it travels.
+    /// The layer as stored and transferred.
     pub(crate) blob: Blob,
     compression: Compression,
-    /// The digest of the archive inside, as the configuration says it.
-    diff: Digest,
+    /// The digest of the uncompressed tar, according to the config.
+    diff_id: Digest,
 }
 
 impl Layer {
-    /// Of what is not compressed the digest is the blob's own, which is computed where it is stored.
+    /// Returns how to hash the layer. An uncompressed layer's diff id is its blob digest, which the blob
+    /// store verifies.
     fn hash(&self) -> Hash {
-        match self.compression == Compression::None && self.diff == self.blob.digest {
-            true => Hash::Elsewhere,
+        match self.compression == Compression::None && self.diff_id == self.blob.digest {
+            true => Hash::Skip,
             false => Hash::Sha256,
         }
     }
 }
 
-/// An image, of which the manifest and the configuration were verified.
+/// An image whose manifest and config have been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Manifest {
-    /// The name inside the layout, where it has one.
+    /// The image's name in the layout, if any.
     pub(crate) reference: Option<String>,
     /// The manifest itself.
     pub(crate) manifest: Blob,
@@ -136,8 +138,9 @@ pub(crate) struct Manifest {
     pub(crate) config: Blob,
     /// The layers, lowest first.
     pub(crate) layers: Vec<Layer>,
-    /// Devices and pipes in the layers, which no task will see; known once the layers were read.
-    pub(crate) left_out: Option<u64>,
+    /// Number of devices and FIFOs in the layers, which unpacking skips. `None` until the layers have been
+    /// read.
+    pub(crate) skipped_entries: Option<u64>,
 }
 
 /// An opened layout.
@@ -149,93 +152,105 @@ pub(crate) struct Layout {
 
 #[derive(Debug)]
 enum Content {
-    Folder(PathBuf),
-    Archive(Parts),
+    Directory(PathBuf),
+    Archive(ArchiveEntries),
 }
 
 impl Layout {
-    /// Opens a layout's folder, or an archive.
-    pub(crate) fn open(path: &Path) -> Result<Self, Refusal> {
+    /// Opens a layout directory or an archive.
+    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
         let name = path.display().to_string();
-        let help = "name what 'docker save' wrote, or a folder or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
+        let help = "specify the output of 'docker save', or a directory or tar in OCI layout: skopeo copy … \
+         oci-archive:FILE:NAME";
         let content = if path.metadata().or_unreadable(path)?.is_dir() {
-            Content::Folder(path.to_owned())
+            Content::Directory(path.to_owned())
         } else {
             let parts = archive::open(File::open(path).or_unreadable(path)?);
-            Content::Archive(parts.or_refuse(Code::NotOciLayout, &name, help)?)
+            Content::Archive(parts.or_cli_error(Code::NotOciLayout, &name, help)?)
         };
         Ok(Self { name, content })
     }
 
     /// Finds the image called `wanted` (or the only one), and reads its layers to check them.
-    pub(crate) fn verify(&self, wanted: Option<&str>) -> Result<Manifest, Refusal> {
+    pub(crate) fn verify(&self, wanted: Option<&str>) -> Result<Manifest, CliError> {
         let image = self.find(wanted)?;
         for Layer { blob, .. } in &image.layers {
             let digest = self.blob(blob)?.digest();
             if digest.map_err(|e| self.unreadable(&blob.digest.to_string(), &e))? != blob.digest {
-                return Err(self.damaged(blob));
+                return Err(self.corrupt_blob(blob));
             }
         }
-        let left_out = Some(self.examine(&image)?);
-        Ok(Manifest { left_out, ..image })
+        let left_out = Some(self.check_layers(&image)?);
+        Ok(Manifest {
+            skipped_entries: left_out,
+            ..image
+        })
     }
 
-    /// Reads the layers as a worker does that unpacks them, and refuses what it would refuse. Answers how many devices and pipes no
-    /// task will see.
-    pub(crate) fn examine(&self, image: &Manifest) -> Result<u64, Refusal> {
+    /// Validates the layers with the rules that a worker applies when it unpacks them. Returns the number of
+    /// devices and FIFOs that will be skipped.
+    pub(crate) fn check_layers(&self, image: &Manifest) -> Result<u64, CliError> {
         let of = image.layers.len();
         let mut left_out = 0;
         for (number, layer) in (1..).zip(&image.layers) {
             let place = format!("{}, layer {number} of {of}, {}", self.name, layer.blob.digest);
             let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash());
-            let help = "build the image again without it";
-            let summary = summary.or_refuse(Code::UnsupportedImage, &place, help)?;
-            if let Some(found) = summary.digest.filter(|it| *it != layer.diff.hex()) {
-                let named = layer.diff;
-                let reason = format!("it holds sha256:{found}, not the {named} that the image names");
-                return Err(Refusal::new(Code::DamagedBlob, place, reason, GET_AGAIN));
+            let help = "rebuild the image without that entry";
+            let summary = summary.or_cli_error(Code::UnsupportedImage, &place, help)?;
+            if let Some(found) = summary.digest.filter(|digest| *digest != layer.diff_id.hex()) {
+                let named = layer.diff_id;
+                let reason = format!(
+                    "the layer's content has digest sha256:{found}, but the image config specifies {named}"
+                );
+                return Err(CliError::new(
+                    Code::DamagedBlob,
+                    place,
+                    reason,
+                    CORRUPT_IMAGE_HINT,
+                ));
             }
-            left_out += summary.left_out;
+            left_out += summary.skipped;
         }
         Ok(left_out)
     }
 
-    /// Finds the image called `wanted`, or the only one. Its layers are there and as long as they should be.
-    pub(crate) fn find(&self, wanted: Option<&str>) -> Result<Manifest, Refusal> {
-        let marker = self.whole("oci-layout", limits::MANIFEST_BYTES as u64)?;
+    /// Finds the image called `wanted`, or the only one, and checks that its layers exist and have the right
+    /// size.
+    pub(crate) fn find(&self, wanted: Option<&str>) -> Result<Manifest, CliError> {
+        let marker = self.read_file("oci-layout", limits::MAX_MANIFEST_BYTES as u64)?;
         let version: serde_json::Value = self.json("oci-layout", &marker)?;
         if version["imageLayoutVersion"] != "1.0.0" {
-            return Err(self.no_layout("'oci-layout' is not of version 1.0.0"));
+            return Err(self.invalid_layout("'oci-layout' is not of version 1.0.0"));
         }
-        let index = self.whole("index.json", limits::MANIFEST_BYTES as u64)?;
+        let index = self.read_file("index.json", limits::MAX_MANIFEST_BYTES as u64)?;
         let index: IndexFile = self.json("index.json", &index)?;
         let chosen = choose(&self.name, &index.manifests, wanted)?;
         let reference = chosen.name().map(str::to_owned);
-        let listed = self.resolve(chosen.clone(), limits::INDEX_DEPTH)?;
+        let listed = self.resolve(chosen.clone(), limits::MAX_INDEX_DEPTH)?;
 
-        let (manifest, bytes) = self.document(&listed)?;
+        let (manifest, bytes) = self.read_verified(&listed)?;
         let parsed: ManifestFile = self.json("manifest", &bytes)?;
         if parsed.config.media_type != media::CONFIG {
-            let reason = format!("its config is a '{}'", parsed.config.media_type);
-            let help = "load a container image in OCI format: skopeo copy … oci:FOLDER:NAME converts";
+            let reason = format!("unsupported config media type '{}'", parsed.config.media_type);
+            let help = "load a container image in OCI format; convert it with: skopeo copy … oci:DIR:NAME";
             return self.unsupported(&reason, help);
         }
         let count = parsed.layers.len();
-        let limit = limits::IMAGE_LAYERS;
+        let limit = limits::MAX_IMAGE_LAYERS;
         if count > limit {
             let reason = format!("{count} layers; the limit is {limit}");
             return self.unsupported(&reason, "squash the image");
         }
-        let (config, bytes) = self.document(&parsed.config)?;
+        let (config, bytes) = self.read_verified(&parsed.config)?;
         let about: ConfigFile = self.json("config", &bytes)?;
-        if !about.platform.fits() {
+        if !about.platform.is_supported() {
             let Platform { os, architecture } = &about.platform;
-            let reason = format!("it is for {os}/{architecture}");
+            let reason = format!("the image is built for {os}/{architecture}");
             return self.unsupported(&reason, "load an image for linux/amd64");
         }
         let diff_ids = about.diff_ids();
         if diff_ids.len() != count {
-            let reason = "its config does not name each layer's content by SHA-256";
+            let reason = "the image config does not list a SHA-256 diff id for each layer";
             return self.unsupported(reason, "build the image again");
         }
         let layers = parsed.layers.iter().zip(diff_ids);
@@ -245,66 +260,71 @@ impl Layout {
             manifest,
             config,
             layers: layers?,
-            left_out: None,
+            skipped_entries: None,
         })
     }
 
     /// Follows an index of platforms to the manifest for this cluster.
-    fn resolve(&self, descriptor: Descriptor, depth: usize) -> Result<Descriptor, Refusal> {
+    fn resolve(&self, descriptor: Descriptor, depth: usize) -> Result<Descriptor, CliError> {
         match descriptor.media_type.as_str() {
             media::MANIFEST => Ok(descriptor),
             media::INDEX if depth > 0 => {
-                let (_, bytes) = self.document(&descriptor)?;
+                let (_, bytes) = self.read_verified(&descriptor)?;
                 let index: IndexFile = self.json("index", &bytes)?;
-                let ours = |d: &Descriptor| d.platform.is_some() && d.fits();
+                let ours = |d: &Descriptor| d.platform.is_some() && d.is_supported();
                 match index.manifests.into_iter().find(ours) {
                     Some(found) => self.resolve(found, depth - 1),
-                    None => {
-                        self.unsupported("it has no manifest for linux/amd64", "build it for linux/amd64")
-                    }
+                    None => self.unsupported(
+                        "the image has no manifest for linux/amd64",
+                        "build it for linux/amd64",
+                    ),
                 }
             }
             other => {
                 let reason = format!("index.json lists a '{other}' where a manifest is expected");
-                self.unsupported(&reason, "convert it to OCI format: skopeo copy … oci:FOLDER:NAME")
+                self.unsupported(&reason, "convert it to OCI format: skopeo copy … oci:DIR:NAME")
             }
         }
     }
 
-    /// A small blob in memory, checked.
-    fn document(&self, descriptor: &Descriptor) -> Result<(Blob, Vec<u8>), Refusal> {
-        let blob = self.described(descriptor, limits::MANIFEST_BYTES as u64, "build the image again")?;
-        let bytes = self.whole(&media::path(blob.digest), blob.size)?;
+    /// Reads a small blob into memory and verifies its digest.
+    fn read_verified(&self, descriptor: &Descriptor) -> Result<(Blob, Vec<u8>), CliError> {
+        let blob = self.parse_descriptor(
+            descriptor,
+            limits::MAX_MANIFEST_BYTES as u64,
+            "build the image again",
+        )?;
+        let bytes = self.read_file(&media::path(blob.digest), blob.size)?;
         match bytes.len() as u64 == blob.size && Digest::of(&bytes) == blob.digest {
             true => Ok((blob, bytes)),
-            false => Err(self.damaged(&blob)),
+            false => Err(self.corrupt_blob(&blob)),
         }
     }
 
-    /// A layer of a known media type, whose blob is there and has the right size.
-    fn layer(&self, descriptor: &Descriptor, diff: Digest) -> Result<Layer, Refusal> {
+    /// Checks that a layer has a known media type and that its blob exists with the right size.
+    fn layer(&self, descriptor: &Descriptor, diff: Digest) -> Result<Layer, CliError> {
         let help = "layers are tar, tar+gzip or tar+zstd";
         let compression = match descriptor.media_type.as_str() {
             media::LAYER => Compression::None,
             media::LAYER_GZIP => Compression::Gzip,
             media::LAYER_ZSTD => Compression::Zstd,
-            other => return self.unsupported(&format!("a layer is a '{other}'"), help),
+            other => return self.unsupported(&format!("unsupported layer media type '{other}'"), help),
         };
-        let blob = self.described(descriptor, limits::BLOB_BYTES, "make the layer smaller")?;
+        let blob = self.parse_descriptor(descriptor, limits::MAX_BLOB_BYTES, "make the layer smaller")?;
         if self.blob(&blob)?.size() != blob.size {
-            return Err(self.damaged(&blob));
+            return Err(self.corrupt_blob(&blob));
         }
         Ok(Layer {
             blob,
             compression,
-            diff,
+            diff_id: diff,
         })
     }
 
-    /// What a descriptor says of a blob, which has at most so many bytes.
-    fn described(&self, descriptor: &Descriptor, limit: u64, help: &str) -> Result<Blob, Refusal> {
+    /// Parses a descriptor's digest and size. Fails if the size exceeds `limit`.
+    fn parse_descriptor(&self, descriptor: &Descriptor, limit: u64, help: &str) -> Result<Blob, CliError> {
         let digest = descriptor.digest.parse::<Digest>();
-        let digest = digest.or_refuse(
+        let digest = digest.or_cli_error(
             Code::UnsupportedImage,
             &self.name,
             "build it with SHA-256 digests",
@@ -316,35 +336,37 @@ impl Layout {
         Ok(Blob { digest, size })
     }
 
-    fn whole(&self, path: &str, limit: u64) -> Result<Vec<u8>, Refusal> {
+    fn read_file(&self, path: &str, limit: u64) -> Result<Vec<u8>, CliError> {
         let reader = self.reader(path)?;
         let size = reader.size();
         if size > limit {
             let reason = format!("'{path}' has {size} bytes where at most {limit} are expected");
-            let help = "make the archive again";
-            return Err(Refusal::new(Code::DamagedBlob, &self.name, reason, help));
+            let help = "recreate the archive";
+            return Err(CliError::new(Code::DamagedBlob, &self.name, reason, help));
         }
         let mut bytes = Vec::new();
         let read = reader.take(limit).read_to_end(&mut bytes);
         read.map(|_| bytes).map_err(|e| self.unreadable(path, &e))
     }
 
-    /// The content of a blob.
-    pub(super) fn blob(&self, blob: &Blob) -> Result<Part, Refusal> {
+    /// Opens a blob for reading.
+    pub(super) fn blob(&self, blob: &Blob) -> Result<ArchiveEntry, CliError> {
         self.reader(&media::path(blob.digest))
     }
 
-    /// One regular file of the layout. Paths come from digests and constants, never from the layout's own text.
-    fn reader(&self, path: &str) -> Result<Part, Refusal> {
-        let missing = |cause: std::io::Error| self.no_layout(&format!("'{path}': {cause}"));
+    /// Opens a regular file of the layout. Paths come from digests and constants, never from text in the
+    /// layout.
+    fn reader(&self, path: &str) -> Result<ArchiveEntry, CliError> {
+        let missing = |cause: std::io::Error| self.invalid_layout(&format!("'{path}': {cause}"));
         let root = match &self.content {
-            Content::Folder(root) => root,
+            Content::Directory(root) => root,
             Content::Archive(files) => {
                 let part = files.get(path).cloned();
                 return part.ok_or_else(|| missing(std::io::ErrorKind::NotFound.into()));
             }
         };
-        // Without O_NOFOLLOW a layout could name any file of the operator; O_NONBLOCK lets no pipe hang us.
+        // Without O_NOFOLLOW a layout could link to any of the operator's files. O_NONBLOCK avoids hanging on
+        // a FIFO.
         let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
         let file = File::options()
             .read(true)
@@ -353,57 +375,57 @@ impl Layout {
         let file = file.map_err(missing)?;
         let about = file.metadata().map_err(|e| self.unreadable(path, &e))?;
         if !about.is_file() {
-            return Err(self.no_layout(&format!("'{path}' is not a regular file")));
+            return Err(self.invalid_layout(&format!("'{path}' is not a regular file")));
         }
-        Ok(Part::whole(file, about.len()))
+        Ok(ArchiveEntry::whole(file, about.len()))
     }
 
-    fn json<T: serde::de::DeserializeOwned>(&self, what: &str, bytes: &[u8]) -> Result<T, Refusal> {
-        serde_json::from_slice(bytes).map_err(|e| self.no_layout(&format!("{what}: {e}")))
+    fn json<T: serde::de::DeserializeOwned>(&self, what: &str, bytes: &[u8]) -> Result<T, CliError> {
+        serde_json::from_slice(bytes).map_err(|e| self.invalid_layout(&format!("{what}: {e}")))
     }
 
-    fn unsupported<T>(&self, reason: &str, help: &str) -> Result<T, Refusal> {
-        Err(Refusal::new(Code::UnsupportedImage, &self.name, reason, help))
+    fn unsupported<T>(&self, reason: &str, help: &str) -> Result<T, CliError> {
+        Err(CliError::new(Code::UnsupportedImage, &self.name, reason, help))
     }
 
-    fn damaged(&self, blob: &Blob) -> Refusal {
-        let reason = format!("the content of {} has another digest or size", blob.digest);
-        Refusal::new(Code::DamagedBlob, &self.name, reason, GET_AGAIN)
+    fn corrupt_blob(&self, blob: &Blob) -> CliError {
+        let reason = format!("the content of {} does not match its digest or size", blob.digest);
+        CliError::new(Code::DamagedBlob, &self.name, reason, CORRUPT_IMAGE_HINT)
     }
 
-    fn unreadable(&self, path: &str, cause: &std::io::Error) -> Refusal {
+    fn unreadable(&self, path: &str, cause: &std::io::Error) -> CliError {
         let help = "check the disk and the path";
-        Refusal::new(Code::Unreadable, &self.name, format!("'{path}': {cause}"), help)
+        CliError::new(Code::Unreadable, &self.name, format!("'{path}': {cause}"), help)
     }
 
-    fn no_layout(&self, reason: &str) -> Refusal {
-        let help = "name a folder or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
-        Refusal::new(Code::NotOciLayout, &self.name, reason, help)
+    fn invalid_layout(&self, reason: &str) -> CliError {
+        let help = "specify a directory or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
+        CliError::new(Code::NotOciLayout, &self.name, reason, help)
     }
 }
 
-/// The image that is meant: the one of that name, or the only one. Of one for several platforms it is this cluster's.
+/// Selects the image called `wanted`, or the only one. Among several platforms, selects the cluster's.
 fn choose<'a>(
     place: &str,
     listed: &'a [Descriptor],
     wanted: Option<&str>,
-) -> Result<&'a Descriptor, Refusal> {
+) -> Result<&'a Descriptor, CliError> {
     let names: Vec<&str> = listed.iter().filter_map(Descriptor::name).collect();
     let named = |d: &&Descriptor| wanted.is_none_or(|wanted| d.name() == Some(wanted));
     let named: Vec<&Descriptor> = listed.iter().filter(named).collect();
-    let fitting: Vec<&Descriptor> = named.iter().copied().filter(|d| d.fits()).collect();
+    let fitting: Vec<&Descriptor> = named.iter().copied().filter(|d| d.is_supported()).collect();
     let reason = match (named.as_slice(), fitting.as_slice(), wanted) {
         (_, [one], _) | ([one], _, _) => return Ok(one),
-        ([], _, Some(wanted)) => format!("it holds no image '{wanted}'"),
-        ([], _, None) => "it lists no image".into(),
-        (_, [], _) => "it holds no image for linux/amd64".into(),
-        (_, several, _) => format!("it holds {} images", several.len()),
+        ([], _, Some(wanted)) => format!("the layout contains no image '{wanted}'"),
+        ([], _, None) => "the layout contains no image".into(),
+        (_, [], _) => "the layout contains no image for linux/amd64".into(),
+        (_, several, _) => format!("the layout contains {} images", several.len()),
     };
     let help = match names.is_empty() {
-        true => "export one image alone".into(),
+        true => "export a single image".into(),
         false => format!("one of: {}", names.join(", ")),
     };
-    Err(Refusal::new(Code::AmbiguousImage, place, reason, help))
+    Err(CliError::new(Code::AmbiguousImage, place, reason, help))
 }
 
 #[cfg(test)]
@@ -422,34 +444,34 @@ mod tests {
     }
 
     fn read(archive: &[u8], wanted: Option<&str>) -> Result<Manifest, Code> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("image.tar");
-        std::fs::write(&path, archive).expect("the folder is writable");
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("image.tar");
+        std::fs::write(&path, archive).expect("the directory is writable");
         Layout::open(&path)
             .and_then(|layout| layout.verify(wanted))
             .map_err(|e| e.code())
     }
 
     #[test]
-    fn what_was_packed_is_read_back_from_tar_and_folder() {
+    fn packed_image_is_read_from_tar_and_directory() {
         let image = read(&packed(), None).expect("our own image");
         assert_eq!(image.reference.as_deref(), Some("web:1"));
         assert_eq!(image.layers.len(), 1);
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
-            .unpack(folder.path())
+            .unpack(directory.path())
             .expect("our own archive");
-        let again = Layout::open(folder.path()).and_then(|layout| layout.verify(Some("web:1")));
+        let again = Layout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
         assert_eq!(again, Ok(image));
     }
 
     #[test]
-    fn an_image_of_another_name_is_not_taken() {
+    fn image_with_another_name_is_not_selected() {
         assert_eq!(read(&packed(), Some("db:1")), Err(Code::AmbiguousImage));
     }
 
     #[test]
-    fn a_flipped_bit_in_any_blob_is_found() {
+    fn flipped_bit_in_any_blob_is_detected() {
         let archive = packed();
         let mut flipped = 0;
         for entry in tar::Archive::new(archive.as_slice())
@@ -470,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_climbing_paths_are_refused() {
+    fn links_and_path_traversal_are_rejected() {
         let hostile = |kind, path: &[u8]| {
             let mut header = tar::Header::new_ustar();
             header.as_old_mut().name[..path.len()].copy_from_slice(path);
@@ -494,25 +516,28 @@ mod tests {
     }
 
     #[test]
-    fn a_link_in_a_folder_is_not_followed() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn symlink_in_directory_is_not_followed() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
-            .unpack(folder.path())
+            .unpack(directory.path())
             .expect("our own archive");
-        let (index, real) = (folder.path().join("index.json"), folder.path().join("real.json"));
-        std::fs::rename(&index, &real).expect("same folder");
-        std::os::unix::fs::symlink(&real, &index).expect("same folder");
-        let read = Layout::open(folder.path()).and_then(|layout| layout.verify(None));
+        let (index, real) = (
+            directory.path().join("index.json"),
+            directory.path().join("real.json"),
+        );
+        std::fs::rename(&index, &real).expect("same directory");
+        std::os::unix::fs::symlink(&real, &index).expect("same directory");
+        let read = Layout::open(directory.path()).and_then(|layout| layout.verify(None));
         assert_eq!(read.map_err(|e| e.code()), Err(Code::NotOciLayout));
     }
 
     /// A layout whose index.json points to an index of platforms, each pointing to the packed manifest.
     fn nested(platforms: &[&str], depth: usize) -> Result<Manifest, Code> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         tar::Archive::new(packed().as_slice())
-            .unpack(folder.path())
+            .unpack(directory.path())
             .expect("our own archive");
-        let path = folder.path().join("index.json");
+        let path = directory.path().join("index.json");
         let top = std::fs::read(&path).expect("it was packed");
         let mut top: serde_json::Value = serde_json::from_slice(&top).expect("it was packed");
         let manifest = top["manifests"][0].clone();
@@ -527,7 +552,8 @@ mod tests {
         for _ in 0..depth {
             let index = serde_json::json!({ "schemaVersion": 2, "manifests": listed }).to_string();
             let digest = Digest::of(index.as_bytes());
-            std::fs::write(folder.path().join("blobs/sha256").join(digest.hex()), &index).expect("writable");
+            std::fs::write(directory.path().join("blobs/sha256").join(digest.hex()), &index)
+                .expect("writable");
             listed = vec![serde_json::json!({
                 "mediaType": media::INDEX,
                 "digest": digest.to_string(),
@@ -537,24 +563,24 @@ mod tests {
         }
         top["manifests"] = listed.into();
         std::fs::write(&path, top.to_string()).expect("writable");
-        Layout::open(folder.path())
+        Layout::open(directory.path())
             .and_then(|layout| layout.verify(None))
             .map_err(|e| e.code())
     }
 
     #[test]
-    fn an_index_of_platforms_is_followed_to_ours_and_no_deeper_than_needed() {
+    fn nested_index_resolves_to_supported_platform_within_depth_limit() {
         assert!(nested(&["arm64", "amd64"], 1).is_ok());
-        assert!(nested(&["amd64"], limits::INDEX_DEPTH).is_ok());
+        assert!(nested(&["amd64"], limits::MAX_INDEX_DEPTH).is_ok());
         assert_eq!(
-            nested(&["amd64"], limits::INDEX_DEPTH + 1),
+            nested(&["amd64"], limits::MAX_INDEX_DEPTH + 1),
             Err(Code::UnsupportedImage)
         );
         assert_eq!(nested(&["arm64"], 1), Err(Code::UnsupportedImage));
     }
 
     #[test]
-    fn of_platforms_side_by_side_ours_is_meant() {
+    fn supported_platform_is_selected_among_several() {
         let with = |platforms: &[&str]| {
             let listed = platforms.iter().map(|architecture| {
                 let platform = serde_json::json!({ "architecture": architecture, "os": "linux" });
@@ -563,7 +589,7 @@ mod tests {
             let listed = serde_json::Value::from_iter(listed);
             let listed: Vec<Descriptor> = serde_json::from_value(listed).expect("descriptors");
             choose("here", &listed, None)
-                .map(|it| it.digest.clone())
+                .map(|descriptor| descriptor.digest.clone())
                 .map_err(|e| e.code())
         };
         assert_eq!(with(&["arm64", "amd64", "unknown"]), Ok("amd64".into()));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{
-    BlobHeader, CreateImageRequest, Image, Listed, PushBlobRequest, push_blob_request::Message,
+    BlobHeader, CreateImageRequest, Image, ListItem, PushBlobRequest, push_blob_request::Message,
 };
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -16,112 +16,113 @@ use tempfile::NamedTempFile;
 use tokio::sync::oneshot;
 use tonic::{Response, Status};
 
-use super::exchange::{pull, push_out};
-use super::pack::{PackOptions, Packed, pack};
+use super::exchange::{pull, push_to_registry};
+use super::pack::{PackOptions, PackedImage, pack};
 use super::read::{Blob, Layout, Manifest};
 use crate::app::App;
 use crate::command::image_name;
-use crate::connection::{Control, Effect, Patience};
+use crate::connection::{Control, Effect, RequestTimeouts};
 use crate::input::{self, chunks};
-use crate::new_file::folder_of;
-use crate::noun::{self, Known, Named, Shown};
+use crate::new_file::parent_directory;
+use crate::noun::{self, Identify, Printable, Selectors};
 use crate::output::{Filters, Progress, lines, text};
-use crate::refusal::{Code, OrRefuse as _, Refusal};
+use crate::refusal::{CliError, CliResultExt as _, Code};
 use crate::service;
 
-/// Bytes of a program to be packed; it is held in memory.
-const PROGRAM_BYTES: usize = 512 << 20;
-/// Times that an image's blobs are sent, if the manager that took them cannot be reached when the image is made of them.
-pub(super) const PUSHES: usize = 5;
-/// Blobs that are sent at once. A manager receives eight, and other operators have images, too.
-const PUSHED_AT_ONCE: usize = 4;
+/// Maximum size of a binary to pack; it is held in memory.
+const MAX_BINARY_BYTES: usize = 512 << 20;
+/// Maximum number of attempts to upload an image's blobs, in case the manager that received them becomes
+/// unreachable.
+pub(super) const MAX_PUSH_ATTEMPTS: usize = 5;
+/// Maximum number of concurrent blob uploads. A manager accepts eight, shared among all operators.
+const MAX_CONCURRENT_PUSHES: usize = 4;
 
-/// What can be done with images.
+/// Subcommands of `image`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ImageVerb {
-    /// Makes an OCI image of one static program and stores it
+pub(crate) enum ImageCommand {
+    /// Build an OCI image from a static binary and store it
     Pack(Pack),
-    /// Stores an image that any tool made: what 'docker save' wrote, or an OCI layout, a folder or tar
+    /// Load an image from a 'docker save' archive or an OCI layout (directory or tar)
     Load {
-        /// The archive, or the layout's folder
+        /// The archive or the layout directory
         path: PathBuf,
         /// The image's name [default: its name inside the layout]
         #[arg(short, long, value_parser = image_name)]
         tag: Option<String>,
     },
-    /// Takes an image from its registry into the cluster, as 'service create' does by itself
+    /// Pull an image from its registry into the cluster; 'service create' does this automatically
     Pull {
         /// The image, like nginx:1.27 or registry.example.com:5000/shop/web:2
         #[arg(value_parser = image_name)]
         image: String,
-        /// Another name for it in the cluster
+        /// Store the image under this name instead
         #[arg(short, long, value_parser = image_name)]
         tag: Option<String>,
     },
-    /// Sends a stored image to a registry, with the login of 'registry login'
+    /// Push a stored image to a registry, using the credentials from 'registry login'
     Push {
         /// Name or id of the stored image
         image: String,
-        /// Where to, like registry.example.com:5000/shop/web:2 [default: as the image is called]
+        /// Destination, like registry.example.com:5000/shop/web:2 [default: the image's name]
         #[arg(value_parser = image_name)]
         to: Option<String>,
     },
-    /// Checks an archive or OCI layout, without a cluster
+    /// Validate an archive or OCI layout without a cluster
     Check {
-        /// The archive, or the layout's folder
+        /// The archive or the layout directory
         path: PathBuf,
         /// The image's name inside the layout
         #[arg(short, long)]
         tag: Option<String>,
     },
-    /// Lists the stored images
+    /// List stored images
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows images in detail
-    Inspect(Named<Image>),
-    /// Removes images that no service uses
+    /// Show detailed information on images
+    Inspect(Selectors<Image>),
+    /// Remove images that no service uses
     #[command(visible_alias = "remove")]
-    Rm(Named<Image>),
-    /// Removes every image that no service uses
+    Rm(Selectors<Image>),
+    /// Remove all unused images
     Prune,
 }
 
 /// Flags of `image pack`.
 #[derive(Debug, Args)]
 pub(crate) struct Pack {
-    /// The static program
+    /// The statically linked binary
     program: PathBuf,
     /// Name of the image, like web:1
     #[arg(short, long, value_parser = image_name)]
     tag: String,
-    /// Writes a tar instead of storing the image; it must not exist
+    /// Write the image to a new tar file instead of storing it
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
     options: PackOptions,
 }
 
-pub(crate) async fn run(verb: ImageVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+pub(crate) async fn run(verb: ImageCommand, app: &mut App<'_>) -> Result<(), CliError> {
     match verb {
-        ImageVerb::Pack(options) => pack_and_store(&options, app).await,
-        ImageVerb::Load { path, tag } => {
+        ImageCommand::Pack(options) => pack_and_store(&options, app).await,
+        ImageCommand::Load { path, tag } => {
             let id = load(&path, tag.as_deref(), app).await?;
             app.print_id(&id)
         }
-        ImageVerb::Pull { image, tag } => {
+        ImageCommand::Pull { image, tag } => {
             let mut connection = app.connect()?;
             let id = pull(&mut app.progress(), &mut connection, &image, tag).await?;
             app.print_id(&id)
         }
-        ImageVerb::Push { image, to } => push_out(app, image, to).await,
-        ImageVerb::Check { path, tag } => {
+        ImageCommand::Push { image, to } => push_to_registry(app, image, to).await,
+        ImageCommand::Check { path, tag } => {
             let image = Layout::open(&path)?.verify(tag.as_deref())?;
-            app.show(|| checked_for_people(&image), || checked_json(&image))
+            app.show(|| format_check_result(&image), || checked_json(&image))
         }
-        ImageVerb::Ls(filters) => noun::ls::<Image>(app, &filters).await,
-        ImageVerb::Inspect(it) => noun::inspect::<Image>(app, &it.selectors).await,
-        ImageVerb::Rm(it) => noun::rm(app, Image::ABOUT, &it.selectors, false, Known::ById).await,
-        ImageVerb::Prune => {
+        ImageCommand::Ls(filters) => noun::ls::<Image>(app, &filters).await,
+        ImageCommand::Inspect(args) => noun::inspect::<Image>(app, &args.selectors).await,
+        ImageCommand::Rm(args) => noun::rm(app, Image::ABOUT, &args.selectors, false, Identify::ById).await,
+        ImageCommand::Prune => {
             let mut connection = app.connect()?;
             let unused: Vec<Image> = noun::unused(&mut connection).await?;
             noun::prune(app, &mut connection, &unused, "").await
@@ -129,15 +130,15 @@ pub(crate) async fn run(verb: ImageVerb, app: &mut App<'_>) -> Result<(), Refusa
     }
 }
 
-async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), Refusal> {
-    let program = input::needed(&options.program, PROGRAM_BYTES)?;
+async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), CliError> {
+    let program = input::read_required(&options.program, MAX_BINARY_BYTES)?;
     let name = options.program.file_name().unwrap_or_default();
-    let said = PackOptions {
+    let pack_options = PackOptions {
         program_name: name.to_string_lossy().into_owned(),
         reference: Some(options.tag.clone()),
         ..options.options.clone()
     };
-    let packed = pack(&program, &said)?;
+    let packed = pack(&program, &pack_options)?;
     if let Some(path) = &options.output {
         write_new(path, &packed.archive)?;
         return app.print(&format!("{}\n", packed.manifest));
@@ -146,14 +147,14 @@ async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), Refusal
     app.print_id(&id)
 }
 
-/// Stores an image that this program made; its id.
-pub(crate) async fn store(app: &mut App<'_>, packed: &Packed, name: &str) -> Result<Vec<u8>, Refusal> {
+/// Stores a packed image in the cluster and returns its id.
+pub(crate) async fn store(app: &mut App<'_>, packed: &PackedImage, name: &str) -> Result<Vec<u8>, CliError> {
     let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
-    let file = file.or_refuse(Code::Unwritable, "temporary file", "make room in $TMPDIR")?;
+    let file = file.or_cli_error(Code::Unwritable, "temporary file", "free disk space in $TMPDIR")?;
     load(file.path(), Some(name), app).await
 }
 
-async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u8>, Refusal> {
+async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u8>, CliError> {
     let layout = Layout::open(path)?;
     let image = match layout.find(tag) {
         // A layout with one image may be given any name.
@@ -174,46 +175,53 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
         manifest_digest: image.manifest.digest.as_bytes().to_vec(),
         manifest_size: image.manifest.size,
     };
-    let mut examined = Some(examine(layout.clone(), image.clone()));
+    let mut examined = Some(check_layers_in_background(layout.clone(), image.clone()));
     let send = async |control| push(&control, &layout, &image, &progress).await;
     let mut pushes = 0;
     loop {
-        let pushed = connection.call(Effect::Change, Patience::BLOBS, &place, &send);
+        let pushed = connection.call(Effect::Change, RequestTimeouts::BLOBS, &place, &send);
         match examined.take() {
             Some(examined) => drop(tokio::try_join!(examined, pushed)?),
             None => pushed.await?,
         }
         pushes += 1;
         // Acknowledged once a majority of managers holds every blob.
-        let made = connection.change_within(Patience::BLOBS, &place, request.clone(), Control::create_image);
-        match made.await {
-            // The manager that took the blobs is out of the others' reach: they are sent to the one that answers now.
-            Err(refusal) if refusal.code() == Code::NotFound && pushes < PUSHES => {}
-            answer => return Ok(answer?.id),
+        let created = connection.change_within(
+            RequestTimeouts::BLOBS,
+            &place,
+            request.clone(),
+            Control::create_image,
+        );
+        match created.await {
+            // The manager that received the blobs is unreachable for its peers: upload them to the one that
+            // responds now.
+            Err(refusal) if refusal.code() == Code::NotFound && pushes < MAX_PUSH_ATTEMPTS => {}
+            response => return Ok(response?.id),
         }
     }
 }
 
-/// What the image will be called in the cluster.
-fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, Refusal> {
+/// Returns the image's name in the cluster.
+fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, CliError> {
     let help = "name it with -t";
     match (tag, image.reference.as_deref()) {
         (Some(tag), _) => Ok(tag.to_owned()),
-        (None, Some(name)) => image_name(name).or_refuse(Code::BadField, format!("name '{name}'"), help),
+        (None, Some(name)) => image_name(name).or_cli_error(Code::BadField, format!("name '{name}'"), help),
         (None, None) => {
-            Err("it contains no image name").or_refuse(Code::AmbiguousImage, path.display(), help)
+            Err("the archive contains no image name").or_cli_error(Code::AmbiguousImage, path.display(), help)
         }
     }
 }
 
-/// Whether workers can unpack the layers, found out while they are sent, by a thread that nobody waits for where that fails.
-async fn examine(layout: Arc<Layout>, image: Arc<Manifest>) -> Result<u64, Refusal> {
-    let (told, examined) = oneshot::channel();
-    std::thread::spawn(move || told.send(layout.examine(&image)));
-    examined.await.expect("it does not panic")
+/// Checks that workers can unpack the layers. Runs during the upload, on a detached thread so that a failed
+/// upload does not wait for it.
+async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<Manifest>) -> Result<u64, CliError> {
+    let (sender, examined) = oneshot::channel();
+    std::thread::spawn(move || sender.send(layout.check_layers(&image)));
+    examined.await.expect("the layer check does not panic")
 }
 
-/// Sends an image's blobs, a few at a time: a manager computes the digest of each, which takes longer than sending it.
+/// Uploads an image's blobs concurrently, because a manager takes longer to hash a blob than to receive it.
 async fn push(
     control: &Control,
     layout: &Layout,
@@ -223,11 +231,11 @@ async fn push(
     let layers = image.layers.iter().map(|layer| &layer.blob);
     let blobs = layers.chain([&image.config, &image.manifest]);
     let pushes = blobs.map(|blob| push_blob(control.clone(), layout, blob, progress));
-    let pushes = futures::stream::iter(pushes).buffer_unordered(PUSHED_AT_ONCE);
+    let pushes = futures::stream::iter(pushes).buffer_unordered(MAX_CONCURRENT_PUSHES);
     pushes.try_collect().await.map(Response::new)
 }
 
-/// Sends a blob, unless the managers have it.
+/// Uploads a blob, unless the managers already have it.
 async fn push_blob(
     mut control: Control,
     layout: &Layout,
@@ -244,10 +252,12 @@ async fn push_blob(
     let content = layout.blob(blob);
     let content = content.map_err(|refusal| Status::failed_precondition(refusal.one_line()))?;
     let messages = std::iter::once(header).chain(chunks(content).map(Message::Data));
-    let messages = messages.map(|it| PushBlobRequest { message: Some(it) });
-    let answer = control.push_blob(tokio_stream::iter(messages)).await?;
-    let there = if answer.get_ref().existed {
-        ", was there"
+    let messages = messages.map(|message| PushBlobRequest {
+        message: Some(message),
+    });
+    let response = control.push_blob(tokio_stream::iter(messages)).await?;
+    let there = if response.get_ref().existed {
+        ", already exists"
     } else {
         ""
     };
@@ -255,11 +265,11 @@ async fn push_blob(
     Ok(())
 }
 
-impl Shown for Image {
+impl Printable for Image {
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "DIGEST", "SIZE", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "digest"];
 
-    fn cells(&self, _: &Listed, app: &App<'_>) -> Vec<String> {
+    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
         let digest = digest(&self.manifest_digest);
         let shown = if app.global.no_trunc { digest.len() } else { 19 };
         vec![
@@ -271,7 +281,7 @@ impl Shown for Image {
         ]
     }
 
-    fn json(&self, _: &Listed) -> Value {
+    fn json(&self, _: &ListItem) -> Value {
         let config = self.config.clone().unwrap_or_default();
         json!({
             "id": text::id(&self.id),
@@ -294,47 +304,47 @@ impl Shown for Image {
     }
 }
 
-/// A digest as images write it.
+/// Formats a digest as `sha256:HEX`.
 pub(super) fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", crate::node::hex(bytes))
 }
 
-/// Writes a file whole or not at all, and over nothing: the name appears once the content is on disk.
-fn write_new(path: &Path, content: &[u8]) -> Result<(), Refusal> {
+/// Writes a new file atomically. Fails if the file exists.
+fn write_new(path: &Path, content: &[u8]) -> Result<(), CliError> {
     let write = || {
-        let mut file = NamedTempFile::new_in(folder_of(path))?;
+        let mut file = NamedTempFile::new_in(parent_directory(path))?;
         file.write_all(content)?;
         file.as_file().sync_all()?;
         file.persist_noclobber(path).map(drop).map_err(|e| e.error)
     };
-    let help = "choose a new name in a writable folder";
-    write().or_refuse(Code::Unwritable, path.display(), help)
+    let help = "choose a new name in a writable directory";
+    write().or_cli_error(Code::Unwritable, path.display(), help)
 }
 
 fn checked_json(image: &Manifest) -> Value {
-    let layers = || image.layers.iter().map(|it| &it.blob);
+    let layers = || image.layers.iter().map(|layer| &layer.blob);
     json!({
         "name": image.reference,
         "manifest": image.manifest.digest.to_string(),
         "config": image.config.digest.to_string(),
-        "layers": layers().map(|it| json!({ "digest": it.digest.to_string(), "size": it.size })).collect::<Value>(),
-        "layer_bytes": layers().map(|it| it.size).sum::<u64>(),
-        "left_out": image.left_out,
+        "layers": layers().map(|blob| json!({ "digest": blob.digest.to_string(), "size": blob.size })).collect::<Value>(),
+        "layer_bytes": layers().map(|blob| blob.size).sum::<u64>(),
+        "left_out": image.skipped_entries,
     })
 }
 
-fn checked_for_people(image: &Manifest) -> String {
+fn format_check_result(image: &Manifest) -> String {
     let mut out = vec![
         format!("name      {}", image.reference.as_deref().unwrap_or("-")),
         format!("manifest  {}", image.manifest.digest),
         format!("config    {}", image.config.digest),
     ];
-    for Blob { digest, size } in image.layers.iter().map(|it| &it.blob) {
+    for Blob { digest, size } in image.layers.iter().map(|layer| &layer.blob) {
         out.push(format!("layer     {digest}  {size} bytes"));
     }
-    if let Some(count @ 1..) = image.left_out {
+    if let Some(count @ 1..) = image.skipped_entries {
         out.push(format!(
-            "left out  {count} devices and pipes, which no task will see"
+            "skipped   {count} devices and FIFOs, which tasks will not see"
         ));
     }
     lines(&out)
@@ -346,9 +356,9 @@ mod tests {
     use bulkhead_proto::limits;
 
     #[test]
-    fn a_file_that_exists_is_not_written_over() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("x.tar");
+    fn existing_file_is_not_overwritten() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("x.tar");
         write_new(&path, b"one").expect("a new file");
         assert_eq!(
             write_new(&path, b"two").map_err(|e| e.code()),
@@ -358,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_is_cut_into_messages_and_loses_nothing() {
+    fn blob_is_split_into_chunks_without_loss() {
         let content: Vec<u8> = (0..limits::CHUNK_BYTES * 2 + 5)
             .map(|at| u8::try_from(at % 251).expect("below 251"))
             .collect();

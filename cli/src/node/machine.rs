@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::connection::Connection;
 use crate::output::text;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
 /// The JSON fields of a machine that come from its manager's record.
 const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "wanted_role", "voter", "member_id"];
@@ -37,7 +37,7 @@ impl Machine {
     }
 
     /// Fetches the machine that a name or the id of either record selects.
-    pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, Refusal> {
+    pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, CliError> {
         let node: Node = connection.get(selector).await?;
         if node.companion_id.is_empty() {
             return Ok(Self {
@@ -58,10 +58,10 @@ impl Machine {
     }
 
     /// Drops the manager's record if `worker_only` is set, which requires a worker.
-    pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, Refusal> {
+    pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
         if worker_only && self.node.role() != Role::Worker {
             let reason = format!("node {} has no worker", self.node.name);
-            return Err(Refusal::new(
+            return Err(CliError::new(
                 Code::Invalid,
                 "--worker-only",
                 reason,
@@ -99,7 +99,8 @@ impl Machine {
         }
     }
 
-    /// Returns the machine as scripts read it. The field `manager` has the keys and state of a second role.
+    /// Returns the machine's JSON representation. The field `manager` has the keys and state of a second
+    /// role.
     pub(crate) fn json(&self, status: &ClusterStatus) -> Value {
         let mut json = super::json(&self.node, status);
         json["roles"] = self.roles().into();

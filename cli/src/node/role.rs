@@ -1,17 +1,18 @@
-//! `node promote` and `node demote`: from standby to manager and back, and what that means for secrets.
+//! `node promote` and `node demote`: changes a standby to a manager and back, and reports the effect on
+//! secrets.
 
 use std::time::Duration;
 
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
 
-use super::{Machine, exposed_by_manager, tell};
+use super::{Machine, report_manager_exposure, send_node_change};
 use crate::app::App;
 use crate::connection::Connection;
 use crate::host::ssh;
 use crate::output::text;
-use crate::refusal::Refusal;
-use crate::wait::{self, Waiting};
+use crate::refusal::CliError;
+use crate::wait::{self, WaitOptions};
 
 /// How long `node rm` waits for a manager to leave the quorum.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,13 +24,13 @@ pub(super) async fn promote(
     app: &mut App<'_>,
     nodes: Vec<String>,
     ssh_destination: Option<String>,
-    waiting: Waiting,
-) -> Result<(), Refusal> {
+    waiting: WaitOptions,
+) -> Result<(), CliError> {
     if ssh_destination.is_some() && nodes.len() > 1 {
-        return Err(Refusal::new(
+        return Err(CliError::new(
             Code::BadField,
             "--ssh",
-            "it applies to one node",
+            "the flag applies to a single node",
             "run the command once for each node",
         ));
     }
@@ -41,67 +42,69 @@ pub(super) async fn promote(
                 ssh::add_manager(destination, &machine.node, &mut connection, app).await?;
             }
         }
-        let id = tell(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
+        let id = send_node_change(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
         app.print(&format!("{id}\n"))?;
         if !waiting.detach {
-            let help = "it goes on by itself once the standby hears of it: 'bulkhead node ls' shows its role";
-            let promoted = until(app, &mut connection, &id, promotion_step);
-            wait::bounded(waiting.patience, "node promote", help, promoted).await?;
+            let help =
+                "the promotion continues once the standby is notified: 'bulkhead node ls' shows its role";
+            let promoted = wait_for_role_change(app, &mut connection, &id, promotion_step);
+            wait::with_timeout(waiting.patience, "node promote", help, promoted).await?;
         }
     }
     Ok(())
 }
 
-/// What a promotion still waits for.
+/// Returns the step that a promotion is at, or `None` if it is complete.
 fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         Role::Manager if votes => None,
-        Role::Manager => Some("receives the log and the key ring"),
-        _ => Some("has not yet heard of its promotion"),
+        Role::Manager => Some("receiving the log and the key ring"),
+        _ => Some("not yet notified of its promotion"),
     }
 }
 
-/// What a demotion still waits for.
+/// Returns the step that a demotion is at, or `None` if it is complete.
 fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
-        // It speaks as one only once its store is gone.
+        // It connects as a standby only after it has wiped its store.
         Role::Standby if node.status() == NodeStatus::Ready => None,
-        Role::Standby => Some("wipes its store"),
+        Role::Standby => Some("wiping its store"),
         _ if votes => Some("has not yet left the quorum"),
         _ => Some("left the quorum"),
     }
 }
 
-/// Makes a standby of a manager.
+/// Demotes a manager to a standby.
 pub(super) async fn demote(
     app: &mut App<'_>,
     node: String,
     clean: bool,
-    waiting: Waiting,
-) -> Result<(), Refusal> {
+    waiting: WaitOptions,
+) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     let was = Machine::get(&mut connection, &node).await?.manager().clone();
-    let id = tell(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
+    let id = send_node_change(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
     app.print(&format!("{id}\n"))?;
     if was.role() != Role::Manager {
         return Ok(());
     }
     if !waiting.detach {
-        let help = "it goes on by itself: 'bulkhead node ls' shows its role";
-        let demoted = until(app, &mut connection, &id, demotion_step);
-        match wait::bounded(waiting.patience, "node demote", help, demoted).await {
-            Err(refusal) if refusal.code() == Code::NotFound => app.say(
-                "its host did nothing about it, so the cluster removed it and no longer accepts it; until that host is wiped it \
-                 still has what the manager knew. A ticket of role standby lets it in again",
+        let help = "the demotion continues: 'bulkhead node ls' shows its role";
+        let demoted = wait_for_role_change(app, &mut connection, &id, demotion_step);
+        match wait::with_timeout(waiting.patience, "node demote", help, demoted).await {
+            Err(refusal) if refusal.code() == Code::NotFound => app.info(
+                "the host did not complete the demotion, so the cluster removed it and no longer accepts \
+                 it; until the host is wiped it still has the manager's data. It can rejoin with a standby \
+                 join token",
             ),
             ended => ended?,
         }
     }
     match clean {
-        true => app.say(
-            "nothing is renewed for it: the machine stays trusted to have kept no copy of what it could open",
+        true => app.info(
+            "no keys are rotated: the machine is trusted to have kept no copy of what it could decrypt",
         ),
-        false => exposed_by_manager(&mut connection, app).await?,
+        false => report_manager_exposure(&mut connection, app).await?,
     }
     Ok(())
 }
@@ -115,7 +118,7 @@ pub(super) async fn leave_quorum(
     machine: &Machine,
     force: bool,
     clean: bool,
-) -> Result<bool, Refusal> {
+) -> Result<bool, CliError> {
     let Some(manager) = machine
         .companion
         .as_ref()
@@ -143,23 +146,27 @@ pub(super) async fn leave_quorum(
         None
     };
     if let Some((reason, help)) = obstacle {
-        return Err(Refusal::new(Code::InUse, format!("node {name}"), reason, help));
+        return Err(CliError::new(Code::InUse, format!("node {name}"), reason, help));
     }
-    let id = tell(
+    let id = send_node_change(
         connection,
         &text::id(&manager.id),
         NodeChange::Demote,
         (false, clean),
     )
     .await?;
-    let demoted = tokio::time::timeout(DEMOTION_TIMEOUT, until(app, connection, &id, demotion_step)).await;
+    let demoted = tokio::time::timeout(
+        DEMOTION_TIMEOUT,
+        wait_for_role_change(app, connection, &id, demotion_step),
+    )
+    .await;
     match demoted {
         // The leader removes the record of a manager that does not cooperate.
         Ok(Err(error)) if error.code() != Code::NotFound => Err(error),
         Ok(_) => Ok(true),
         Err(_) => {
             let help = "the demotion continues; repeat the command when 'bulkhead node ls' shows a standby";
-            Err(Refusal::new(
+            Err(CliError::new(
                 Code::NotConverged,
                 format!("node {name}"),
                 "it is still a manager",
@@ -169,23 +176,26 @@ pub(super) async fn leave_quorum(
     }
 }
 
-/// Shows the step that a node is at, until none is left.
-async fn until(
+/// Shows a node's current step until none is left.
+async fn wait_for_role_change(
     app: &mut App<'_>,
     connection: &mut Connection,
     id: &str,
     step: fn(&Node, bool) -> Option<&'static str>,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     let mut progress = app.progress();
     loop {
         let node: Node = connection.get(id).await?;
         let status = connection.status().await?;
-        let votes = status.members.iter().any(|it| it.node_id == node.id && it.voter);
+        let votes = status
+            .members
+            .iter()
+            .any(|member| member.node_id == node.id && member.voter);
         let step = step(&node, votes);
         progress.set(&node.name, step.unwrap_or(text::role(node.role())));
         if step.is_none() {
             return Ok(());
         }
-        tokio::time::sleep(wait::POLL).await;
+        tokio::time::sleep(wait::POLL_INTERVAL).await;
     }
 }

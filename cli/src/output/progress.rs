@@ -1,6 +1,6 @@
-//! Progress on stderr: one line for each thing that changes.
+//! Progress output on stderr, with one line per item.
 //!
-//! A terminal is repainted; anything else gets one line for each change of state, so that a log can be read.
+//! A terminal is repainted. Any other output gets one line per state change, so that logs stay readable.
 
 use std::io::Write;
 
@@ -22,7 +22,7 @@ pub(crate) enum ProgressKind {
     Plain,
     /// One JSON object for each change
     Json,
-    /// Nothing
+    /// No progress output
     None,
 }
 
@@ -30,13 +30,13 @@ pub(crate) enum ProgressKind {
 pub(crate) struct Progress<'a> {
     kind: ProgressKind,
     out: &'a mut dyn Write,
-    /// In the order in which they were first said.
+    /// The key and state of each line, in insertion order.
     lines: Vec<(String, String)>,
     painted: usize,
 }
 
 impl<'a> Progress<'a> {
-    /// Progress to `out`, a terminal or not.
+    /// Creates a progress display that writes to `out`.
     pub(crate) fn new(kind: ProgressKind, terminal: bool, out: &'a mut dyn Write) -> Self {
         let kind = match (kind, terminal) {
             (ProgressKind::Auto, true) => ProgressKind::Tty,
@@ -51,7 +51,7 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Says what stands for `key` now; the same again says nothing.
+    /// Sets the state of `key`. Prints nothing if it is unchanged.
     pub(crate) fn set(&mut self, key: &str, line: &str) {
         let (key, line) = (printable(key), printable(line));
         match self.lines.iter_mut().find(|(kept, _)| *kept == key) {
@@ -63,12 +63,12 @@ impl<'a> Progress<'a> {
             ProgressKind::None => String::new(),
             ProgressKind::Json => json_line(&json!({ "subject": key, "state": line })),
             ProgressKind::Plain | ProgressKind::Auto => format!("{key}: {line}\n"),
-            ProgressKind::Tty => self.painting(),
+            ProgressKind::Tty => self.repaint(),
         };
-        self.say(&text);
+        self.write_text(&text);
     }
 
-    /// A sentence that stays, above lines that follow.
+    /// Prints a permanent message. Later progress lines appear below it.
     pub(crate) fn note(&mut self, text: &str) {
         let text = match self.kind {
             ProgressKind::None => String::new(),
@@ -77,10 +77,10 @@ impl<'a> Progress<'a> {
         };
         self.lines.clear();
         self.painted = 0;
-        self.say(&text);
+        self.write_text(&text);
     }
 
-    fn painting(&mut self) -> String {
+    fn repaint(&mut self) -> String {
         let up = match self.painted {
             0 => String::new(),
             lines => format!("\x1b[{lines}A\x1b[J"),
@@ -90,8 +90,8 @@ impl<'a> Progress<'a> {
         up + &body.collect::<String>()
     }
 
-    fn say(&mut self, text: &str) {
-        // Progress that nobody can see is no reason to stop.
+    fn write_text(&mut self, text: &str) {
+        // A failure to write progress must not stop the command.
         let written = self.out.write_all(text.as_bytes());
         let _ = written.and_then(|()| self.out.flush());
     }
@@ -101,7 +101,7 @@ impl<'a> Progress<'a> {
 mod tests {
     use super::*;
 
-    fn shown(kind: ProgressKind, terminal: bool) -> String {
+    fn render(kind: ProgressKind, terminal: bool) -> String {
         let mut out = Vec::new();
         let mut progress = Progress::new(kind, terminal, &mut out);
         progress.set("web.1", "pending");
@@ -111,20 +111,20 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_said_once() {
+    fn unchanged_state_is_printed_once() {
         assert_eq!(
-            shown(ProgressKind::Auto, false),
+            render(ProgressKind::Auto, false),
             "web.1: pending\nweb.1: running\n"
         );
         assert_eq!(
-            shown(ProgressKind::Plain, true),
+            render(ProgressKind::Plain, true),
             "web.1: pending\nweb.1: running\n"
         );
-        assert_eq!(shown(ProgressKind::None, true), "");
+        assert_eq!(render(ProgressKind::None, true), "");
         assert_eq!(
-            shown(ProgressKind::Auto, true),
+            render(ProgressKind::Auto, true),
             "web.1  pending\n\x1b[1A\x1b[Jweb.1  running\n"
         );
-        assert!(shown(ProgressKind::Json, false).starts_with("{\"state\":\"pending\""));
+        assert!(render(ProgressKind::Json, false).starts_with("{\"state\":\"pending\""));
     }
 }

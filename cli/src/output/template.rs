@@ -1,24 +1,24 @@
-//! `--format '{{.Name}} {{.State}}'`: a line for each object, as people write it for Docker.
+//! `--format '{{.Name}} {{.State}}'`: prints one line per object, in Docker's template syntax.
 
 use bulkhead_proto::text::{printable, printable_json};
 use serde_json::Value;
 
 use super::{Row, json_line, table};
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 
-/// What stands before a template whose columns are to be aligned, under their names.
-const TABLE: &str = "table ";
-/// The whole object.
+/// Prefix of a template that is printed as an aligned table with headers.
+const TABLE_PREFIX: &str = "table ";
+/// Expression that prints the whole object.
 const JSON: &str = "json .";
 
-/// The rows as the template has them.
-pub(super) fn rows(template: &str, headers: &[&str], rows: &[Row]) -> Result<String, Refusal> {
+/// Renders the template for each row.
+pub(super) fn rows(template: &str, headers: &[&str], rows: &[Row]) -> Result<String, CliError> {
     let template = unescaped(template);
     let filled = |template: &str, row: &Row| line(template, &row.json, headers, &row.cells);
-    let Some(columns) = template.strip_prefix(TABLE) else {
+    let Some(columns) = template.strip_prefix(TABLE_PREFIX) else {
         return rows.iter().map(|row| filled(&template, row)).collect();
     };
-    let cells = |row: &Row| -> Result<Vec<String>, Refusal> {
+    let cells = |row: &Row| -> Result<Vec<String>, CliError> {
         let cell = |column| Ok(filled(column, row)?.trim_end().to_owned());
         columns.split('\t').map(cell).collect()
     };
@@ -26,8 +26,8 @@ pub(super) fn rows(template: &str, headers: &[&str], rows: &[Row]) -> Result<Str
     Ok(table(&Vec::from_iter(columns.split('\t').map(header)), cells))
 }
 
-/// The same of inspected objects.
-pub(super) fn objects(template: &str, values: &[Value]) -> Result<String, Refusal> {
+/// Renders the template for each inspected object.
+pub(super) fn objects(template: &str, values: &[Value]) -> Result<String, CliError> {
     let template = unescaped(template);
     values
         .iter()
@@ -35,36 +35,36 @@ pub(super) fn objects(template: &str, values: &[Value]) -> Result<String, Refusa
         .collect()
 }
 
-/// In a shell's quotes a tab is written as two characters.
+/// Expands `\t` and `\n`, which a shell passes as two characters.
 fn unescaped(template: &str) -> String {
     template.replace("\\t", "\t").replace("\\n", "\n")
 }
 
-/// The name of a column: the first field in it.
+/// Returns a column's header: the name of its first field.
 fn header(column: &str) -> String {
-    let name = column.split("{{").nth(1).and_then(|it| it.split("}}").next());
+    let name = column.split("{{").nth(1).and_then(|rest| rest.split("}}").next());
     let name = name.unwrap_or(column).trim();
     name.trim_start_matches('.').to_uppercase()
 }
 
-/// The template, filled in with the fields of one object and the cells of its row.
-fn line(template: &str, json: &Value, headers: &[&str], cells: &[String]) -> Result<String, Refusal> {
+/// Fills in the template with one object's fields and the cells of its row.
+fn line(template: &str, json: &Value, headers: &[&str], cells: &[String]) -> Result<String, CliError> {
     let mut line = String::new();
     let mut rest = template;
     while let Some((before, after)) = rest.split_once("{{") {
         let Some((field, after)) = after.split_once("}}") else {
-            return Err(wrong("a '{{' is not closed by '}}'", json));
+            return Err(template_error("a '{{' is not closed by '}}'", json));
         };
         let field = field.trim();
         let value = value(field, json, headers, cells);
         line += before;
-        line += &value.ok_or_else(|| wrong(&format!("there is no '{field}'"), json))?;
+        line += &value.ok_or_else(|| template_error(&format!("unknown field '{field}'"), json))?;
         rest = after;
     }
     Ok(format!("{line}{rest}\n"))
 }
 
-/// A field by its name in JSON, or by its column: `.Name`, `.CreatedAt`, `.Spec.User`.
+/// Looks up a field by its column or its JSON name: `.Name`, `.CreatedAt`, `.Spec.User`.
 fn value(field: &str, json: &Value, headers: &[&str], cells: &[String]) -> Option<String> {
     if field == JSON {
         return Some(json_line(json).trim_end().to_owned());
@@ -86,17 +86,20 @@ fn value(field: &str, json: &Value, headers: &[&str], cells: &[String]) -> Optio
     })
 }
 
-/// Without what differs between `CREATED AT`, `created_at` and `CreatedAt`.
+/// Normalizes a name, so that `CREATED AT`, `created_at` and `CreatedAt` are equal.
 fn fold(name: &str) -> String {
     let letters = name.chars().filter(char::is_ascii_alphanumeric);
-    letters.map(|it| it.to_ascii_lowercase()).collect()
+    letters.map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
-fn wrong(what: &str, json: &Value) -> Refusal {
+fn template_error(what: &str, json: &Value) -> CliError {
     let fields = json.as_object().into_iter().flatten();
     let known: Vec<&str> = fields.map(|(key, _)| &**key).collect();
-    let help = format!("write like '{{{{.Name}}}}'; there are: {}", known.join(", "));
-    Refusal::new(Code::BadField, "--format", what, help)
+    let help = format!(
+        "use a template like '{{{{.Name}}}}'; available fields: {}",
+        known.join(", ")
+    );
+    CliError::new(Code::BadField, "--format", what, help)
 }
 
 #[cfg(test)]
@@ -106,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_names_columns_and_fields() {
+    fn template_resolves_columns_and_fields() {
         let row = Row {
             id: "a".into(),
             cells: vec!["web".into(), "2/3".into()],
@@ -126,10 +129,10 @@ mod tests {
         }
         let whole = objects("{{.Spec.User}}", std::slice::from_ref(&row.json));
         assert_eq!(whole.as_deref(), Ok("me\n"));
-        let refused = shown("{{.Colour}}").expect_err("no such field").to_string();
+        let error = shown("{{.Colour}}").expect_err("no such field").to_string();
         assert!(
-            refused.contains("there is no '.Colour'") && refused.contains("created_at"),
-            "{refused}"
+            error.contains("unknown field '.Colour'") && error.contains("created_at"),
+            "{error}"
         );
         assert!(shown("{{.Name").is_err());
     }

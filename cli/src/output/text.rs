@@ -1,4 +1,4 @@
-//! Small conversions from wire values to what a person or a script reads.
+//! Formats wire values for human-readable and JSON output.
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::{Label, Role};
 use serde_json::Value;
 
-/// An object id as text; empty where there is none.
+/// Formats an object id. An empty id gives an empty string.
 pub(crate) fn id(bytes: &[u8]) -> String {
     base32_lower().encode(bytes)
 }
 
-/// What tables show of an id.
+/// Truncates an id for display in a table.
 pub(crate) fn short(id: &str) -> String {
     id.chars().take(SHORT_ID_CHARS).collect()
 }
 
-/// Random bytes for an id or a request: the client chooses both, so that a retry finds itself.
+/// Generates a random object or request id. The client chooses both, so that retries are idempotent.
 pub(crate) fn new_id() -> [u8; ID_BYTES] {
     let mut bytes = [0; ID_BYTES];
     SystemEntropy
         .fill(&mut bytes)
-        .expect("the kernel gives random bytes once it is up");
+        .expect("the kernel provides entropy after boot");
     bytes
 }
 
-/// A point in time, RFC 3339; `null` where there is none.
+/// Formats a timestamp as RFC 3339, or `null` if it is unset.
 pub(crate) fn time(ms: i64) -> Value {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) if ms != 0 => Value::String(time.to_string()),
@@ -35,37 +35,37 @@ pub(crate) fn time(ms: i64) -> Value {
     }
 }
 
-/// A point in time for people, RFC 3339; a dash where there is none.
+/// Formats a timestamp as RFC 3339, or a dash if it is unset.
 pub(crate) fn date(ms: i64) -> String {
     time(ms).as_str().unwrap_or("-").to_owned()
 }
 
-/// The wall clock, in milliseconds.
+/// Returns the current Unix time in milliseconds.
 pub(crate) fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-/// The parts that are not empty, with a separator between them.
+/// Joins the non-empty parts with a separator.
 pub(crate) fn joined(parts: &[&str], separator: &str) -> String {
-    Vec::from_iter(parts.iter().copied().filter(|it| !it.is_empty())).join(separator)
+    Vec::from_iter(parts.iter().copied().filter(|part| !part.is_empty())).join(separator)
 }
 
-/// A cell; a dash where there is nothing in it.
+/// Returns `text`, or a dash if it is empty.
 pub(crate) fn or_dash(text: &str) -> String {
     or(text, "-").to_owned()
 }
 
-/// The text, or another one in its place if it is empty.
+/// Returns `text`, or `instead` if it is empty.
 pub(crate) fn or<'a>(text: &'a str, instead: &'a str) -> &'a str {
     if text.is_empty() { instead } else { text }
 }
 
-/// How far `at` is from `now`, in the largest unit that fits: `3m ago`, `in 89d`.
-pub(crate) fn distance(at: i64, now: i64) -> String {
+/// Formats `at` relative to `now`, in the largest unit that fits: `3m ago`, `in 89d`.
+pub(crate) fn relative_time(at: i64, now: i64) -> String {
     if at == 0 {
         return "-".into();
     }
-    let span = rough(Duration::from_millis(at.abs_diff(now)));
+    let span = rough_duration(Duration::from_millis(at.abs_diff(now)));
     if at > now {
         format!("in {span}")
     } else {
@@ -73,13 +73,13 @@ pub(crate) fn distance(at: i64, now: i64) -> String {
     }
 }
 
-/// The [`distance`] of `at` from the wall clock.
+/// Formats `at` relative to the current time; see [`relative_time`].
 pub(crate) fn from_now(at: i64) -> String {
-    distance(at, now_ms())
+    relative_time(at, now_ms())
 }
 
-/// A duration in its largest unit.
-pub(crate) fn rough(duration: Duration) -> String {
+/// Formats a duration in its largest unit.
+pub(crate) fn rough_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -89,7 +89,7 @@ pub(crate) fn rough(duration: Duration) -> String {
     }
 }
 
-/// Bytes in binary units, as Docker's grammar reads them back.
+/// Formats a size in binary units that Docker's syntax accepts.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
     let fitting = UNITS.into_iter().find(|(_, scale)| bytes >= *scale);
@@ -100,12 +100,12 @@ pub(crate) fn bytes(bytes: u64) -> String {
     }
 }
 
-/// Labels as a map.
+/// Converts labels to a JSON object.
 pub(crate) fn labels(labels: &[Label]) -> Value {
-    labels.iter().map(|it| (&*it.key, &*it.value)).collect()
+    labels.iter().map(|label| (&*label.key, &*label.value)).collect()
 }
 
-/// A role's word.
+/// Returns a role's name.
 pub(crate) fn role(role: Role) -> &'static str {
     match role {
         Role::Unspecified => "unknown",
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_read_well() {
+    fn sizes_times_and_ids_are_formatted() {
         for (value, want) in [
             (0, "0B"),
             (1023, "1023B"),
@@ -137,7 +137,7 @@ mod tests {
             (130_000, "in 2m"),
             (90 * 86_400_000, "in 89d"),
         ] {
-            assert_eq!(distance(at, 10_000), want);
+            assert_eq!(relative_time(at, 10_000), want);
         }
         assert_eq!(time(0), Value::Null);
         assert_eq!(time(1_000), "1970-01-01T00:00:01Z");

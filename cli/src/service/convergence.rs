@@ -1,4 +1,4 @@
-//! Waits until a service runs as its spec says. A pure function judges its tasks, and a loop polls the cluster.
+//! Waits until a service matches its spec. A pure function evaluates its tasks, and a loop polls the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,25 +6,25 @@ use std::time::Duration;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{
-    DesiredState, ExplainRequest, ExplainResponse, Listed, Service, Task, TaskState, UpdateState,
+    DesiredState, ExplainRequest, ExplainResponse, ListItem, Service, Task, TaskState, UpdateState,
 };
 use tokio::time::Instant;
 
-use super::ends::{self, End, Fate};
+use super::ends::{self, LastExit, ReplicaOutcome};
 use crate::connection::{Connection, Control};
 use crate::output::Progress;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 use crate::{explain, task, wait};
 
-/// How often a pending replica is explained.
-const EXPLAIN: Duration = Duration::from_secs(1);
+/// Interval between scheduling explanations for a pending replica.
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Replicas that each have a line of their own; of more it is told how many are how.
-const LINES: usize = 50;
+/// Maximum number of replicas that get their own progress line. Above it, counts per state are shown.
+const MAX_REPLICA_LINES: usize = 50;
 
-/// What one look at a service says.
+/// The result of polling a service once.
 #[derive(Debug, PartialEq)]
-struct Look<'a> {
+struct ServiceProgress<'a> {
     /// A line for each replica.
     lines: Vec<(u32, String)>,
     verdict: Verdict<'a>,
@@ -32,75 +32,89 @@ struct Look<'a> {
 
 #[derive(Debug, PartialEq)]
 enum Verdict<'a> {
-    /// All replicas run and stayed up.
+    /// All replicas are running and have stayed up.
     Converged,
-    /// Some do not yet; `pending`: one of them has no node.
+    /// Some replicas are not ready yet. `pending` is set if one has not been scheduled.
     Waiting { pending: bool },
-    /// An update stopped, for this reason.
+    /// The update was paused for this reason.
     Paused(String),
-    /// It failed for this reason, and the service is what it was before.
+    /// The update failed for this reason and was rolled back.
     RolledBack(String),
-    /// The program of a replica does not stay up.
-    Fails(End<'a>),
+    /// A replica keeps exiting.
+    Failing(LastExit<'a>),
 }
 
-/// What a command saw so far.
+/// State that is carried between polls of one service.
 #[derive(Default)]
-struct Seen {
-    /// Since when each task runs.
-    running: BTreeMap<Vec<u8>, Instant>,
-    /// Tasks that had ended at its first look.
-    before: Option<BTreeSet<Vec<u8>>>,
-    /// Whether it saw an update under way.
+struct ServiceWatcher {
+    /// When each task was first seen running.
+    running_since: BTreeMap<Vec<u8>, Instant>,
+    /// Tasks that had already exited at the first poll.
+    initially_exited: Option<BTreeSet<Vec<u8>>>,
+    /// Whether an update was seen in progress.
     updating: bool,
-    /// Since when a replica has had no node that could ever take it.
+    /// Since when a replica has been unschedulable on every node.
     pending_since: Option<Instant>,
-    /// When it last asked why.
-    explained: Option<Instant>,
+    /// When the last explanation was requested.
+    explained_at: Option<Instant>,
 }
 
-/// Judges what is there. `seen` is this command's own clock: those of the nodes may differ from ours.
-fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instant) -> Look<'a> {
+/// Evaluates a service's tasks. Durations use the CLI's own clock, because the nodes' clocks may differ from
+/// it.
+fn evaluate<'a>(
+    summary: &ListItem,
+    tasks: &'a [ListItem],
+    seen: &mut ServiceWatcher,
+    now: Instant,
+) -> ServiceProgress<'a> {
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let spec = super::newest(&service);
     let monitor = Duration::from_millis(spec.update.map_or(0, |u| u.monitor_ms));
     let mut lines = Vec::new();
     let slots = by_slot(tasks);
-    let before = seen.before.get_or_insert_with(|| {
+    let before = seen.initially_exited.get_or_insert_with(|| {
         let tasks = slots.values().flatten().map(|(task, _)| *task);
-        let ended = tasks.filter(|it| ends::ended(it));
-        ended.map(|it| it.id.clone()).collect()
+        let ended = tasks.filter(|task| ends::has_exited(task));
+        ended.map(|task| task.id.clone()).collect()
     });
     let (mut settled, mut pending, mut fails) = (0, false, None);
-    // Which numbers the replicas of a global service have, follows from its nodes.
+    // The slots of a global service depend on its nodes.
     let wanted: Vec<u32> = match spec.global {
-        true => slots.keys().copied().filter(|it| is_wanted(&slots[it])).collect(),
+        true => slots
+            .keys()
+            .copied()
+            .filter(|slot| is_wanted(&slots[slot]))
+            .collect(),
         false => (1..=spec.replicas).collect(),
     };
     for slot in wanted {
         let attempts = slots.get(&slot).map(Vec::as_slice).unwrap_or_default();
-        match ends::fate(attempts, &spec, before) {
-            Fate::Open => {}
-            Fate::Done => settled += 1,
-            Fate::Fails(end) => fails = fails.or(Some(end)),
+        match ends::replica_outcome(attempts, &spec, before) {
+            ReplicaOutcome::Undecided => {}
+            ReplicaOutcome::Done => settled += 1,
+            ReplicaOutcome::Failing(end) => fails = fails.or(Some(end)),
         }
         let line = match attempts.last() {
             None if spec.depends_on.is_empty() => "waiting".to_owned(),
             None => {
-                let others: Vec<&str> = spec.depends_on.iter().map(|it| &*it.service).collect();
-                format!("waits for {}", others.join(", "))
+                let others: Vec<&str> = spec
+                    .depends_on
+                    .iter()
+                    .map(|dependency| &*dependency.service)
+                    .collect();
+                format!("waiting for {}", others.join(", "))
             }
             Some((task, summary)) => {
                 let status = task.status.clone().unwrap_or_default();
                 let mut line = format!("{}{}", task::state(task.status.as_ref()), ends::on_node(summary));
                 if status.state() == TaskState::Running && task.desired() == DesiredState::Running {
-                    let since = *seen.running.entry(task.id.clone()).or_insert(now);
+                    let since = *seen.running_since.entry(task.id.clone()).or_insert(now);
                     if !ends::is_current(summary, &spec) {
                         line.push_str(", to be replaced");
                     } else if now - since >= monitor {
                         settled += 1;
                     } else {
-                        line.push_str(", watched");
+                        line.push_str(", monitoring");
                     }
                 }
                 pending |= status.state() <= TaskState::Pending;
@@ -112,42 +126,42 @@ fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instan
         };
         lines.push((slot, line));
     }
-    let mut all = tasks.iter().filter_map(Listed::of::<Task>);
-    let has_surplus = !spec.global && all.any(|it| alive(it) && it.slot > spec.replicas);
+    let mut all = tasks.iter().filter_map(ListItem::of::<Task>);
+    let has_surplus = !spec.global && all.any(|task| is_alive(task) && task.slot > spec.replicas);
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
         UpdateState::Paused => Verdict::Paused(update.message),
-        // Unless it was so when this command began.
+        // Ignore a rollback that happened before this command started.
         UpdateState::RolledBack if seen.updating => Verdict::RolledBack(update.message),
         UpdateState::Updating => {
             seen.updating = true;
             Verdict::Waiting { pending }
         }
-        _ if spec.schedule.is_some() => Verdict::Converged, // it runs when it is time
+        _ if spec.schedule.is_some() => Verdict::Converged, // runs on its schedule
         UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match fails {
-            Some(end) => Verdict::Fails(end),
-            // Nobody has counted its nodes yet, or there is none.
+            Some(end) => Verdict::Failing(end),
+            // Its nodes have not been counted yet, or there are none.
             None if spec.global && spec.replicas == 0 => Verdict::Waiting { pending: true },
             None if settled == spec.replicas && !has_surplus => Verdict::Converged,
             None => Verdict::Waiting { pending },
         },
     };
-    Look { lines, verdict }
+    ServiceProgress { lines, verdict }
 }
 
-/// Whether the newest of a slot's attempts is to run.
-fn is_wanted(attempts: &[(&Task, &Listed)]) -> bool {
+/// Returns whether the newest attempt of a slot should be running.
+fn is_wanted(attempts: &[(&Task, &ListItem)]) -> bool {
     let newest = attempts.last();
     newest.is_some_and(|(task, _)| task.desired() <= DesiredState::Running)
 }
 
-fn alive(task: &Task) -> bool {
+fn is_alive(task: &Task) -> bool {
     let status = task.status.as_ref();
-    status.is_none_or(|it| it.state() < TaskState::Complete)
+    status.is_none_or(|status| status.state() < TaskState::Complete)
 }
 
-/// The attempts of each slot, the newest last.
-fn by_slot(tasks: &[Listed]) -> BTreeMap<u32, Vec<(&Task, &Listed)>> {
+/// Groups tasks by slot, with the newest attempt last.
+fn by_slot(tasks: &[ListItem]) -> BTreeMap<u32, Vec<(&Task, &ListItem)>> {
     let mut slots: BTreeMap<u32, Vec<_>> = BTreeMap::new();
     for summary in tasks {
         if let Some(task) = summary.of::<Task>() {
@@ -160,18 +174,21 @@ fn by_slot(tasks: &[Listed]) -> BTreeMap<u32, Vec<(&Task, &Listed)>> {
     slots
 }
 
-/// Waits until services converged; refuses once it is clear that one will not by itself.
+/// Waits until the services have converged. Fails as soon as one cannot converge without intervention.
 pub(super) async fn wait(
     connection: &mut Connection,
     names: &[String],
     progress: &mut Progress<'_>,
-) -> Result<Exit, Refusal> {
-    let mut watched: Vec<_> = names.iter().map(|name| (name, Seen::default())).collect();
+) -> Result<Exit, CliError> {
+    let mut watched: Vec<_> = names
+        .iter()
+        .map(|name| (name, ServiceWatcher::default()))
+        .collect();
     loop {
-        let asked = Instant::now();
+        let poll_start = Instant::now();
         let mut left = Vec::new();
         for (name, mut seen) in watched {
-            if !seen.look(name, connection, progress).await? {
+            if !seen.poll(name, connection, progress).await? {
                 left.push((name, seen));
             }
         }
@@ -179,56 +196,58 @@ pub(super) async fn wait(
             return Ok(Exit::Done);
         }
         watched = left;
-        // Long lists are not asked for all the time.
-        tokio::time::sleep(wait::POLL.max(asked.elapsed() * 3)).await;
+        // Poll less often if the task lists are slow to fetch.
+        tokio::time::sleep(wait::POLL_INTERVAL.max(poll_start.elapsed() * 3)).await;
     }
 }
 
-impl Seen {
-    /// Looks once; whether it converged.
-    async fn look(
+impl ServiceWatcher {
+    /// Polls the service once. Returns whether it has converged.
+    async fn poll(
         &mut self,
         name: &str,
         connection: &mut Connection,
         progress: &mut Progress<'_>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, CliError> {
         let place = format!("service {name}");
         let summary = connection.one(Service::ABOUT, name).await?;
         let tasks = connection.list(super::tasks(name)).await?;
         let now = Instant::now();
-        let look = judge(&summary, &tasks, self, now);
-        match look.lines.len() {
-            ..=LINES => look.lines.iter().for_each(|(slot, line)| {
+        let current = evaluate(&summary, &tasks, self, now);
+        match current.lines.len() {
+            ..=MAX_REPLICA_LINES => current.lines.iter().for_each(|(slot, line)| {
                 progress.set(&format!("{name}.{slot}"), line);
             }),
-            _ => progress.set(name, &summed(&look.lines)),
+            _ => progress.set(name, &summarize_states(&current.lines)),
         }
-        match look.verdict {
+        match current.verdict {
             Verdict::Converged => return Ok(true),
             Verdict::Paused(reason) => {
-                let help = format!("look with 'bulkhead service ps {name}', then update again");
-                return Err(Refusal::new(Code::UpdatePaused, place, reason, help));
+                let help = format!("inspect it with 'bulkhead service ps {name}', then update again");
+                return Err(CliError::new(Code::UpdatePaused, place, reason, help));
             }
             Verdict::RolledBack(reason) => {
-                let help = format!("the service runs as before; look with 'bulkhead service ps {name}'");
-                return Err(Refusal::new(Code::RolledBack, place, reason, help));
+                let help = format!(
+                    "the service runs its previous spec; inspect it with 'bulkhead service ps {name}'"
+                );
+                return Err(CliError::new(Code::RolledBack, place, reason, help));
             }
-            Verdict::Fails(end) => return Err(end.refusal(connection, name, progress).await),
+            Verdict::Failing(end) => return Err(end.report(connection, name, progress).await),
             Verdict::Waiting { pending: false } => self.pending_since = None,
             Verdict::Waiting { pending: true } => {
                 let since = *self.pending_since.get_or_insert(now);
-                if self.explained.is_none_or(|at| now - at >= EXPLAIN) {
-                    self.explained = Some(now);
+                if self.explained_at.is_none_or(|at| now - at >= EXPLAIN_INTERVAL) {
+                    self.explained_at = Some(now);
                     let request = ExplainRequest {
                         service: name.to_owned(),
                         task: String::new(),
                     };
-                    let answer = connection.ask(&place, request, Control::explain).await?;
-                    if !answer.ever && now - since >= limits::UNPLACEABLE_WAIT {
-                        progress.note(explain::grid(&answer).trim_end());
-                        return Err(unplaceable(name, &answer));
+                    let response = connection.query(&place, request, Control::explain).await?;
+                    if !response.schedulable_when_empty && now - since >= limits::UNPLACEABLE_TIMEOUT {
+                        progress.note(explain::format_node_table(&response).trim_end());
+                        return Err(unplaceable(name, &response));
                     }
-                    if answer.ever {
+                    if response.schedulable_when_empty {
                         self.pending_since = None;
                     }
                 }
@@ -238,8 +257,8 @@ impl Seen {
     }
 }
 
-/// How many replicas are in which state, which is the first word of each line.
-fn summed(lines: &[(u32, String)]) -> String {
+/// Counts the replicas in each state, which is the first word of each line.
+fn summarize_states(lines: &[(u32, String)]) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, line) in lines {
         let word = line.split([' ', ',', ':']).next().unwrap_or_default();
@@ -249,17 +268,18 @@ fn summed(lines: &[(u32, String)]) -> String {
     counts.collect::<Vec<_>>().join(", ")
 }
 
-fn unplaceable(name: &str, answer: &ExplainResponse) -> Refusal {
-    let nodes = answer.nodes.len();
-    let reason = format!("no node can ever take it as things stand ({nodes} nodes looked at)");
-    let fix = match answer.nearest_fix.as_str() {
+fn unplaceable(name: &str, response: &ExplainResponse) -> CliError {
+    let nodes = response.nodes.len();
+    let reason = format!("no current node can ever run it ({nodes} nodes checked)");
+    let fix = match response.nearest_fix.as_str() {
         "" => String::new(),
         fix => format!("nearest fix: {fix}; "),
     };
     let help = format!(
-        "{fix}the service stays and starts when a node fits; 'bulkhead service rm {name}' removes it"
+        "{fix}the service remains and starts when a suitable node is available; 'bulkhead service rm \
+         {name}' removes it"
     );
-    Refusal::new(Code::Unplaceable, format!("service {name}"), reason, help)
+    CliError::new(Code::Unplaceable, format!("service {name}"), reason, help)
 }
 
 #[cfg(test)]
@@ -285,8 +305,8 @@ mod tests {
         }
     }
 
-    fn service(spec: ServiceSpec, update: UpdateState) -> Listed {
-        Listed {
+    fn service(spec: ServiceSpec, update: UpdateState) -> ListItem {
+        ListItem {
             object: Some(
                 Service {
                     versions: vec![ServiceVersion {
@@ -307,8 +327,8 @@ mod tests {
         }
     }
 
-    fn task(slot: u32, attempt: u32, state: TaskState, image: &str) -> Listed {
-        Listed {
+    fn task(slot: u32, attempt: u32, state: TaskState, image: &str) -> ListItem {
+        ListItem {
             object: Some(
                 Task {
                     id: vec![u8::try_from(slot * 10 + attempt).expect("small")],
@@ -333,14 +353,14 @@ mod tests {
         }
     }
 
-    fn after<'a>(summary: &Listed, tasks: &'a [Listed], waited: Duration) -> Verdict<'a> {
-        let (mut seen, start) = (Seen::default(), Instant::now());
-        judge(summary, tasks, &mut seen, start);
-        judge(summary, tasks, &mut seen, start + waited).verdict
+    fn after<'a>(summary: &ListItem, tasks: &'a [ListItem], waited: Duration) -> Verdict<'a> {
+        let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
+        evaluate(summary, tasks, &mut seen, start);
+        evaluate(summary, tasks, &mut seen, start + waited).verdict
     }
 
     #[tokio::test]
-    async fn a_service_converged_when_all_replicas_stayed_up() {
+    async fn service_converges_when_all_replicas_stay_up() {
         use TaskState::{Failed, Pending, Running, Starting};
         let two = service(spec("a", 2), UpdateState::Unspecified);
         let waiting = |pending| Verdict::Waiting { pending };
@@ -410,19 +430,19 @@ mod tests {
     }
 
     #[test]
-    fn of_many_replicas_it_is_told_how_many_are_how() {
+    fn many_replicas_are_summarized_by_state() {
         let lines = [
-            "running on w1, watched",
+            "running on w1, monitoring",
             "assigned on w2",
             "running on w3",
             "pending: no room",
         ];
         let lines: Vec<_> = (1..).zip(lines.map(str::to_owned)).collect();
-        assert_eq!(summed(&lines), "1 assigned, 1 pending, 2 running");
+        assert_eq!(summarize_states(&lines), "1 assigned, 1 pending, 2 running");
     }
 
     #[tokio::test]
-    async fn an_update_that_stopped_is_no_convergence() {
+    async fn paused_or_running_update_has_not_converged() {
         let up = [task(1, 1, TaskState::Running, "a")];
         let paused = service(spec("a", 1), UpdateState::Paused);
         assert_eq!(
@@ -437,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_state_node_and_reason() {
+    fn progress_line_shows_state_node_and_reason() {
         let two = service(spec("a", 2), UpdateState::Unspecified);
         let mut failed = task(2, 3, TaskState::Failed, "a");
         if let Some(status) = failed
@@ -449,11 +469,11 @@ mod tests {
             status.exit_code = Some(1);
         }
         let tasks = [task(1, 1, TaskState::Running, "a"), failed];
-        let look = judge(&two, &tasks, &mut Seen::default(), Instant::now());
+        let look = evaluate(&two, &tasks, &mut ServiceWatcher::default(), Instant::now());
         assert_eq!(
             look.lines,
             [
-                (1, "running on w1, watched".to_owned()),
+                (1, "running on w1, monitoring".to_owned()),
                 (2, "failed on w1: exit code 1".to_owned())
             ]
         );

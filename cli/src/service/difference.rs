@@ -1,36 +1,36 @@
-//! Describes the differences between two specs in lines for people, for `service diff` and `stack plan`.
+//! Describes the differences between two specs as readable lines, for `service diff` and `stack plan`.
 
 use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};
 use serde_json::Value;
 
 use super::spec_json;
 use crate::app::App;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{CliError, Code, Exit};
 
-/// Prints the difference between two specs of a service; the exit code is 11 where there is one.
+/// Prints the differences between two specs of a service. The exit code is 11 if there are any.
 pub(super) fn print(
     app: &mut App<'_>,
     service: &Service,
     from: Option<u64>,
     to: Option<u64>,
-) -> Result<Exit, Refusal> {
+) -> Result<Exit, CliError> {
     let versions = &service.versions;
-    let numbered = |number: u64| versions.iter().find(|it| it.number == number);
+    let numbered = |number: u64| versions.iter().find(|version| version.number == number);
     let to = to.map_or_else(|| versions.last(), numbered);
-    let before = |to: &ServiceVersion| versions.iter().rev().find(|it| it.number < to.number);
+    let before = |to: &ServiceVersion| versions.iter().rev().find(|version| version.number < to.number);
     let from = match from {
         Some(from) => numbered(from),
         None => to.and_then(before),
     };
     let Some((from, to)) = from.zip(to) else {
         let place = format!("service {}", super::newest(service).name);
-        let help = "'bulkhead service history' lists those that are kept";
+        let help = "'bulkhead service history' lists the retained specs";
         let reason = "the service does not have both of the specs to compare";
-        return Err(Refusal::new(Code::NotFound, place, reason, help));
+        return Err(CliError::new(Code::NotFound, place, reason, help));
     };
-    let spec = |it: &ServiceVersion| it.spec.clone().unwrap_or_default();
+    let spec = |version: &ServiceVersion| version.spec.clone().unwrap_or_default();
     let lines = between(&spec(from), &spec(to));
-    app.say(&format!("from {} to {}:", from.number, to.number));
+    app.info(&format!("from {} to {}:", from.number, to.number));
     for line in &lines {
         app.print(&format!("{line}\n"))?;
     }
@@ -40,7 +40,8 @@ pub(super) fn print(
     }
 }
 
-/// Each field that differs. Variables are told of without their values, of which one may be what should have been a secret.
+/// Returns a line for each field that differs. Environment variables are listed without their values, which
+/// may be sensitive.
 pub(crate) fn between(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     let mut lines = Vec::new();
     walk("", &spec_json(old), &spec_json(new), &mut lines);
@@ -48,19 +49,19 @@ pub(crate) fn between(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 }
 
 fn walk(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
-    // With them it says whether they are the usual ones.
-    let [old, new] = [old, new].map(|it| it.get("default").and(it.get("value")).unwrap_or(it));
+    // Unwrap `{value, default}` pairs: only the value is compared.
+    let [old, new] = [old, new].map(|field| field.get("default").and(field.get("value")).unwrap_or(field));
     match (old, new) {
         _ if old == new => {}
         (Value::Array(old), Value::Array(new)) if path == "environment" => variables(old, new, lines),
         (Value::Array(old), Value::Array(new)) => {
             let before = lines.len();
             for (one, other, sign) in [(old, new, '-'), (new, old, '+')] {
-                let only = one.iter().filter(|it| !other.contains(it));
-                lines.extend(only.map(|it| format!("{path}: {sign} {}", shown(it))));
+                let only = one.iter().filter(|item| !other.contains(item));
+                lines.extend(only.map(|item| format!("{path}: {sign} {}", format_value(item))));
             }
             if lines.len() == before {
-                lines.push(format!("{path}: in another order"));
+                lines.push(format!("{path}: reordered"));
             }
         }
         (Value::Object(before), Value::Object(after)) => {
@@ -73,17 +74,22 @@ fn walk(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
                 walk(&path, &old[key], &new[key], lines);
             }
         }
-        _ => lines.push(format!("{path}: {} → {}", shown(old), shown(new))),
+        _ => lines.push(format!("{path}: {} → {}", format_value(old), format_value(new))),
     }
 }
 
 fn variables(old: &[Value], new: &[Value], lines: &mut Vec<String>) {
-    let split = |it: &Value| {
-        let text = it.as_str().unwrap_or_default();
+    let split = |entry: &Value| {
+        let text = entry.as_str().unwrap_or_default();
         let (name, value) = text.split_once('=').unwrap_or((text, ""));
         (name.to_owned(), value.to_owned())
     };
-    let [old, new] = [old, new].map(|it| it.iter().map(split).collect::<std::collections::BTreeMap<_, _>>());
+    let [old, new] = [old, new].map(|entries| {
+        entries
+            .iter()
+            .map(split)
+            .collect::<std::collections::BTreeMap<_, _>>()
+    });
     let gone = old.keys().filter(|name| !new.contains_key(*name));
     lines.extend(gone.map(|name| format!("environment: - {name}")));
     for (name, value) in &new {
@@ -95,7 +101,7 @@ fn variables(old: &[Value], new: &[Value], lines: &mut Vec<String>) {
     }
 }
 
-fn shown(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
         Value::String(text) => text.clone(),
@@ -110,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_field_that_differs_has_a_line_and_no_variable_shows_its_value() {
+    fn diff_lists_changed_fields_without_variable_values() {
         let old = ServiceSpec {
             name: "web".into(),
             image_name: "web:1".into(),

@@ -1,146 +1,157 @@
-//! Finds out whether a replica's program keeps ending, so that a command can fail long before its timeout.
+//! Detects a replica in a crash loop, so that a command can fail long before its timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_proto::object::tasks_of;
+use bulkhead_proto::object::task_template;
 use bulkhead_proto::restart;
-use bulkhead_proto::wire::{Listed, LogsRequest, ServiceSpec, Task, TaskState};
+use bulkhead_proto::wire::{ListItem, LogsRequest, ServiceSpec, Task, TaskState};
 use tokio::time::timeout;
 
 use crate::connection::{Connection, Control};
 use crate::output::{Progress, text};
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{CliError, Code};
 use crate::task;
 
-/// After so many ends of its own a program is not expected to stay up.
-const ENDS: usize = 3;
-/// Lines that a program wrote last, as they are shown.
-const LAST_LINES: u64 = 5;
-/// They are worth waiting for so long.
-const LAST_LINES_WAIT: Duration = Duration::from_secs(3);
+/// Number of exits after which a replica is considered to be in a crash loop.
+const CRASH_LOOP_EXITS: usize = 3;
+/// Number of log lines shown for a failed task.
+const LOG_TAIL_LINES: u64 = 5;
+/// Time limit for fetching those lines.
+const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What becomes of a replica.
+/// The outcome of a replica so far.
 #[derive(Debug, PartialEq)]
-pub(super) enum Fate<'a> {
-    /// It may run yet.
-    Open,
-    /// Its program did its work, and is not to be started again.
+pub(super) enum ReplicaOutcome<'a> {
+    /// The replica may still come up.
+    Undecided,
+    /// The replica completed successfully and will not be restarted.
     Done,
-    /// Its program does not stay up.
-    Fails(End<'a>),
+    /// The replica does not stay up.
+    Failing(LastExit<'a>),
 }
 
-/// The last of several ends.
+/// The most recent exit of a failing replica.
 #[derive(Debug, PartialEq)]
-pub(super) struct End<'a> {
-    last: &'a Listed,
-    times: usize,
-    /// The cluster starts it again all the same.
-    goes_on: bool,
+pub(super) struct LastExit<'a> {
+    last: &'a ListItem,
+    exit_count: usize,
+    /// Whether the cluster will restart the replica anyway.
+    will_restart: bool,
 }
 
-/// Whether a task ended by itself.
-pub(super) fn ended(task: &Task) -> bool {
-    let state = task.status.as_ref().map(|it| it.state());
+/// Returns whether a task exited on its own or was rejected.
+pub(super) fn has_exited(task: &Task) -> bool {
+    let state = task.status.as_ref().map(|status| status.state());
     matches!(
         state,
         Some(TaskState::Complete | TaskState::Failed | TaskState::Rejected)
     )
 }
 
-/// Whether a task is what this spec makes.
-pub(super) fn is_current(task: &Listed, spec: &ServiceSpec) -> bool {
-    task.spec.as_ref().is_none_or(|it| tasks_of(it) == tasks_of(spec))
+/// Returns whether a task matches `spec`.
+pub(super) fn is_current(task: &ListItem, spec: &ServiceSpec) -> bool {
+    task.spec
+        .as_ref()
+        .is_none_or(|task_spec| task_template(task_spec) == task_template(spec))
 }
 
-/// ` on NODE`, or nothing for a task that has no node.
-pub(super) fn on_node(task: &Listed) -> String {
+/// Returns ` on NODE`, or an empty string for an unscheduled task.
+pub(super) fn on_node(task: &ListItem) -> String {
     match task.node_name.as_str() {
         "" => String::new(),
         node => format!(" on {node}"),
     }
 }
 
-/// Judges the attempts of a slot at this spec, the newest last. Those of `before` had ended when the command began to look.
-pub(super) fn fate<'a>(
-    attempts: &[(&'a Task, &'a Listed)],
+/// Evaluates a slot's attempts (newest last) that match `spec`. The tasks in `before` had already exited when
+/// the command started.
+pub(super) fn replica_outcome<'a>(
+    attempts: &[(&'a Task, &'a ListItem)],
     spec: &ServiceSpec,
     before: &BTreeSet<Vec<u8>>,
-) -> Fate<'a> {
-    let counts = |(task, it): &(&Task, &Listed)| ended(task) && is_current(it, spec);
+) -> ReplicaOutcome<'a> {
+    let counts = |(task, item): &(&Task, &ListItem)| has_exited(task) && is_current(item, spec);
     let ends: Vec<_> = attempts.iter().copied().filter(counts).collect();
     let (Some((task, last)), Some((newest, _))) = (ends.last().copied(), attempts.last()) else {
-        return Fate::Open;
+        return ReplicaOutcome::Undecided;
     };
-    let state = task.status.as_ref().map(|it| it.state()).unwrap_or_default();
-    let goes_on = restart::follows(state, task.restarts, &spec.restart.unwrap_or_default());
+    let state = task
+        .status
+        .as_ref()
+        .map(|status| status.state())
+        .unwrap_or_default();
+    let goes_on = restart::should_restart(state, task.restarts, &spec.restart.unwrap_or_default());
     let times = ends.iter().filter(|(task, _)| !before.contains(&task.id)).count();
-    let end = End { last, times, goes_on };
+    let end = LastExit {
+        last,
+        exit_count: times,
+        will_restart: goes_on,
+    };
     match task.attempt == newest.attempt && !goes_on {
-        true if state == TaskState::Complete => Fate::Done,
-        true => Fate::Fails(end),
-        false if times >= ENDS => Fate::Fails(end),
-        false => Fate::Open,
+        true if state == TaskState::Complete => ReplicaOutcome::Done,
+        true => ReplicaOutcome::Failing(end),
+        false if times >= CRASH_LOOP_EXITS => ReplicaOutcome::Failing(end),
+        false => ReplicaOutcome::Undecided,
     }
 }
 
-impl End<'_> {
-    /// Why the command ends. What the program wrote last is shown before.
-    pub(super) async fn refusal(
+impl LastExit<'_> {
+    /// Prints the task's last log lines, and returns the error with which the command fails.
+    pub(super) async fn report(
         &self,
         connection: &mut Connection,
         service: &str,
         progress: &mut Progress<'_>,
-    ) -> Refusal {
+    ) -> CliError {
         let title = task::title(self.last);
         let task = self.last.of::<Task>().cloned().unwrap_or_default();
         let mut lines = Vec::new();
-        let _late = timeout(LAST_LINES_WAIT, last_lines(connection, &task.id, &mut lines)).await;
+        let _late = timeout(LOG_TAIL_TIMEOUT, last_lines(connection, &task.id, &mut lines)).await;
         if !lines.is_empty() {
-            progress.note(&format!("{title} wrote last:\n  {}", lines.join("\n  ")));
+            progress.note(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
         }
         let place = format!("service {service}");
-        Refusal::new(Code::DoesNotStay, place, self.why(), self.help(service))
+        CliError::new(Code::DoesNotStay, place, self.reason(), self.help(service))
     }
 
-    fn why(&self) -> String {
-        let times = match self.times {
+    fn reason(&self) -> String {
+        let times = match self.exit_count {
             0 | 1 => String::new(),
             times => format!(" {times} times"),
         };
         let title = task::title(self.last);
         let reason = task::reason(self.last);
         let place = on_node(self.last);
-        format!("{title} ended{times}, the last time{place}: {reason}")
+        format!("{title} exited{times}, most recently{place}: {reason}")
     }
 
     fn help(&self, service: &str) -> String {
-        let state = self.last.of::<Task>().and_then(|it| it.status.as_ref());
-        let well = state.is_some_and(|it| it.state() == TaskState::Complete);
-        let next = match (self.goes_on, well) {
+        let state = self.last.of::<Task>().and_then(|task| task.status.as_ref());
+        let succeeded = state.is_some_and(|status| status.state() == TaskState::Complete);
+        let next = match (self.will_restart, succeeded) {
             (true, true) => "if it is meant to exit, prevent restarts with '--restart-condition on-failure'",
-            (true, false) => "it is started again until you change or remove it",
+            (true, false) => "it is restarted until you update or remove it",
             (false, _) => {
-                "it is not started again: 'bulkhead service update' gives it another image or command"
+                "it will not be restarted: use 'bulkhead service update' to change its image or command"
             }
         };
-        format!("'bulkhead service logs {service}' shows all that it wrote; {next}")
+        format!("'bulkhead service logs {service}' shows its full log; {next}")
     }
 }
 
-/// What a task wrote last, as far as it can be had.
+/// Fetches a task's last log lines, ignoring errors.
 async fn last_lines(connection: &mut Connection, task: &[u8], lines: &mut Vec<String>) {
     let request = LogsRequest {
         task: text::id(task),
-        tail: Some(LAST_LINES),
+        tail: Some(LOG_TAIL_LINES),
         ..Default::default()
     };
-    let Ok(mut stream) = connection.ask("the log", request, Control::logs).await else {
+    let Ok(mut stream) = connection.query("the log", request, Control::logs).await else {
         return;
     };
-    while let Ok(Some(answer)) = stream.message().await {
-        lines.extend(answer.lines.iter().map(super::logs::printable_line));
+    while let Ok(Some(response)) = stream.message().await {
+        lines.extend(response.lines.iter().map(super::logs::printable_line));
     }
 }
 
@@ -151,9 +162,9 @@ mod tests {
 
     use super::*;
 
-    /// Attempts of slot 1, which ended or stand so.
-    fn attempts(states: &[TaskState]) -> Vec<Listed> {
-        let task = |(state, attempt): (&TaskState, u32)| Listed {
+    /// Returns attempts of slot 1 in these states.
+    fn attempts(states: &[TaskState]) -> Vec<ListItem> {
+        let task = |(state, attempt): (&TaskState, u32)| ListItem {
             object: Some(
                 Task {
                     id: vec![u8::try_from(attempt).expect("few")],
@@ -173,9 +184,13 @@ mod tests {
         states.iter().zip(1..).map(task).collect()
     }
 
-    fn judged<'a>(tasks: &'a [Listed], spec: &ServiceSpec, before: &BTreeSet<Vec<u8>>) -> Fate<'a> {
-        let attempts = tasks.iter().filter_map(|it| Some((it.of::<Task>()?, it)));
-        fate(&attempts.collect::<Vec<_>>(), spec, before)
+    fn outcome<'a>(
+        tasks: &'a [ListItem],
+        spec: &ServiceSpec,
+        before: &BTreeSet<Vec<u8>>,
+    ) -> ReplicaOutcome<'a> {
+        let attempts = tasks.iter().filter_map(|item| Some((item.of::<Task>()?, item)));
+        replica_outcome(&attempts.collect::<Vec<_>>(), spec, before)
     }
 
     #[track_caller]
@@ -189,16 +204,16 @@ mod tests {
             ..Default::default()
         };
         let tasks = attempts(states);
-        let found = match judged(&tasks, &spec, &BTreeSet::new()) {
-            Fate::Open => "open".to_owned(),
-            Fate::Done => "done".to_owned(),
-            Fate::Fails(end) => format!("fails after {}", end.times),
+        let found = match outcome(&tasks, &spec, &BTreeSet::new()) {
+            ReplicaOutcome::Undecided => "open".to_owned(),
+            ReplicaOutcome::Done => "done".to_owned(),
+            ReplicaOutcome::Failing(end) => format!("fails after {}", end.exit_count),
         };
         assert_eq!(found, expected, "{condition:?} {max_attempts} {states:?}");
     }
 
     #[test]
-    fn a_program_that_ends_again_and_again_does_not_stay_up() {
+    fn repeated_exits_are_a_crash_loop() {
         use RestartCondition::{Any, None, OnFailure};
         use TaskState::{Assigned, Complete, Failed, Lost, Rejected, Running, Shutdown};
         check(Any, 0, &[Failed, Failed, Running], "open");
@@ -213,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_before_does_not_count() {
+    fn exits_before_the_command_are_not_counted() {
         let tasks = attempts(&[
             TaskState::Failed,
             TaskState::Failed,
@@ -221,6 +236,9 @@ mod tests {
             TaskState::Running,
         ]);
         let before = BTreeSet::from([vec![1]]);
-        assert_eq!(judged(&tasks, &ServiceSpec::default(), &before), Fate::Open);
+        assert_eq!(
+            outcome(&tasks, &ServiceSpec::default(), &before),
+            ReplicaOutcome::Undecided
+        );
     }
 }

@@ -1,20 +1,22 @@
-//! Reads and shows the secrets and configs of a service: `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
+//! Parses and formats a service's secret and config references:
+//! `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
 
 use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 use serde_json::{Value, json};
 
-use crate::field::plain_path;
-use crate::image::of_root;
+use crate::field::validate_mount_path;
+use crate::image::owned_by_root;
 use crate::output::text;
 use crate::secret::file_name;
 
-/// Where secrets are unless it is said.
-pub(crate) const SECRETS: &str = "/run/secrets/";
-const OPTIONS: &str = "after the name comes target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT";
+/// Default directory for secrets.
+pub(crate) const SECRETS_DIR: &str = "/run/secrets/";
+const OPTIONS_HINT: &str = "expected target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT after the name";
 
-/// A secret as the file at this path; in the folder of secrets the file's name says it.
+/// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
+/// stored.
 pub(crate) fn file(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
-    let own = path.strip_prefix(SECRETS).filter(|it| !it.contains('/'));
+    let own = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
     SecretReference {
         name: own.unwrap_or(&source).to_owned(),
         path: own.map_or(path, |_| "").to_owned(),
@@ -24,18 +26,18 @@ pub(crate) fn file(source: String, path: &str, owner: Option<FileOwner>) -> Secr
     }
 }
 
-/// What is written for one of them.
+/// The parsed value of a `--secret` or `--config` flag.
 #[derive(Debug, Default)]
-struct Written {
+struct FileOptions {
     source: String,
     target: Option<String>,
     owner: Option<FileOwner>,
     tls_port: u32,
 }
 
-fn written(text: &str) -> Result<Written, String> {
-    let mut all = Written::default();
-    let usual = of_root(0o444);
+fn parse_options(text: &str) -> Result<FileOptions, String> {
+    let mut all = FileOptions::default();
+    let usual = owned_by_root(0o444);
     let id = |value: &str| {
         value
             .parse::<u16>()
@@ -53,10 +55,10 @@ fn written(text: &str) -> Result<Written, String> {
                 all.owner.get_or_insert(usual).mode = file_mode(value).ok_or_else(wrong)?;
             }
             Some(("tls", value)) => {
-                let port = value.parse::<u16>().ok().filter(|it| *it > 0);
-                all.tls_port = port.ok_or("after tls= comes a port, like tls=443")?.into();
+                let port = value.parse::<u16>().ok().filter(|number| *number > 0);
+                all.tls_port = port.ok_or("tls= expects a port, like tls=443")?.into();
             }
-            _ => return Err(OPTIONS.into()),
+            _ => return Err(OPTIONS_HINT.into()),
         }
     }
     match all.source.is_empty() {
@@ -65,17 +67,17 @@ fn written(text: &str) -> Result<Written, String> {
     }
 }
 
-/// Reads the permissions of a file, in octal.
+/// Parses an octal file mode.
 pub(crate) fn file_mode(text: &str) -> Option<u32> {
-    u32::from_str_radix(text, 8).ok().filter(|it| *it <= 0o777)
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
 }
 
-/// A secret by its name, and where or for what it is; the cluster finds which one that is.
+/// Parses a `--secret` value. The cluster resolves the name to a secret.
 pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
-    let written = written(text)?;
+    let written = parse_options(text)?;
     let target = written.target.unwrap_or_else(|| written.source.clone());
-    let folder = if target.starts_with('/') { "" } else { SECRETS };
-    let mut secret = file(written.source, &format!("{folder}{target}"), written.owner);
+    let directory = if target.starts_with('/') { "" } else { SECRETS_DIR };
+    let mut secret = file(written.source, &format!("{directory}{target}"), written.owner);
     match secret.path.is_empty() {
         true => drop(file_name(&secret.name)?),
         false => drop(path(&secret.path)?),
@@ -87,9 +89,9 @@ pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
     Ok(secret)
 }
 
-/// A config by its name, and where it is.
+/// Parses a `--config` value.
 pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
-    let written = written(text)?;
+    let written = parse_options(text)?;
     if written.tls_port > 0 {
         return Err("tls= is only for secrets, since a certificate's key must stay secret".into());
     }
@@ -104,28 +106,28 @@ pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
 
 fn path(text: &str) -> Result<String, String> {
     let help = "write an absolute path, like /etc/app.conf";
-    plain_path("target", text, help).map_err(|refusal| refusal.one_line())
+    validate_mount_path("target", text, help).map_err(|refusal| refusal.one_line())
 }
 
-fn owner(it: FileOwner) -> Value {
-    json!({ "uid": it.uid, "gid": it.gid, "mode": format!("{:04o}", it.mode) })
+fn owner(file_owner: FileOwner) -> Value {
+    json!({ "uid": file_owner.uid, "gid": file_owner.gid, "mode": format!("{:04o}", file_owner.mode) })
 }
 
-/// As scripts read it.
-pub(super) fn secret_json(it: &SecretReference) -> Value {
-    let path = match it.path.as_str() {
-        "" => format!("{SECRETS}{}", it.name),
+/// Returns the JSON representation of a secret reference.
+pub(super) fn secret_json(reference: &SecretReference) -> Value {
+    let path = match reference.path.as_str() {
+        "" => format!("{SECRETS_DIR}{}", reference.name),
         path => path.to_owned(),
     };
     json!({
-        "name": it.name, "id": text::id(&it.secret_id), "tls_port": (it.tls_port > 0).then_some(it.tls_port),
-        "path": (it.tls_port == 0).then_some(path), "owner": it.owner.map(owner),
+        "name": reference.name, "id": text::id(&reference.secret_id), "tls_port": (reference.tls_port > 0).then_some(reference.tls_port),
+        "path": (reference.tls_port == 0).then_some(path), "owner": reference.owner.map(owner),
     })
 }
 
-/// The same of a config.
-pub(super) fn config_json(it: &ConfigReference) -> Value {
-    json!({ "name": it.name, "id": text::id(&it.config_id), "path": it.path, "owner": it.owner.map(owner) })
+/// Returns the JSON representation of a config reference.
+pub(super) fn config_json(reference: &ConfigReference) -> Value {
+    json!({ "name": reference.name, "id": text::id(&reference.config_id), "path": reference.path, "owner": reference.owner.map(owner) })
 }
 
 #[cfg(test)]
@@ -133,21 +135,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_has_a_name_in_its_folder_or_a_path() {
+    fn secret_target_is_a_file_name_or_a_path() {
         for (text, source, name, path) in [
             ("db", "", "db", ""),
             ("db,target=password", "db", "password", ""),
             ("source=db,target=/run/secrets/x", "db", "x", ""),
             ("db,target=/etc/db.key,mode=0400", "", "db", "/etc/db.key"),
         ] {
-            let it = secret(text).expect(text);
+            let reference = secret(text).expect(text);
             assert_eq!(
-                (&*it.source, &*it.name, &*it.path),
+                (&*reference.source, &*reference.name, &*reference.path),
                 (source, name, path),
                 "{text}"
             );
         }
-        let owned = secret("db,uid=33,mode=0440").expect("good").owner.expect("said");
+        let owned = secret("db,uid=33,mode=0440")
+            .expect("valid")
+            .owner
+            .expect("owner is set");
         assert_eq!((owned.uid, owned.gid, owned.mode), (33, 0, 0o440));
         for wrong in [
             "",
@@ -164,8 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn a_config_is_at_the_root_unless_it_is_said() {
-        let place = |text: &str| config(text).map(|it| it.path);
+    fn config_target_defaults_to_the_root_directory() {
+        let place = |text: &str| config(text).map(|reference| reference.path);
         assert_eq!(place("site.conf"), Ok("/site.conf".into()));
         assert_eq!(
             place("site,target=/etc/nginx/nginx.conf"),

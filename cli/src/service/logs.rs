@@ -1,20 +1,20 @@
-//! `service logs`: what the tasks of a service wrote, from every node that can be reached.
+//! `service logs`: fetches the logs of a service's tasks from every reachable node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Listed, LogLine, LogsRequest, LogsResponse, Task};
+use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
 use clap::Args;
 use regex::Regex;
 use serde_json::json;
 
 use crate::app::App;
-use crate::connection::{Connection, Control, Effect, Patience};
+use crate::connection::{Connection, Control, Effect, RequestTimeouts};
 use crate::output::{Format, json_line, text};
 use crate::quantity::{Since, since};
-use crate::refusal::{Exit, Refusal, from_status};
+use crate::refusal::{CliError, Exit, from_status};
 use crate::task;
 
 /// Flags of `service logs`.
@@ -23,65 +23,70 @@ pub(crate) struct Logs {
     /// The service's name or id; the first 12 characters of an id are enough
     service: String,
     #[command(flatten)]
-    lines: Lines,
+    lines: LogOptions,
 }
 
 /// Flags of `stack logs`.
 #[derive(Debug, Args)]
-pub(crate) struct OfStack {
-    /// Its name
+pub(crate) struct StackLogs {
+    /// Name of the stack
     stack: String,
     #[command(flatten)]
-    lines: Lines,
+    lines: LogOptions,
 }
 
-/// Which lines, and how they are shown.
+/// Flags that filter and format log lines.
 #[derive(Debug, Args)]
-struct Lines {
-    /// Only of this task: its number, like 2, its name, like web.2, or the beginning of its id
+struct LogOptions {
+    /// Show only this task: its slot, like 2, its name, like web.2, or a prefix of its id
     #[arg(long, value_name = "TASK")]
     task: Option<String>,
-    /// Keeps printing new lines as they are written
+    /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Only the last lines of each task
+    /// Show only this many of the last lines of each task
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<u64>,
-    /// Only lines written after this: a duration like 10m, or a time like 2026-01-31T12:00:00Z
+    /// Show only lines after this time: a duration like 10m, or a timestamp like 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Since>,
-    /// Only lines written before this
+    /// Show only lines before this time
     #[arg(long, value_name = "WHEN", value_parser = since, conflicts_with = "follow")]
     until: Option<Since>,
-    /// Only lines in which this regular expression is found
+    /// Show only lines that match this regular expression
     #[arg(long, value_name = "PATTERN")]
     grep: Option<Regex>,
-    /// Shows when each line was written
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
 }
 
-pub(super) async fn run(logs: Logs, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(logs: Logs, app: &mut App<'_>) -> Result<Exit, CliError> {
     follow(logs.service, String::new(), logs.lines, app).await
 }
 
-/// The same of all services of a stack.
-pub(crate) async fn of_stack(logs: OfStack, app: &mut App<'_>) -> Result<Exit, Refusal> {
+/// Prints the logs of all services of a stack.
+pub(crate) async fn of_stack(logs: StackLogs, app: &mut App<'_>) -> Result<Exit, CliError> {
     follow(String::new(), logs.stack, logs.lines, app).await
 }
 
-/// Prints the lines of a service or of a stack; the other name is empty.
-async fn follow(service: String, stack: String, logs: Lines, app: &mut App<'_>) -> Result<Exit, Refusal> {
+/// Prints the logs of a service or a stack. The other name is empty.
+async fn follow(
+    service: String,
+    stack: String,
+    logs: LogOptions,
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let place = match &*stack {
         "" => format!("service {service}"),
         stack => format!("stack {stack}"),
     };
-    let since = logs.since.map_or(0, |since| since.before(text::now_ms()));
-    let until = logs.until.map_or(i64::MAX, |until| until.before(text::now_ms()));
+    let since = logs.since.map_or(0, |since| since.resolve(text::now_ms()));
+    let until = logs.until.map_or(i64::MAX, |until| until.resolve(text::now_ms()));
     let wanted = |line: &LogLine, titles: &BTreeMap<Vec<u8>, String>| {
         let has = |pattern: &Regex| pattern.is_match(&String::from_utf8_lossy(&line.text));
-        let is_its = |task: &String| means(task, &line.task_id, titles.get(&line.task_id));
+        let is_its = |task: &String| matches_task(task, &line.task_id, titles.get(&line.task_id));
         line.at < until && logs.grep.as_ref().is_none_or(has) && logs.task.as_ref().is_none_or(is_its)
     };
     let mut request = LogsRequest {
@@ -93,54 +98,63 @@ async fn follow(service: String, stack: String, logs: Lines, app: &mut App<'_>) 
         ..Default::default()
     };
     let mut titles = titles(&mut connection, &request).await?;
-    let patience = Patience {
+    let patience = RequestTimeouts {
         attempt: Duration::from_secs(30),
-        ..Patience::default()
+        ..RequestTimeouts::default()
     };
     loop {
         let logs_of = async |mut control: Control| control.logs(request.clone()).await;
         let mut stream = connection.call(Effect::Read, patience, &place, logs_of).await?;
         let broken = loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
-                answer = stream.message() => answer,
+                response = stream.message() => response,
             };
-            let mut answer = match answer {
-                Ok(Some(answer)) => answer,
+            let mut response = match response {
+                Ok(Some(response)) => response,
                 Ok(None) => return Ok(Exit::Done),
                 Err(status) => break status,
             };
-            if answer.lines.iter().any(|it| !titles.contains_key(&it.task_id)) {
+            if response
+                .lines
+                .iter()
+                .any(|line| !titles.contains_key(&line.task_id))
+            {
                 titles.extend(self::titles(&mut connection, &request).await?);
             }
-            if let Some(newest) = answer.lines.iter().map(|line| line.at).max() {
+            if let Some(newest) = response.lines.iter().map(|line| line.at).max() {
                 request.since = request.since.max(newest + 1);
             }
-            answer.lines.retain(|line| wanted(line, &titles));
-            show(app, &answer, &titles, logs.timestamps)?;
+            response.lines.retain(|line| wanted(line, &titles));
+            show(app, &response, &titles, logs.timestamps)?;
         };
-        // What follows a broken stream starts after the last line that came.
+        // When following, reconnect and resume after the last line received.
         if !logs.follow {
             return Err(from_status(&broken, &place));
         }
         request.tail = None;
-        tokio::time::sleep(crate::wait::POLL).await;
+        tokio::time::sleep(crate::wait::POLL_INTERVAL).await;
     }
 }
 
-/// Whether a task is meant, which is called so: `web.2@worker-1`.
-fn means(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
-    let name = title.and_then(|it| it.split('@').next()).unwrap_or_default();
+/// Returns whether the selector `wanted` matches a task with this id and a title like `web.2@worker-1`.
+fn matches_task(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
+    let name = title
+        .and_then(|title| title.split('@').next())
+        .unwrap_or_default();
     let slot = name.rsplit('.').next().unwrap_or_default();
     let is_id = wanted.len() >= SHORT_ID_CHARS && text::id(id).starts_with(wanted);
     wanted == name || wanted == slot || is_id
 }
 
-/// What people call the tasks.
-async fn titles(connection: &mut Connection, of: &LogsRequest) -> Result<BTreeMap<Vec<u8>, String>, Refusal> {
+/// Fetches the display names of the tasks, by id.
+async fn titles(
+    connection: &mut Connection,
+    of: &LogsRequest,
+) -> Result<BTreeMap<Vec<u8>, String>, CliError> {
     let tasks = connection.list(super::tasks(&of.service)).await?;
-    let title = |t: &Listed| {
+    let title = |t: &ListItem| {
         let id = t.of::<Task>()?.id.clone();
         Some((id, format!("{}@{}", task::title(t), t.node_name)))
     };
@@ -149,20 +163,20 @@ async fn titles(connection: &mut Connection, of: &LogsRequest) -> Result<BTreeMa
 
 fn show(
     app: &mut App<'_>,
-    answer: &LogsResponse,
+    response: &LogsResponse,
     titles: &BTreeMap<Vec<u8>, String>,
     timestamps: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), CliError> {
     let format = app.global.format.unwrap_or(Format::Table);
     let resolve = !app.global.no_resolve;
     let mut out = String::new();
-    for line in &answer.lines {
+    for line in &response.lines {
         let id = text::id(&line.task_id);
         let title = titles.get(&line.task_id).filter(|_| resolve).cloned();
         out.push_str(&render(line, &title.unwrap_or(id), timestamps, format));
     }
-    for missing in &answer.missing {
-        app.say(&format!("not shown: {}", printable(missing)));
+    for missing in &response.missing {
+        app.info(&format!("not shown: {}", printable(missing)));
     }
     app.print(&out)
 }
@@ -184,7 +198,8 @@ fn render(line: &LogLine, title: &str, timestamps: bool, format: Format) -> Stri
     format!("{at}{} | {}\n", printable(title), printable_line(line))
 }
 
-/// The text of a line without its end. A task may write what a terminal would obey; it is shown, not obeyed.
+/// Returns a line's text without its newline, escaped so that a task cannot inject terminal control
+/// sequences.
 pub(super) fn printable_line(line: &LogLine) -> String {
     printable(String::from_utf8_lossy(&line.text).trim_end_matches(['\r', '\n']))
 }
@@ -194,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_meant_by_its_number_name_or_id() {
+    fn task_is_selected_by_slot_name_or_id() {
         let title = "shop_web.2@w1".to_owned();
         let id = text::id(&[7; 16]);
         for (wanted, expected) in [
@@ -205,12 +220,12 @@ mod tests {
             ("web", false),
             (&id[..3], false),
         ] {
-            assert_eq!(means(wanted, &[7; 16], Some(&title)), expected, "{wanted}");
+            assert_eq!(matches_task(wanted, &[7; 16], Some(&title)), expected, "{wanted}");
         }
     }
 
     #[test]
-    fn a_line_says_who_and_obeys_nothing() {
+    fn line_names_its_task_and_escapes_control_characters() {
         let line = LogLine {
             task_id: vec![0; 16],
             at: 1_000,

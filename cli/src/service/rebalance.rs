@@ -1,15 +1,15 @@
-//! `service rebalance`: tasks move to nodes that have fewer, some at a time.
+//! `service rebalance`: moves tasks to less loaded nodes, in batches.
 
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
 
-use super::{Waiting, wait_for};
+use super::{WaitOptions, wait_for};
 use crate::app::App;
 use crate::connection::Control;
 use crate::output::text;
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::{CliError, Exit};
 
 /// Flags of `service rebalance`.
 #[derive(Debug, Args)]
@@ -17,14 +17,14 @@ pub(crate) struct Rebalance {
     /// Names or ids of services; the first 12 characters of an id are enough [default: all services]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Shows what would move, and moves nothing; the exit code is 11 where something would
+    /// Show what would move without moving it; exits with 11 if anything would
     #[arg(long)]
     plan: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let services = match options.services.is_empty() {
         true => vec![String::new()],
@@ -32,35 +32,38 @@ pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, R
     };
     let (mut has_moves, mut moved) = (false, BTreeSet::new());
     for service in services {
-        // Each round moves as many tasks as an update would replace at once; the next one knows where they went.
+        // Each round moves one update batch of tasks. The next round sees their new placement.
         loop {
             let request = RebalanceServicesRequest {
                 request_id: text::new_id().to_vec(),
                 service: service.clone(),
                 dry_run: options.plan,
             };
-            let answer = connection.change("services", request, Control::rebalance_services);
-            let moves = answer.await?.moves;
+            let response = connection.change("services", request, Control::rebalance_services);
+            let moves = response.await?.moves;
             has_moves |= !moves.is_empty();
-            for it in &moves {
-                let (name, slot) = (&it.service_name, it.slot);
-                app.print(&format!("{name}.{slot}: from {} to {}\n", it.from, it.to))?;
+            for planned in &moves {
+                let (name, slot) = (&planned.service_name, planned.slot);
+                app.print(&format!(
+                    "{name}.{slot}: from {} to {}\n",
+                    planned.from, planned.to
+                ))?;
             }
             if moves.is_empty() || options.plan || options.waiting.detach {
                 break;
             }
-            // Once more would do no better.
-            if !{ moves.iter() }.any(|it| moved.insert((it.service_name.clone(), it.slot))) {
-                app.say("these tasks came back to where they were; `bulkhead service ps` says more");
+            // Stop if only tasks that already moved would move again.
+            if !{ moves.iter() }.any(|planned| moved.insert((planned.service_name.clone(), planned.slot))) {
+                app.info("these tasks were rescheduled on their previous nodes; see 'bulkhead service ps'");
                 break;
             }
-            let mut names: Vec<String> = moves.into_iter().map(|it| it.service_name).collect();
+            let mut names: Vec<String> = moves.into_iter().map(|planned| planned.service_name).collect();
             names.dedup();
             wait_for(app, &mut connection, &names, options.waiting).await?;
         }
     }
     if !has_moves {
-        app.say("no task needs to move");
+        app.info("no task needs to move");
     }
     match has_moves && options.plan {
         true => Ok(Exit::Changes),

@@ -13,38 +13,39 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{given, value};
-use crate::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, flag};
+use crate::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, clap_parser};
 use crate::output::text;
 use crate::policy;
-use crate::quantity::{above_0, cpus, millis, size};
+use crate::quantity::{cpus, millis, nonzero, size};
 
 /// All groups of settings.
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Runs the program as USER[:GROUP], by name or number. An empty value goes back to the image's user
+    /// Run as USER[:GROUP], by name or id. An empty value restores the image's user
     #[arg(short, long)]
     user: Option<String>,
-    /// What the program may do inside its sandbox: 'baseline' lets root give files to other users and become one of them, as
-    /// start scripts of databases and web servers do; 'restricted' allows neither [default: 'baseline' if the image
+    /// Sandbox profile: 'baseline' lets root change file ownership and switch users, as the entrypoint
+    /// scripts of databases and web servers do; 'restricted' allows neither [default: 'baseline' if the image
     /// starts as root, else 'restricted']
     #[arg(long, value_name = "restricted|baseline", value_parser = SANDBOX.parser())]
     sandbox: Option<i32>,
-    /// Whether only volumes, --tmpfs, /tmp and /dev/shm can be written. If false, what is written elsewhere is kept in memory, and lost
-    /// when the task ends [default: true, except in the sandbox 'baseline']
+    /// Mount the root file system read-only, so that only volumes, --tmpfs, /tmp and /dev/shm are writable.
+    /// If false, other writes are kept in memory and lost when the task stops [default: true, except in the
+    /// 'baseline' sandbox]
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
     #[command(flatten)]
-    rollout: Rollout,
+    rollout: RolloutFlags,
     #[command(flatten)]
-    needs: Needs,
+    needs: ResourceFlags,
     #[command(flatten)]
-    health: Health,
+    health: HealthFlags,
     #[command(flatten)]
-    process: Process,
+    process: ProcessFlags,
 }
 
 impl Settings {
-    /// Changes a spec as the flags say.
+    /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
         if let Some(user) = &self.user {
             spec.user.clone_from(user);
@@ -58,52 +59,52 @@ impl Settings {
     }
 }
 
-/// When tasks are started again, how an update replaces them, and where they run.
+/// Flags for restarts, rolling updates and placement.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Restarts and updates")]
-struct Rollout {
-    /// When an ended task is started again
+struct RolloutFlags {
+    /// Restart a task that exits when this condition is met
     #[arg(long, value_name = "none|on-failure|any", value_parser = RESTART_CONDITION.parser())]
     restart_condition: Option<i32>,
-    /// How long after the end of a task the next one is started
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Delay between a task's exit and its restart
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     restart_delay: Option<u64>,
-    /// How often a task is started again at most; 0: no limit
+    /// Maximum number of restarts; 0: no limit
     #[arg(long, value_name = "COUNT")]
     restart_max_attempts: Option<u32>,
-    /// Resets the count of restarts once a task has run for this long
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Reset the restart count once a task has run for this long
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     restart_window: Option<u64>,
-    /// Does not replace a task that the cluster stopped or whose node was lost. Together with --restart-condition none, no work is begun twice;
-    /// without this flag, work is done at least once
+    /// Do not replace a task that the cluster stopped or whose node was lost. With --restart-condition none,
+    /// work is never started twice; without this flag, work is done at least once
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     at_most_once: Option<bool>,
-    /// Runs the service as a job at these times: minute, hour, day, month, day of the week and a time zone, like '0 3 * * * Europe/Berlin'.
-    /// 'service restart' runs it once more; '' takes the schedule away
+    /// Run the service as a job on a cron schedule: minute, hour, day, month, day of the week and a time
+    /// zone, like '0 3 * * * Europe/Berlin'. 'service restart' triggers an extra run; '' removes the schedule
     #[arg(long, value_name = "TIMES")]
     schedule: Option<String>,
-    /// What happens when a run is due while the previous run is still going
+    /// Action when a run is due while the previous run is still in progress
     #[arg(long, value_name = "skip|wait|replace", value_parser = OVERLAP.parser())]
     schedule_overlap: Option<i32>,
-    /// Skips a run that could not begin within this time
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Skip a run that could not start within this time
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     schedule_deadline: Option<u64>,
-    /// Spreads replicas over the values that nodes have for this label, like zone
+    /// Spread replicas over the values of this node label, like zone
     #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = value::spread)]
     spread: Option<Vec<String>>,
-    /// How long a task may take to stop
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Time to wait for a task to stop before it is killed
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     stop_grace_period: Option<u64>,
     #[command(flatten)]
-    update: Forward,
+    update: UpdateFlags,
     #[command(flatten)]
-    back: Back,
-    /// Replicas on one node at most; 0: any number
+    back: RollbackFlags,
+    /// Maximum number of replicas per node; 0: no limit
     #[arg(long, value_name = "COUNT", visible_alias = "max-per-node")]
     replicas_max_per_node: Option<u32>,
 }
 
-impl Rollout {
+impl RolloutFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
         let restart = spec.restart.get_or_insert_default();
         restart.condition = self.restart_condition.unwrap_or(restart.condition);
@@ -113,7 +114,7 @@ impl Rollout {
         restart.once = self.at_most_once.unwrap_or(restart.once);
         if let Some(cron) = &self.schedule {
             if spec.schedule.is_none() && self.restart_condition.is_none() {
-                restart.condition = RestartCondition::OnFailure.into(); // it is done when it ends well
+                restart.condition = RestartCondition::OnFailure.into(); // a run that succeeds is complete
             }
             let known = spec.schedule.take().unwrap_or_default();
             let cron = cron.clone();
@@ -126,77 +127,80 @@ impl Rollout {
         if let Some(spread) = &self.spread {
             spec.spread.clone_from(spread);
         }
-        spec.stop_grace_ms = self.stop_grace_period.map_or(spec.stop_grace_ms, said);
+        spec.stop_grace_ms = self.stop_grace_period.map_or(spec.stop_grace_ms, explicit_millis);
         self.update.apply(spec.update.get_or_insert_default());
-        if let Some(back) = self.back.said() {
+        if let Some(back) = self.back.as_update_flags() {
             back.apply(spec.rollback.get_or_insert(spec.update.unwrap_or_default()));
         }
-        spec.most_per_node = self.replicas_max_per_node.unwrap_or(spec.most_per_node);
+        spec.max_replicas_per_node = self.replicas_max_per_node.unwrap_or(spec.max_replicas_per_node);
     }
 }
 
-/// How an update replaces the tasks.
+/// Flags for rolling updates.
 #[derive(Debug, Default, PartialEq, Args)]
-struct Forward {
-    /// Replicas that an update replaces at once
+struct UpdateFlags {
+    /// Maximum number of replicas updated simultaneously
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     update_parallelism: Option<u32>,
-    /// How long an update waits between two batches of replicas
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Delay between batches of an update
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     update_delay: Option<u64>,
-    /// How long a new replica has to stay up before the next one is replaced
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Time that a new replica must stay up before the next one is replaced
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     update_monitor: Option<u64>,
-    /// Whether the new replica runs before the old one ends. With a writable volume or --replicas-max-per-node, the old one
-    /// always ends first
+    /// Whether the new replica starts before the old one stops. With a writable volume or
+    /// --replicas-max-per-node, the old one always stops first
     #[arg(long, value_name = "stop-first|start-first", value_parser = UPDATE_ORDER.parser())]
     update_order: Option<i32>,
-    /// What an update does when a new replica does not stay up
+    /// Action when a new replica does not stay up
     #[arg(long, value_name = "pause|continue|rollback", value_parser = FAILURE_ACTION.parser())]
     update_failure_action: Option<i32>,
-    /// Which share of the replicas may fail before the update does, from 0 to 1
+    /// Fraction of replicas that may fail during an update, from 0 to 1
     #[arg(long, value_name = "RATIO", value_parser = value::ratio)]
     update_max_failure_ratio: Option<u32>,
 }
 
-impl Forward {
+impl UpdateFlags {
     fn apply(&self, policy: &mut UpdatePolicy) {
         policy.parallelism = self.update_parallelism.unwrap_or(policy.parallelism);
         policy.delay_ms = self.update_delay.unwrap_or(policy.delay_ms);
-        policy.monitor_ms = self.update_monitor.map_or(policy.monitor_ms, said);
-        policy.start_first = self.update_order.map_or(policy.start_first, |it| it != 0);
+        policy.monitor_ms = self.update_monitor.map_or(policy.monitor_ms, explicit_millis);
+        policy.start_first = self.update_order.map_or(policy.start_first, |order| order != 0);
         policy.failure_action = self.update_failure_action.unwrap_or(policy.failure_action);
-        policy.tolerated = self.update_max_failure_ratio.unwrap_or(policy.tolerated);
+        policy.max_failure_permille = self
+            .update_max_failure_ratio
+            .unwrap_or(policy.max_failure_permille);
     }
 }
 
-/// How a rollback replaces the tasks.
+/// Flags for rollbacks.
 #[derive(Debug, Args)]
-struct Back {
-    /// Replicas that a rollback replaces at once [default for every --rollback flag: as for updates]
+struct RollbackFlags {
+    /// Maximum number of replicas rolled back simultaneously [default for every --rollback flag: as for
+    /// updates]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     rollback_parallelism: Option<u32>,
-    /// How long a rollback waits between two batches of replicas
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Delay between batches of a rollback
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     rollback_delay: Option<u64>,
-    /// How long a replica has to stay up in a rollback
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Time that a replica must stay up during a rollback
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     rollback_monitor: Option<u64>,
-    /// Whether a rollback starts the old version before the new one ends
+    /// Whether a rollback starts the previous version before the new one stops
     #[arg(long, value_name = "stop-first|start-first", value_parser = UPDATE_ORDER.parser())]
     rollback_order: Option<i32>,
-    /// What a rollback does when a replica does not stay up
+    /// Action when a replica does not stay up during a rollback
     #[arg(long, value_name = "pause|continue", value_parser = FAILURE_ACTION.parser())]
     rollback_failure_action: Option<i32>,
-    /// Which share of the replicas may fail in a rollback
+    /// Fraction of replicas that may fail during a rollback
     #[arg(long, value_name = "RATIO", value_parser = value::ratio)]
     rollback_max_failure_ratio: Option<u32>,
 }
 
-impl Back {
-    /// The same as if it were said of an update; nothing where nothing was said.
-    fn said(&self) -> Option<Forward> {
-        let said = Forward {
+impl RollbackFlags {
+    /// Converts the flags to their update equivalents. Returns `None` if none is set.
+    fn as_update_flags(&self) -> Option<UpdateFlags> {
+        let flags = UpdateFlags {
             update_parallelism: self.rollback_parallelism,
             update_delay: self.rollback_delay,
             update_monitor: self.rollback_monitor,
@@ -204,50 +208,51 @@ impl Back {
             update_failure_action: self.rollback_failure_action,
             update_max_failure_ratio: self.rollback_max_failure_ratio,
         };
-        Some(said).filter(|it| *it != Forward::default())
+        Some(flags).filter(|candidate| *candidate != UpdateFlags::default())
     }
 }
 
 /// A spec has 0 for the default time, so a time of 0 on the command line is stored as 1 ms.
-fn said(time: u64) -> u64 {
+fn explicit_millis(time: u64) -> u64 {
     time.max(1)
 }
 
-/// What tasks need of a node, and how much of it they may use.
+/// Flags for resource reservations and limits.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "What tasks need of a node, and may use")]
-struct Needs {
-    /// CPUs that a node must have free, like 0.5
-    #[arg(long, value_name = "CPUS", value_parser = flag(cpus))]
+#[command(next_help_heading = "Resources")]
+struct ResourceFlags {
+    /// Reserve CPUs, like 0.5
+    #[arg(long, value_name = "CPUS", value_parser = clap_parser(cpus))]
     reserve_cpu: Option<u64>,
-    /// Memory that a node must have free, like 256m
-    #[arg(long, value_name = "SIZE", value_parser = flag(size))]
+    /// Reserve memory, like 256m
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     reserve_memory: Option<u64>,
-    /// CPUs that a task may use, like 0.5
-    #[arg(long, value_name = "CPUS", value_parser = flag(cpus))]
+    /// Limit CPUs, like 0.5
+    #[arg(long, value_name = "CPUS", value_parser = clap_parser(cpus))]
     limit_cpu: Option<u64>,
-    /// Memory that a task may use, like 256m
-    #[arg(long, value_name = "SIZE", value_parser = flag(size))]
+    /// Limit memory, like 256m
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     limit_memory: Option<u64>,
-    /// Processes that a task may have
+    /// Limit the number of processes per task
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     limit_pids: Option<u32>,
     /// A generic resource that each task needs, like gpu=1 or licence=1; a count of 0 removes it. A node's administrator declares how many it has
     #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource")]
     resource: Vec<GenericResource>,
-    /// The priority, from -1000 to 1000 [default: 0]. If no node has room, tasks of services with a lower priority are stopped to make room
+    /// Priority, from -1000 to 1000 [default: 0]. If no node has capacity, tasks of services with a lower
+    /// priority are preempted
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true, value_parser = clap::value_parser!(i32).range(-1_000..=1_000))]
     priority: Option<i32>,
-    /// Whether its replicas fill nodes up one after the other, in place of being spread over all
+    /// Bin-pack replicas onto as few nodes as possible, instead of spreading them
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pack: Option<bool>,
-    /// Whether its programs are in the network of their host, which needs an offer of the host and a grant. The service then has no networks, ports
-    /// or calls in the cluster
+    /// Use the host's network, which requires an entry in the host's allowlist and a grant. The service then
+    /// has no cluster networks, published ports or upstreams
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     host_network: Option<bool>,
 }
 
-impl Needs {
+impl ResourceFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
         let reserved = spec.reservation.get_or_insert_default();
         reserved.cpu_millis = self.reserve_cpu.unwrap_or(reserved.cpu_millis);
@@ -257,7 +262,7 @@ impl Needs {
         limit.memory_bytes = self.limit_memory.unwrap_or(limit.memory_bytes);
         limit.pids = self.limit_pids.unwrap_or(limit.pids);
         for resource in &self.resource {
-            spec.resources.retain(|it| it.name != resource.name);
+            spec.resources.retain(|existing| existing.name != resource.name);
             spec.resources
                 .extend((resource.amount > 0).then(|| resource.clone()));
         }
@@ -267,41 +272,42 @@ impl Needs {
     }
 }
 
-/// How the health of tasks is checked. What the flags leave open is taken from the image.
+/// Flags for health checks. Unset values come from the image.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Health")]
-struct Health {
-    /// A command for the image's shell, or a list like ["/app", "check"]; the task is healthy when it exits with 0. Until then the task does
-    /// not count as running, and updates and published ports wait for it
+struct HealthFlags {
+    /// Command for the image's shell, or a list like ["/app", "check"]; the task is healthy when it exits
+    /// with 0. Until then the task does not count as running, and updates and published ports wait for it
     #[arg(long, value_name = "COMMAND", value_parser = value::health_command, group = "probe")]
     health_cmd: Option<value::Command>,
-    /// Checks that an HTTP request is answered with 200 to 399, like 8080/ready; the image needs no program for it
+    /// Check that an HTTP request returns a status from 200 to 399, like 8080/ready; needs no binary in the
+    /// image
     #[arg(long, value_name = "PORT[/PATH]", value_parser = value::health_http, group = "probe")]
     health_http: Option<HttpCheck>,
-    /// Checks that a port accepts TCP connections; the image needs no program for it
+    /// Check that a port accepts TCP connections; needs no binary in the image
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65_535), group = "probe")]
     health_tcp: Option<u32>,
-    /// Turns health checks off, also the image's
+    /// Disable health checks, including the image's
     #[arg(long, group = "probe")]
     no_healthcheck: bool,
     /// Time between two checks [default: the image's, else 30s]
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_interval: Option<u64>,
-    /// How long an answer may take [default: the image's, else 30s]
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Time limit for one check [default: the image's, else 30s]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_timeout: Option<u64>,
-    /// Failures in a row after which a task is replaced [default: the image's, else 3]
+    /// Consecutive failures after which a task is replaced [default: the image's, else 3]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     health_retries: Option<u32>,
     /// Extra time that a task has to start [default: the image's, else none]
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_start_period: Option<u64>,
-    /// The longest time between two checks of a task that starts [default: the image's, else 1s]
-    #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
+    /// Maximum time between two checks while a task is starting [default: the image's, else 1s]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_start_interval: Option<u64>,
 }
 
-impl Health {
+impl HealthFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
         let before = spec.health.clone().unwrap_or_default();
         let mut check = before.clone();
@@ -323,50 +329,50 @@ impl Health {
     }
 }
 
-/// How the program is run, with the flags of `docker service create`. A list replaces the list that the spec had.
+/// Flags for the task's process, as in `docker service create`. A list replaces the spec's previous list.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Program")]
-struct Process {
-    /// The program, in place of the image's entrypoint; the image's command is then ignored, too. Repeat the flag for the first arguments.
-    /// An empty value only removes the image's entrypoint
+#[command(next_help_heading = "Process")]
+struct ProcessFlags {
+    /// Override the image's entrypoint; the image's command is then ignored too. Repeat the flag to add
+    /// leading arguments. An empty value only removes the image's entrypoint
     #[arg(long, value_name = "WORD")]
     entrypoint: Vec<String>,
-    /// The working directory, in place of the image's
+    /// Override the image's working directory
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// The signal by which a task is asked to end, like SIGINT, in place of the image's
+    /// Override the image's stop signal, like SIGINT
     #[arg(long, value_name = "SIGNAL", value_parser = value::stop_signal)]
     stop_signal: Option<u32>,
-    /// Runs an init as process 1, which reaps ended processes and forwards signals
+    /// Run an init as PID 1 that reaps zombie processes and forwards signals
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
-    /// A resource limit, like nofile=1024:2048 or memlock=-1; at most what the node's launcher has
+    /// Set a resource limit, like nofile=1024:2048 or memlock=-1; capped by the limits of the node's launcher
     #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit)]
     ulimit: Vec<Ulimit>,
-    /// A setting of the kernel that a task has for itself, like net.core.somaxconn=1024
+    /// Set a namespaced kernel parameter, like net.core.somaxconn=1024
     #[arg(long, value_name = "NAME=VALUE", value_parser = value::sysctl)]
     sysctl: Vec<Sysctl>,
     /// Size of /dev/shm, like 256m; it counts towards the task's memory
-    #[arg(long, value_name = "SIZE", value_parser = flag(size))]
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     shm_size: Option<u64>,
-    /// A capability of root in the sandbox 'baseline' besides the usual ones, like NET_RAW
+    /// Add a capability to the defaults of root in the 'baseline' sandbox, like NET_RAW
     #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
     cap_add: Vec<String>,
-    /// Drops one of the usual capabilities of the sandbox 'baseline', or ALL
+    /// Drop a default capability of the 'baseline' sandbox, or ALL
     #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
     cap_drop: Vec<String>,
 }
 
-impl Process {
+impl ProcessFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
         match &self.entrypoint[..] {
             [] => {}
-            // Without the image's own, the arguments are the whole command.
+            // Without the image's entrypoint, the arguments are the whole command.
             [none] if none.is_empty() => spec.command = std::mem::take(&mut spec.arguments),
             words => spec.command = words.to_vec(),
         }
-        if let Some(folder) = &self.workdir {
-            spec.working_dir.clone_from(folder);
+        if let Some(directory) = &self.workdir {
+            spec.working_dir.clone_from(directory);
         }
         spec.stop_signal = self.stop_signal.unwrap_or(spec.stop_signal);
         spec.init = self.init.unwrap_or(spec.init);
@@ -378,13 +384,13 @@ impl Process {
     }
 }
 
-fn replace<T: Clone>(list: &mut Vec<T>, said: &[T]) {
-    if !said.is_empty() {
-        *list = said.to_vec();
+fn replace<T: Clone>(list: &mut Vec<T>, values: &[T]) {
+    if !values.is_empty() {
+        *list = values.to_vec();
     }
 }
 
-/// A spec as scripts read it. Values that the cluster fills in are marked as defaults.
+/// Returns a spec's JSON representation. Values that the cluster fills in are marked as defaults.
 pub(crate) fn json(spec: &ServiceSpec) -> Value {
     let limit = spec.limit.unwrap_or_default();
     let reservation = spec.reservation.unwrap_or_default();
@@ -410,39 +416,39 @@ pub(crate) fn json(spec: &ServiceSpec) -> Value {
         "user": spec.user,
         "sandbox": (spec.sandbox != 0).then(|| SANDBOX.word(spec.sandbox)),
         "read_only": spec.read_only,
-        "tmpfs": list(&spec.tmpfs, |it| json!({ "path": it.path, "size_bytes": it.size_bytes })),
-        "volumes": list(&spec.volumes, |it| json!({ "source": it.source, "path": it.path, "read_only": it.read_only })),
-        "host_folders": list(&spec.host_folders, |it| json!({ "source": it.source, "path": it.path, "read_only": it.read_only })),
+        "tmpfs": list(&spec.tmpfs, |mount| json!({ "path": mount.path, "size_bytes": mount.size_bytes })),
+        "volumes": list(&spec.volumes, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
+        "bind_mounts": list(&spec.bind_mounts, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
         "secrets": list(&spec.secrets, given::secret_json),
         "configs": list(&spec.configs, given::config_json),
         "health": spec.health.as_ref().map(health_json),
         "process": {
             "working_dir": spec.working_dir,
-            "stop_signal": above_0(spec.stop_signal),
+            "stop_signal": nonzero(spec.stop_signal),
             "init": spec.init,
-            "ulimits": list(&spec.ulimits, |it| json!({ "name": it.name, "soft": bound(it.soft), "hard": bound(it.hard) })),
-            "sysctls": spec.sysctls.iter().map(|it| (&*it.name, &*it.value)).collect::<Value>(),
-            "shm_bytes": above_0(spec.shm_bytes),
+            "ulimits": list(&spec.ulimits, |ulimit| json!({ "name": ulimit.name, "soft": bound(ulimit.soft), "hard": bound(ulimit.hard) })),
+            "sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
+            "shm_bytes": nonzero(spec.shm_bytes),
             "cap_add": spec.capabilities_added,
             "cap_drop": spec.capabilities_dropped,
         },
     });
     let second_half = json!({
         "ports": list(&spec.ports, port_json),
-        "calls": list(&spec.calls, value::call_text),
-        "allow_from": spec.callers,
+        "calls": list(&spec.upstreams, value::upstream_text),
+        "allow_from": spec.allow_from,
         "egress": list(&spec.egress, value::egress_text),
         "workload_api": spec.workload_api,
-        "cluster_api": spec.sees_cluster,
-        "policy": spec.policy.as_ref().map(|it| json!({ "audit": it.audit, "permissions": policy::json(&it.permissions) })),
-        "networks": list(&spec.networks, |it| json!({ "name": it.name, "aliases": it.aliases })),
+        "cluster_api": spec.cluster_api,
+        "policy": spec.policy.as_ref().map(|access| json!({ "audit": access.audit, "permissions": policy::json(&access.permissions) })),
+        "networks": list(&spec.networks, |network| json!({ "name": network.name, "aliases": network.aliases })),
         "host_network": spec.host_network,
         "constraints": list(&spec.constraints, constraint::text),
-        "resources": spec.resources.iter().map(|it| (&*it.name, it.amount)).collect::<Value>(),
+        "resources": spec.resources.iter().map(|resource| (&*resource.name, resource.amount)).collect::<Value>(),
         "priority": spec.priority,
         "placement": if spec.pack { "pack" } else { "spread" },
         "spread": spec.spread,
-        "max_replicas_per_node": above_0(spec.most_per_node),
+        "max_replicas_per_node": nonzero(spec.max_replicas_per_node),
         "reservation": { "cpu_millis": reservation.cpu_millis, "memory_bytes": reservation.memory_bytes },
         "limit": {
             "cpu_millis": limit.cpu_millis,
@@ -459,7 +465,7 @@ pub(crate) fn json(spec: &ServiceSpec) -> Value {
         "schedule": spec.schedule.as_ref().map(schedule_json),
         "update": update_json(spec.update.unwrap_or_default()),
         "rollback": spec.rollback.map(update_json),
-        "depends_on": list(&spec.depends_on, |it| it.service.clone()),
+        "depends_on": list(&spec.depends_on, |dependency| dependency.service.clone()),
         "stop_grace_ms": spec.stop_grace_ms,
     });
     for (key, value) in second_half.as_object().into_iter().flatten() {
@@ -472,18 +478,18 @@ fn list<T, V: Into<Value>>(all: &[T], one: impl Fn(&T) -> V) -> Value {
     all.iter().map(one).collect()
 }
 
-fn schedule_json(it: &Schedule) -> Value {
-    json!({ "times": it.cron, "overlap": OVERLAP.word(it.overlap), "deadline_ms": it.deadline_ms })
+fn schedule_json(schedule: &Schedule) -> Value {
+    json!({ "times": schedule.cron, "overlap": OVERLAP.word(schedule.overlap), "deadline_ms": schedule.deadline_ms })
 }
 
-fn update_json(it: UpdatePolicy) -> Value {
+fn update_json(update: UpdatePolicy) -> Value {
     json!({
-        "parallelism": it.parallelism,
-        "monitor_ms": it.monitor_ms,
-        "delay_ms": it.delay_ms,
-        "failure_action": FAILURE_ACTION.word(it.failure_action),
-        "order": UPDATE_ORDER.word(it.start_first.into()),
-        "max_failure_ratio": f64::from(it.tolerated) / 1_000.0,
+        "parallelism": update.parallelism,
+        "monitor_ms": update.monitor_ms,
+        "delay_ms": update.delay_ms,
+        "failure_action": FAILURE_ACTION.word(update.failure_action),
+        "order": UPDATE_ORDER.word(update.start_first.into()),
+        "max_failure_ratio": f64::from(update.max_failure_permille) / 1_000.0,
     })
 }
 
@@ -492,21 +498,21 @@ fn port_json(port: &PublishedPort) -> Value {
         PublishMode::Unspecified => "every-worker",
         PublishMode::Host => "host",
     };
-    json!({ "host": port.host, "target": port.target, "mode": mode, "protocol": port.protocol(), "address": port.at() })
+    json!({ "host": port.host, "target": port.target, "mode": mode, "protocol": port.protocol(), "address": port.listen_address() })
 }
 
-/// A health check as scripts read it; what it leaves open is null.
+/// Returns a health check's JSON representation. Unset values are null.
 pub(crate) fn health_json(check: &HealthCheck) -> Value {
     json!({
         "none": check.none,
         "command": check.command,
-        "http": check.http.as_ref().map(|it| json!({ "port": it.port, "path": it.path })),
-        "tcp": above_0(check.tcp_port),
-        "interval_ms": above_0(check.interval_ms),
-        "timeout_ms": above_0(check.timeout_ms),
-        "retries": above_0(check.retries),
-        "start_period_ms": above_0(check.start_period_ms),
-        "start_interval_ms": above_0(check.start_interval_ms),
+        "http": check.http.as_ref().map(|http| json!({ "port": http.port, "path": http.path })),
+        "tcp": nonzero(check.tcp_port),
+        "interval_ms": nonzero(check.interval_ms),
+        "timeout_ms": nonzero(check.timeout_ms),
+        "retries": nonzero(check.retries),
+        "start_period_ms": nonzero(check.start_period_ms),
+        "start_interval_ms": nonzero(check.start_interval_ms),
     })
 }
 
@@ -519,22 +525,22 @@ mod tests {
     #[derive(Debug, clap::Parser)]
     struct Line {
         #[command(flatten)]
-        health: Health,
+        health: HealthFlags,
     }
 
     fn applied(flags: &str, spec: &mut ServiceSpec) {
         let line = Line::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
-        line.expect("right flags").health.apply(spec);
+        line.expect("valid flags").health.apply(spec);
     }
 
     #[test]
-    fn flags_change_what_they_say() {
+    fn health_flags_change_only_their_fields() {
         let mut spec = ServiceSpec::default();
         applied("", &mut spec);
         assert_eq!(spec.health, None);
         applied("--health-http 8080/ready --health-interval 5s", &mut spec);
         applied("--health-retries 5", &mut spec);
-        let check = spec.health.clone().expect("said");
+        let check = spec.health.clone().expect("health check is set");
         let http = HttpCheck {
             port: 8080,
             path: "/ready".into(),
@@ -544,7 +550,7 @@ mod tests {
             (Some(http), 5_000, 5)
         );
         applied("--no-healthcheck", &mut spec);
-        let check = spec.health.expect("said");
+        let check = spec.health.expect("health check is set");
         assert_eq!((check.none, check.http), (true, None));
     }
 }

@@ -1,10 +1,10 @@
-//! Reads the values of a service's flags, and writes some of them again. Those that other commands share are in `crate::field`.
+//! Parses and formats the values of service flags. Parsers that other commands share are in `crate::field`.
 
 use std::num::NonZeroU16;
 
 use bulkhead_proto::egress::{Egress, EgressError};
 use bulkhead_proto::wire::{
-    self, Call, GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit,
+    self, GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
 };
 use bulkhead_proto::{limits, signal};
 
@@ -17,15 +17,15 @@ pub(super) type Ports = Vec<PublishedPort>;
 pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
     let (service, count) = text.split_once('=').ok_or("write SERVICE=REPLICAS, like web=3")?;
     match count.parse::<u32>() {
-        Ok(count) if count <= limits::REPLICAS && !service.is_empty() => Ok((service.to_owned(), count)),
+        Ok(count) if count <= limits::MAX_REPLICAS && !service.is_empty() => Ok((service.to_owned(), count)),
         _ => Err(format!(
             "write SERVICE=REPLICAS with at most {} replicas",
-            limits::REPLICAS
+            limits::MAX_REPLICAS
         )),
     }
 }
 
-/// The key of a label, also as Docker writes it: `spread=node.labels.zone`.
+/// Parses a label key, also in Docker's form: `spread=node.labels.zone`.
 pub(crate) fn spread(text: &str) -> Result<String, String> {
     let key = text.strip_prefix("spread=").unwrap_or(text);
     match key.strip_prefix("node.labels.").unwrap_or(key) {
@@ -37,20 +37,23 @@ pub(crate) fn spread(text: &str) -> Result<String, String> {
     }
 }
 
-/// A share, in thousandths.
+/// Parses a ratio from 0 to 1 into thousandths.
 pub(crate) fn ratio(text: &str) -> Result<u32, String> {
-    let share = text.parse::<f64>().ok().filter(|it| (0.0..=1.0).contains(it));
+    let share = text
+        .parse::<f64>()
+        .ok()
+        .filter(|ratio| (0.0..=1.0).contains(ratio));
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "it is from 0 to 1000"
     )]
     share
-        .map(|it| (it * 1_000.0).round() as u32)
+        .map(|ratio| (ratio * 1_000.0).round() as u32)
         .ok_or_else(|| "write a number from 0 to 1, like 0.1".into())
 }
 
-/// A network by its name, and what the others there call the service as well: `edge` or `edge,alias=api`.
+/// Parses a network name with optional aliases: `edge` or `edge,alias=api`.
 pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
     let mut parts = text.split(',');
     let name = parts.next().unwrap_or_default();
@@ -58,24 +61,24 @@ pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
     let aliases = parts.map(alias).collect::<Option<Vec<_>>>();
     Ok(NetworkMember {
         name: member_name(name)?,
-        aliases: aliases.ok_or("after the name comes alias=NAME, like edge,alias=api")?,
+        aliases: aliases.ok_or("expected alias=NAME after the name, like edge,alias=api")?,
         ..NetworkMember::default()
     })
 }
 
-/// As a Dockerfile has it: a list is executed as it stands, a text by the image's shell.
+/// Parses a command as in a Dockerfile: a list is executed directly, and a string by the image's shell.
 pub(super) fn health_command(text: &str) -> Result<Command, String> {
     if text.trim_start().starts_with('[') {
         return serde_json::from_str(text).map_err(|_| "write a list like [\"/app\", \"check\"]".into());
     }
     match text.trim() {
         "" => Err("name a command; --no-healthcheck turns the check off".into()),
-        _ => Ok(by_shell(text)),
+        _ => Ok(shell_command(text)),
     }
 }
 
-/// The command by which the image's shell runs a script.
-pub(crate) fn by_shell(script: &str) -> Command {
+/// Returns the command that runs `script` in the image's shell.
+pub(crate) fn shell_command(script: &str) -> Command {
     ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
 }
 
@@ -125,7 +128,7 @@ pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
     Ok(Sysctl { name, value })
 }
 
-/// As people write them: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
+/// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
 pub(crate) fn capability_name(text: &str) -> String {
     let name = text.to_uppercase();
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
@@ -139,10 +142,10 @@ pub(super) fn capability(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads `db`, `db:5432` or `database=db:5432`.
-pub(super) fn call(text: &str) -> Result<Call, String> {
+/// Parses an upstream: `db`, `db:5432` or `database=db:5432`.
+pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
     let (alias, text) = text.split_once('=').unwrap_or(("", text));
-    let mut call = Call::default();
+    let mut call = Upstream::default();
     let mut parts = text.splitn(2, ':');
     let service = parts.next().unwrap_or_default();
     if let Some(port) = parts.next() {
@@ -156,30 +159,30 @@ pub(super) fn call(text: &str) -> Result<Call, String> {
     Ok(call)
 }
 
-/// A call as it was written, `db:5432`.
-pub(crate) fn called(service: &str, port: u32) -> String {
+/// Formats an upstream's service and port: `db:5432`.
+pub(crate) fn format_service_port(service: &str, port: u32) -> String {
     match port {
         0 => service.to_owned(),
         port => format!("{service}:{port}"),
     }
 }
 
-/// The same with its other name, `database=db:5432`.
-pub(super) fn call_text(call: &Call) -> String {
+/// Formats an upstream with its alias: `database=db:5432`.
+pub(super) fn upstream_text(call: &Upstream) -> String {
     match call.alias.as_str() {
-        "" => called(&call.service, call.port),
-        alias => format!("{alias}={}", called(&call.service, call.port)),
+        "" => format_service_port(&call.service, call.port),
+        alias => format!("{alias}={}", format_service_port(&call.service, call.port)),
     }
 }
 
-/// Reads a place outside of the cluster, like `api.example.com:443`.
+/// Parses an egress destination, like `api.example.com:443`.
 pub(crate) fn egress(text: &str) -> Result<wire::Egress, String> {
     let wrong = |error: EgressError| format!("{error}; {}", error.hint());
     Ok(text.parse::<Egress>().map_err(wrong)?.into())
 }
 
 pub(crate) fn egress_text(place: &wire::Egress) -> String {
-    Egress::try_from(place).map_or_else(|_| place.host.clone(), |it| it.to_string())
+    Egress::try_from(place).map_or_else(|_| place.host.clone(), |parsed| parsed.to_string())
 }
 
 #[cfg(test)]
@@ -187,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_settings_and_capabilities_as_people_write_them() {
+    fn ulimits_sysctls_and_capabilities_are_parsed() {
         let limit = |soft, hard| Ulimit {
             name: "nofile".into(),
             soft,
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_for_a_shell_or_a_list() {
+    fn health_command_is_shell_or_exec_form() {
         assert_eq!(
             health_command("a b"),
             Ok(vec!["/bin/sh".into(), "-c".into(), "a b".into()])
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scale_has_a_service_and_a_count() {
+    fn scale_requires_service_and_count() {
         assert_eq!(scale("web=3"), Ok(("web".into(), 3)));
         for bad in ["web", "=3", "web=-1", "web=x", "web=100001"] {
             assert!(scale(bad).is_err(), "{bad}");

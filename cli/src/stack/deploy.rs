@@ -5,95 +5,99 @@ use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpe
 use serde_json::{Value, json};
 
 use super::field::Field::{
-    AtOnce, Bound, Cpus, Number, Order, Pairs, Ratio, Shown, Size, Text, Time, UsualTime, Word,
+    Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
 use super::finding::Kind;
 use super::key::{Key, Reader, exported};
-use super::service::{DEVICE, Draft, GPU};
+use super::service::{DEVICE_NOTE, GPU_HINT, ServiceBuilder};
 use super::yaml::Node;
 use crate::field::{self, FAILURE_ACTION, RESTART_CONDITION};
 use crate::service::{defaults, value};
 
-pub(super) const DEPLOY: &[Key<Draft>] = &[
-    Key::<Draft>::custom("mode", |it, node, to| {
-        let mode = it.word(node, &["replicated", "global", "replicated-job", "global-job"]);
-        to.spec.global = mode.is_some_and(|it| it.starts_with("global"));
-        it.show("mode", mode);
+pub(super) const DEPLOY: &[Key<ServiceBuilder>] = &[
+    Key::<ServiceBuilder>::custom("mode", |reader, node, to| {
+        let mode = reader.word(node, &["replicated", "global", "replicated-job", "global-job"]);
+        to.spec.global = mode.is_some_and(|mode| mode.starts_with("global"));
+        reader.show("mode", mode);
     })
     .note("replicated, global, replicated-job or global-job")
-    .export(|it| it.spec.global.then_some("global").into()),
-    Key::custom("replicas", replicas).export(|it| (!it.spec.global).then_some(it.spec.replicas).into()),
-    Key::<Draft>::field("labels", Pairs(|it| &mut it.labels))
-        .note("together with the service's own")
+    .export(|object| object.spec.global.then_some("global").into()),
+    Key::custom("replicas", replicas)
+        .export(|object| (!object.spec.global).then_some(object.spec.replicas).into()),
+    Key::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
+        .note("merged with the service's own labels")
         .export(|_| Value::Null),
     Key::field(
         "endpoint_mode",
-        Shown(|it, node| it.word(node, &["vip", "dnsrr"]).into()),
+        DisplayOnly(|reader, node| reader.word(node, &["vip", "dnsrr"]).into()),
     )
     .note("a service has one stable address either way; tasks.NAME resolves to the addresses of its tasks"),
-    Key::<Draft>::custom("placement", |it, node, to| {
-        it.fields(node, PLACEMENT, &mut to.spec)
+    Key::<ServiceBuilder>::custom("placement", |reader, node, to| {
+        reader.fields(node, PLACEMENT, &mut to.spec)
     })
-    .export(|it| exported(PLACEMENT, &mut it.spec)),
-    Key::custom("resources", resources).export(|it| exported(RESOURCES, &mut it.spec)),
-    Key::<Draft>::custom("restart_policy", |it, node, to| {
-        it.service.shown.remove("restart");
+    .export(|object| exported(PLACEMENT, &mut object.spec)),
+    Key::custom("resources", resources).export(|object| exported(RESOURCES, &mut object.spec)),
+    Key::<ServiceBuilder>::custom("restart_policy", |reader, node, to| {
+        reader.service.shown.remove("restart");
         to.spec.restart = defaults().restart;
-        it.part("restart", node, RESTART, to.spec.restart.get_or_insert_default());
+        reader.part("restart", node, RESTART, to.spec.restart.get_or_insert_default());
     })
-    .export(|it| exported(RESTART, it.spec.restart.get_or_insert_default())),
-    Key::<Draft>::custom("update_config", |it, node, to| {
-        it.part("update", node, UPDATE, to.spec.update.get_or_insert_default());
+    .export(|object| exported(RESTART, object.spec.restart.get_or_insert_default())),
+    Key::<ServiceBuilder>::custom("update_config", |reader, node, to| {
+        reader.part("update", node, UPDATE, to.spec.update.get_or_insert_default());
     })
-    .export(|it| exported(UPDATE, it.spec.update.get_or_insert_default())),
-    Key::<Draft>::custom("rollback_config", |it, node, to| {
+    .export(|object| exported(UPDATE, object.spec.update.get_or_insert_default())),
+    Key::<ServiceBuilder>::custom("rollback_config", |reader, node, to| {
         let mut policy = defaults().update.unwrap_or_default();
-        it.part("rollback", node, UPDATE, &mut policy);
-        to.spec.rollback = it.service.shown.contains_key("rollback").then_some(policy);
+        reader.part("rollback", node, UPDATE, &mut policy);
+        to.spec.rollback = reader.service.shown.contains_key("rollback").then_some(policy);
     })
-    .export(|it| exported(UPDATE, it.spec.rollback.get_or_insert_default())),
+    .export(|object| exported(UPDATE, object.spec.rollback.get_or_insert_default())),
 ];
 
 pub(super) const PLACEMENT: &[Key<ServiceSpec>] = &[
     Key::custom("constraints", constraints)
-        .export(|it| it.constraints.iter().map(constraint::text).collect()),
-    Key::<ServiceSpec>::custom("preferences", |it, node, to| {
+        .export(|object| object.constraints.iter().map(constraint::text).collect()),
+    Key::<ServiceSpec>::custom("preferences", |reader, node, to| {
         let mut all = Vec::new();
-        for item in it.items(node, "write - spread: node.labels.NAME") {
-            let spread = it.item(item, PREFERENCE, String::new());
+        for item in reader.items(node, "write - spread: node.labels.NAME") {
+            let spread = reader.item(item, PREFERENCE, String::new());
             match value::spread(&spread) {
                 _ if spread.is_empty() => continue,
                 Ok(key) => to.spread.push(key),
-                Err(why) => it.mistake(format!("'{spread}': {why}")),
+                Err(why) => reader.deploy_error(format!("'{spread}': {why}")),
             }
             all.push(spread);
         }
-        it.show("spread", all);
+        reader.show("spread", all);
     })
     .note("spread: node.labels.NAME")
-    .export(|it| {
+    .export(|object| {
         let spread = |key| json!({ "spread": format!("node.labels.{key}") });
-        it.spread.iter().map(spread).collect()
+        object.spread.iter().map(spread).collect()
     }),
-    Key::field("max_replicas_per_node", Number(|it| &mut it.most_per_node)),
+    Key::field(
+        "max_replicas_per_node",
+        Number(|object| &mut object.max_replicas_per_node),
+    ),
 ];
 
-const PREFERENCE: &[Key<String>] = &[Key::field("spread", Text(|it| it))];
+const PREFERENCE: &[Key<String>] = &[Key::field("spread", Text(|object| object))];
 
 const RESOURCES: &[Key<ServiceSpec>] = &[
-    Key::<ServiceSpec>::custom("limits", |it, node, to| {
-        // Of what nodes count there is no more than is reserved.
+    Key::<ServiceSpec>::custom("limits", |reader, node, to| {
+        // Generic resources have no limit apart from their reservation.
         let mut limits = (to.limit.unwrap_or_default(), Vec::new());
-        it.part("limits", node, AMOUNTS, &mut limits);
+        reader.part("limits", node, AMOUNTS, &mut limits);
         to.limit = Some(limits.0);
     })
-    .export(|it| exported(AMOUNTS, &mut (it.limit.unwrap_or_default(), Vec::new()))),
-    Key::<ServiceSpec>::custom("reservations", |it, node, to| {
+    .export(|object| exported(AMOUNTS, &mut (object.limit.unwrap_or_default(), Vec::new()))),
+    Key::<ServiceSpec>::custom("reservations", |reader, node, to| {
         let mut reserved = reserved(to);
-        it.part("reservations", node, AMOUNTS, &mut reserved);
+        reader.part("reservations", node, AMOUNTS, &mut reserved);
         (to.reservation, to.resources) = (Some(reserved.0), reserved.1);
     })
-    .export(|it| exported(AMOUNTS, &mut reserved(it))),
+    .export(|object| exported(AMOUNTS, &mut reserved(object))),
 ];
 
 /// A limit or a reservation, with its generic resources.
@@ -104,108 +108,116 @@ fn reserved(spec: &ServiceSpec) -> Amounts {
 }
 
 pub(super) const AMOUNTS: &[Key<Amounts>] = &[
-    Key::field("cpus", Cpus(|it| &mut it.0.cpu_millis)),
-    Key::field("memory", Size(|it| &mut it.0.memory_bytes)),
-    Key::field("pids", Bound(|it| &mut it.0.pids)),
-    Key::custom("devices", |it, node, _| {
+    Key::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
+    Key::field("memory", Size(|object| &mut object.0.memory_bytes)),
+    Key::field("pids", Limit(|object| &mut object.0.pids)),
+    Key::custom("devices", |reader, node, _| {
         for item in node.items() {
-            it.add(Kind::Device, &item.place, DEVICE, GPU);
+            reader.add(Kind::Device, &item.place, DEVICE_NOTE, GPU_HINT);
         }
     })
-    .refused(GPU),
-    Key::<Amounts>::custom("generic_resources", |it, node, to| {
-        for item in it.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
-            to.1.push(it.item(item, GENERIC, GenericResource::default()));
+    .denied(GPU_HINT),
+    Key::<Amounts>::custom("generic_resources", |reader, node, to| {
+        for item in reader.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
+            to.1.push(reader.item(item, GENERIC, GenericResource::default()));
         }
-        let shown = to.1.iter().map(|it| (&*it.name, it.amount));
-        it.show("generic", shown.collect::<Value>());
+        let shown = to.1.iter().map(|resource| (&*resource.name, resource.amount));
+        reader.show("generic", shown.collect::<Value>());
     })
     .note("countable resources that each node's administrator declares")
-    .export(|it| it.1.iter().map(generic_json).collect()),
+    .export(|object| object.1.iter().map(generic_json).collect()),
 ];
 
 const GENERIC: &[Key<GenericResource>] = &[
-    Key::custom("discrete_resource_spec", |it, node, to| {
-        it.fields(node, COUNTED, to)
+    Key::custom("discrete_resource_spec", |reader, node, to| {
+        reader.fields(node, DISCRETE_RESOURCE, to)
     }),
-    Key::unread("named_resource_spec").unsupported("count them: discrete_resource_spec"),
+    Key::unread("named_resource_spec").unsupported("use discrete_resource_spec instead"),
 ];
 
-const COUNTED: &[Key<GenericResource>] = &[
-    Key::field("kind", Text(|it| &mut it.name)),
-    Key::custom("value", |it, node, to| {
-        to.amount = it.number(node).unwrap_or(0).into()
+const DISCRETE_RESOURCE: &[Key<GenericResource>] = &[
+    Key::field("kind", Text(|object| &mut object.name)),
+    Key::custom("value", |reader, node, to| {
+        to.amount = reader.number(node).unwrap_or(0).into()
     }),
 ];
 
 pub(super) const RESTART: &[Key<RestartPolicy>] = &[
-    Key::<RestartPolicy>::field("condition", Word(RESTART_CONDITION, |it| &mut it.condition))
-        .note("none, on-failure or any"),
-    Key::field("delay", Time(|it| &mut it.delay_ms)),
-    Key::field("max_attempts", Number(|it| &mut it.max_attempts)),
-    Key::<RestartPolicy>::field("window", Time(|it| &mut it.window_ms))
-        .note("a task that ran for so long started well: then attempts are counted anew"),
+    Key::<RestartPolicy>::field(
+        "condition",
+        Word(RESTART_CONDITION, |object| &mut object.condition),
+    )
+    .note("none, on-failure or any"),
+    Key::field("delay", Time(|object| &mut object.delay_ms)),
+    Key::field("max_attempts", Number(|object| &mut object.max_attempts)),
+    Key::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
+        .note("the attempt count is reset once a task has run for this long"),
 ];
 
 pub(super) const UPDATE: &[Key<UpdatePolicy>] = &[
-    Key::<UpdatePolicy>::field("parallelism", AtOnce(|it| &mut it.parallelism)).note("0: all at once"),
-    Key::field("delay", Time(|it| &mut it.delay_ms)),
-    Key::<UpdatePolicy>::field("order", Order(|it| &mut it.start_first))
+    Key::<UpdatePolicy>::field("parallelism", Parallelism(|object| &mut object.parallelism))
+        .note("0: all at once"),
+    Key::field("delay", Time(|object| &mut object.delay_ms)),
+    Key::<UpdatePolicy>::field("order", Order(|object| &mut object.start_first))
         .note("stop-first or start-first; always stop-first with a writable volume or max_replicas_per_node"),
     Key::<UpdatePolicy>::field(
         "failure_action",
-        Word(FAILURE_ACTION, |it| &mut it.failure_action),
+        Word(FAILURE_ACTION, |object| &mut object.failure_action),
     )
     .note("pause, continue or rollback"),
-    Key::field("monitor", UsualTime(|it| &mut it.monitor_ms)),
-    Key::field("max_failure_ratio", Ratio(|it| &mut it.tolerated)),
+    Key::field("monitor", DefaultedTime(|object| &mut object.monitor_ms)),
+    Key::field(
+        "max_failure_ratio",
+        Ratio(|object| &mut object.max_failure_permille),
+    ),
 ];
 
-fn generic_json(it: &GenericResource) -> Value {
-    json!({ "discrete_resource_spec": { "kind": it.name, "value": it.amount } })
+fn generic_json(resource: &GenericResource) -> Value {
+    json!({ "discrete_resource_spec": { "kind": resource.name, "value": resource.amount } })
 }
 
-fn resources(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    it.part("resources", node, RESOURCES, &mut to.spec);
+fn resources(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    reader.part("resources", node, RESOURCES, &mut to.spec);
 }
 
-fn replicas(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    let Some(replicas) = it.number(node) else { return };
+fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    let Some(replicas) = reader.number(node) else {
+        return;
+    };
     to.spec.replicas = replicas;
     if to.spec.global {
         let what = "a global service has a replica on each node";
-        it.bad(&node.place, what, "remove it, or the mode");
+        reader.bad_value(&node.place, what, "remove it, or the mode");
     }
 }
 
-fn constraints(it: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
+fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
     let mut all = Vec::new();
-    for (place, text) in it.texts(node) {
+    for (place, text) in reader.texts(node) {
         let first = text.find("==").into_iter().chain(text.find("!=")).min();
         let text = match (first, text.parse::<Constraint>()) {
             (Some(at), _) => [text[..at].trim(), &text[at..at + 2], text[at + 2..].trim()].concat(),
             (None, Ok(constraint)) => constraint.to_string(),
             (None, Err(error)) => {
-                it.bad(&place, error.to_string(), "write node.labels.NAME == VALUE");
+                reader.bad_value(&place, error.to_string(), "write node.labels.NAME == VALUE");
                 continue;
             }
         };
         match &*text {
             "node.role==manager" | "node.role!=worker" => {
-                let what = "managers run no tasks, so this constraint is left out";
-                let help =
-                    "a volume keeps a service on its node; otherwise give the node a label, and ask for that";
-                it.add(Kind::ManagerOnly, &place, what, help);
+                let what = "managers run no tasks, so this constraint is ignored";
+                let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
+                reader.add(Kind::ManagerOnly, &place, what, help);
                 continue;
             }
-            // Nodes are of no other kind.
+            // All nodes run Linux.
             "node.platform.os==linux" | "engine.labels.operatingsystem==linux" => {}
             text => match field::constraint(text) {
                 Ok(constraint) => to.constraints.push(constraint),
-                Err(refusal) => it.mistake(refusal.one_line()),
+                Err(refusal) => reader.deploy_error(refusal.one_line()),
             },
         }
         all.push(text);
     }
-    it.show("constraints", all);
+    reader.show("constraints", all);
 }

@@ -1,26 +1,27 @@
-//! Reads the environment variables of a service, also from files, and warns of those that look like passwords.
+//! Reads a service's environment variables, including `env_file`, and warns about those that look like
+//! passwords.
 
 use std::collections::BTreeMap;
 
 use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
-use super::field::Field::{Text, Truth};
+use super::field::Field::{Bool, Text};
 use super::finding::Kind;
 use super::key::{Key, Pair, Reader};
-use super::service::Draft;
+use super::service::ServiceBuilder;
 use super::variables;
-use super::yaml::{Node, Place, Source, Value};
+use super::yaml::{Node, Source, SourceLocation, Value};
 
-/// A file of variables.
+/// An `env_file` entry.
 #[derive(Debug)]
-struct File {
+struct EnvFile {
     path: String,
     required: bool,
     raw: bool,
 }
 
-impl File {
+impl EnvFile {
     fn at(path: String) -> Self {
         Self {
             path,
@@ -30,24 +31,24 @@ impl File {
     }
 }
 
-const FILE: &[Key<File>] = &[
-    Key::field("path", Text(|it| &mut it.path)),
-    Key::field("required", Truth(|it| &mut it.required)),
-    Key::custom("format", |it, node, to| {
-        to.raw = it.word(node, &["raw"]).is_some()
+const FILE: &[Key<EnvFile>] = &[
+    Key::field("path", Text(|object| &mut object.path)),
+    Key::field("required", Bool(|object| &mut object.required)),
+    Key::custom("format", |reader, node, to| {
+        to.raw = reader.word(node, &["raw"]).is_some()
     }),
 ];
 
-/// Reads a file that this place names; its own findings are of that file.
-fn read(it: &mut Reader<'_>, place: &Place, file: &File) -> Vec<Pair> {
-    let whole = Place::of(&Source::of(file.path.clone(), it.folder));
-    let entries = match super::read_text(&place.source.folder.join(&file.path)) {
+/// Reads the file that is referenced at `place`. Findings in its content are reported against that file.
+fn read(reader: &mut Reader<'_>, place: &SourceLocation, file: &EnvFile) -> Vec<Pair> {
+    let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
+    let entries = match super::read_text(&place.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
-        Ok(text) => variables::read_file(&text, it.variables, &whole, &mut it.findings),
+        Ok(text) => variables::read_file(&text, reader.variables, &whole, &mut reader.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
-            let help = "correct the path, which is relative to this file's folder";
-            it.add(Kind::Unreadable, place, format!("{}: {why}", file.path), help);
+            let help = "correct the path, which is relative to this file's directory";
+            reader.add(Kind::Unreadable, place, format!("{}: {why}", file.path), help);
             Vec::new()
         }
     };
@@ -55,75 +56,76 @@ fn read(it: &mut Reader<'_>, place: &Place, file: &File) -> Vec<Pair> {
     entries.into_iter().map(pair).collect()
 }
 
-/// `env_file` of a service. Its variables go before those of `environment`, which replace them.
-pub(super) fn env_file(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
+/// Reads a service's `env_file`. Its variables precede those of `environment`, which override them.
+pub(super) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
     for item in node.one_or_more() {
         let file = match &item.value {
-            Value::Map(_) => it.item(item, FILE, File::at(String::new())),
-            _ => File::at(it.text(item).unwrap_or_default()),
+            Value::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
+            _ => EnvFile::at(reader.text(item).unwrap_or_default()),
         };
-        all.extend(read(it, &item.place, &file));
+        all.extend(read(reader, &item.place, &file));
     }
-    all.retain(|(name, value, _)| value.is_some() || it.variables.get(name).is_some());
+    all.retain(|(name, value, _)| value.is_some() || reader.variables.get(name).is_some());
     to.environment.splice(..0, all);
 }
 
-/// `label_file` of a service.
-pub(super) fn label_file(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    for (place, path) in it.texts(node) {
-        for (name, value, _) in read(it, &place, &File::at(path)) {
+/// Reads a service's `label_file`.
+pub(super) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for (place, path) in reader.texts(node) {
+        for (name, value, _) in read(reader, &place, &EnvFile::at(path)) {
             to.labels.insert(name, value.unwrap_or_default());
         }
     }
-    it.show("labels", json!(to.labels));
+    reader.show("labels", json!(to.labels));
 }
 
-/// Shows the variables of a service, warns of what is odd in them, and returns them as a spec has them.
-pub(super) fn finish(it: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
+/// Resolves a service's variables, records them for `stack config`, warns about suspicious ones, and returns
+/// them as `NAME=value`.
+pub(super) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
     let last = written
         .into_iter()
         .map(|(name, value, place)| (name, (value, place)));
     let mut all = BTreeMap::new();
     for (name, (value, place)) in last.collect::<BTreeMap<_, _>>() {
-        // A variable without a value has the shell's, and is left out if the shell has none.
-        let Some(value) = value.or_else(|| it.variables.get(&name).map(str::to_owned)) else {
+        // A variable without a value takes the shell's, and is omitted if the shell has none.
+        let Some(value) = value.or_else(|| reader.variables.get(&name).map(str::to_owned)) else {
             continue;
         };
         if is_password(&name, &value) {
-            warn_of_password(it, &place, &name, service);
+            warn_about_password(reader, &place, &name, service);
         }
         let left = NAMES
             .iter()
             .fold(value.clone(), |left, known| left.replace(known, ""));
         if left.contains("{{.") {
-            let what = format!("{name} is not filled in: the program sees the braces");
-            it.add(
+            let what = format!("{name} contains an unknown placeholder, which is passed through unexpanded");
+            reader.add(
                 Kind::Ignored,
                 &place,
                 what,
-                format!("there are {}", NAMES.join(" ")),
+                format!("supported placeholders: {}", NAMES.join(" ")),
             );
         }
         all.insert(name, value);
     }
-    it.show("environment", json!(all));
+    reader.show("environment", json!(all));
     all.iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect()
 }
 
-fn warn_of_password(it: &mut Reader<'_>, place: &Place, name: &str, service: &str) {
+fn warn_about_password(reader: &mut Reader<'_>, place: &SourceLocation, name: &str, service: &str) {
     let secret = format!("{service}-{}", name.to_lowercase().replace('_', "-"));
-    let what = format!("{name} looks like a password, and everybody who may inspect the service can read it");
+    let what = format!("{name} looks like a password, and anyone who can inspect the service can read it");
     let help = format!(
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
-         if the program reads that"
+         if the application supports that"
     );
-    it.add(Kind::PasswordInEnvironment, place, what, help);
+    reader.add(Kind::PasswordInEnvironment, place, what, help);
 }
 
-/// Whether a variable's name says that it is a password, or its value has one in an address.
+/// Returns whether a variable's name suggests a password, or its value is a URL that contains one.
 fn is_password(name: &str, value: &str) -> bool {
     const ENDS: &[&str] = &["PASS", "PASSWORD", "PASSWD", "SECRET", "TOKEN"];
     const KEYS: &[&str] = &["API", "AUTH", "ACCESS", "SECRET", "ENCRYPTION", "PRIVATE"];
@@ -131,14 +133,14 @@ fn is_password(name: &str, value: &str) -> bool {
     let key = name.strip_suffix("_KEY").or(name.strip_suffix("KEY"));
     let named = ENDS.iter().any(|end| name.ends_with(end))
         || key.is_some_and(|key| KEYS.iter().any(|end| key.ends_with(end)));
-    let says_nothing = ["", "0", "1", "true", "false", "yes", "no"].contains(&&*value.to_lowercase());
+    let is_trivial = ["", "0", "1", "true", "false", "yes", "no"].contains(&&*value.to_lowercase());
     let in_address = value.split("//").skip(1).any(|rest| {
         let authority = rest.split(['/', '?', '#', ' ']).next().unwrap_or_default();
         let user = authority.rsplit_once('@').map(|(user, _)| user);
-        user.and_then(|it| it.split_once(':'))
+        user.and_then(|userinfo| userinfo.split_once(':'))
             .is_some_and(|(_, password)| !password.is_empty())
     });
-    (named && !says_nothing) || in_address
+    (named && !is_trivial) || in_address
 }
 
 #[cfg(test)]
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_are_known_by_their_names_or_addresses() {
+    fn passwords_are_detected_by_name_or_url() {
         for (name, value, is) in [
             ("DB_PASSWORD", "x", true),
             ("db_pass", "x", true),

@@ -1,23 +1,24 @@
-//! Writes a running stack as a stack file again. Most keys come from their tables; here are those that name other things in the file.
+//! Exports a running stack as a stack file. Most keys come from the key tables; this module handles those
+//! that refer to other parts of the file.
 
 use std::collections::BTreeMap;
 
 use bulkhead_proto::grant::is_device;
-use bulkhead_proto::text::is_made_of;
+use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
     ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec,
 };
 use serde_json::{Value, json};
 
 use super::key::{exported, is_empty, without_empty};
-use super::service::{Draft, SERVICE};
+use super::service::{SERVICE, ServiceBuilder};
 use crate::mount::SLOT;
-use crate::quantity::above_0;
+use crate::quantity::nonzero;
 
 /// Names of secrets and configs, by their ids.
 pub(super) type Names = BTreeMap<Vec<u8>, String>;
 
-/// The stack file of these services, and what of them it has no key for.
+/// Returns the stack file for these services, and a list of the settings that it cannot express.
 pub(super) fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
     let mut export = Export {
         prefix: format!("{stack}_"),
@@ -28,31 +29,30 @@ pub(super) fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> 
     for spec in services {
         let name = export.short(&spec.name);
         export.document["services"][name] = export.service(spec);
-        lost.extend(without_key(spec).map(|what| format!("{}: {what}", spec.name)));
+        lost.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
     }
     (export.document, lost)
 }
 
-/// What a service has, and no stack file can say.
-fn without_key(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
+/// Returns the settings of a service that no stack file key can express.
+fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
     let health = spec.health.clone().unwrap_or_default();
     let schedule = spec.schedule.clone().unwrap_or_default();
-    let has_calls = !spec.calls.is_empty() || !spec.callers.is_empty();
-    let has_tls = spec.secrets.iter().any(|it| it.tls_port != 0);
+    let has_calls = !spec.upstreams.is_empty() || !spec.allow_from.is_empty();
+    let has_tls = spec.secrets.iter().any(|secret| secret.tls_port != 0);
     let is_once = spec.restart.unwrap_or_default().once;
     let all = [
         (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
-        has_calls.then_some("whom it may call, and who may call it (--calls, --allow-from)"),
+        has_calls.then_some("its upstreams and allowed clients (--upstream, --allow-from)"),
         spec.policy
             .as_ref()
             .map(|_| "its policy ('bulkhead policy show')"),
-        spec.workload_api
-            .then_some("certificates for its programs (--workload-api)"),
+        spec.workload_api.then_some("the Workload API (--workload-api)"),
         (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
         has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
         (health.http.is_some() || health.tcp_port != 0).then_some("its health check by HTTP or TCP"),
         (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("how late runs are handled"),
-        is_once.then_some("that lost work is not done again (--at-most-once)"),
+        is_once.then_some("at-most-once execution (--at-most-once)"),
     ];
     all.into_iter().flatten()
 }
@@ -64,12 +64,12 @@ struct Export<'a> {
 }
 
 impl Export<'_> {
-    /// What the file calls a thing of the stack.
+    /// Returns a name without the stack's prefix.
     fn short(&self, name: &str) -> String {
         name.strip_prefix(&self.prefix).unwrap_or(name).to_owned()
     }
 
-    /// Names a resource in the file, and answers what it is called there.
+    /// Declares a resource in the file, and returns its key.
     fn resource(&mut self, kind: &str, name: &str, is_own: bool) -> String {
         let short = self.short(name).replace(SLOT, "slot");
         let short = short.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
@@ -83,11 +83,15 @@ impl Export<'_> {
     }
 
     fn service(&mut self, spec: &ServiceSpec) -> Value {
-        let mut service = exported(SERVICE, &mut Draft::of(spec.clone()));
-        service["networks"] = spec.networks.iter().map(|it| self.network(it)).collect();
-        service["depends_on"] = spec.depends_on.iter().map(|it| self.dependency(it)).collect();
+        let mut service = exported(SERVICE, &mut ServiceBuilder::from_spec(spec.clone()));
+        service["networks"] = spec.networks.iter().map(|member| self.network(member)).collect();
+        service["depends_on"] = spec
+            .depends_on
+            .iter()
+            .map(|dependency| self.dependency(dependency))
+            .collect();
         service["volumes"] = self.volumes(spec);
-        service["configs"] = spec.configs.iter().map(|it| self.config(it)).collect();
+        service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
         service["secrets"] = self.secrets(spec);
         without_empty(service)
     }
@@ -98,31 +102,31 @@ impl Export<'_> {
         (short, without_empty(json!({ "aliases": network.aliases })))
     }
 
-    fn dependency(&self, it: &Dependency) -> (String, Value) {
-        let condition = match it.state() {
+    fn dependency(&self, dependency: &Dependency) -> (String, Value) {
+        let condition = match dependency.state() {
             DependencyState::Unspecified => "service_started",
             DependencyState::Completed => "service_completed_successfully",
         };
-        (self.short(&it.service), json!({ "condition": condition }))
+        (self.short(&dependency.service), json!({ "condition": condition }))
     }
 
     fn volumes(&mut self, spec: &ServiceSpec) -> Value {
         let mut all = Vec::new();
-        for it in &spec.volumes {
-            let source = (!it.source.is_empty()).then(|| self.resource("volumes", &it.source, true));
-            let read_only = it.read_only.then_some(true);
+        for mount in &spec.volumes {
+            let source = (!mount.source.is_empty()).then(|| self.resource("volumes", &mount.source, true));
+            let read_only = mount.read_only.then_some(true);
             all.push(
-                json!({ "type": "volume", "source": source, "target": it.path, "read_only": read_only }),
+                json!({ "type": "volume", "source": source, "target": mount.path, "read_only": read_only }),
             );
         }
-        for it in &spec.tmpfs {
-            let options = above_0(it.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
-            all.push(json!({ "type": "tmpfs", "target": it.path, "tmpfs": options }));
+        for mount in &spec.tmpfs {
+            let options = nonzero(mount.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
+            all.push(json!({ "type": "tmpfs", "target": mount.path, "tmpfs": options }));
         }
-        for it in spec.host_folders.iter().filter(|it| !is_device(&it.source)) {
-            let read_only = it.read_only.then_some(true);
+        for mount in spec.bind_mounts.iter().filter(|bind| !is_device(&bind.source)) {
+            let read_only = mount.read_only.then_some(true);
             all.push(
-                json!({ "type": "bind", "source": it.source, "target": it.path, "read_only": read_only }),
+                json!({ "type": "bind", "source": mount.source, "target": mount.path, "read_only": read_only }),
             );
         }
         all.into_iter().map(without_empty).collect()
@@ -135,15 +139,19 @@ impl Export<'_> {
 
     fn secrets(&mut self, spec: &ServiceSpec) -> Value {
         let mut all = Vec::new();
-        for it in spec.secrets.iter().filter(|it| it.tls_port == 0) {
-            let source = if it.source.is_empty() {
-                &it.name
+        for secret in spec.secrets.iter().filter(|reference| reference.tls_port == 0) {
+            let source = if secret.source.is_empty() {
+                &secret.name
             } else {
-                &it.source
+                &secret.source
             };
-            let name = self.names.get(&it.secret_id).unwrap_or(source);
-            let path = if it.path.is_empty() { &it.name } else { &it.path };
-            all.push(file(&self.resource("secrets", name, false), path, it.owner));
+            let name = self.names.get(&secret.secret_id).unwrap_or(source);
+            let path = if secret.path.is_empty() {
+                &secret.name
+            } else {
+                &secret.path
+            };
+            all.push(file(&self.resource("secrets", name, false), path, secret.owner));
         }
         all.into()
     }
@@ -159,7 +167,7 @@ fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
     file
 }
 
-/// The document as YAML. Texts are in quotes, as in JSON, unless they are plain words.
+/// Formats the document as YAML. Strings are JSON-quoted unless they are plain words.
 pub(super) fn yaml(value: &Value) -> String {
     let entry = |(key, value): (&String, &Value)| {
         let key = scalar(&key.as_str().into());
@@ -184,12 +192,12 @@ fn scalar(value: &Value) -> String {
     const OTHERS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let is_plain = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_alphabetic())
-            && is_made_of(text, "_-./")
+            && is_alphanumeric_or(text, "_-./")
             && !OTHERS.contains(&&*text.to_lowercase())
     };
     match value.as_str() {
         Some(text) if is_plain(text) => text.to_owned(),
-        // Where a variable would begin.
+        // Escape `$`, which would start a variable.
         Some(text) => Value::from(text.replace('$', "$$")).to_string(),
         None => value.to_string(),
     }
@@ -202,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stack_file_comes_back_as_it_was_meant() {
+    fn export_round_trips_to_the_same_specs() {
         let text = r#"
 services:
   web:

@@ -1,119 +1,120 @@
-//! Findings are the errors, refusals and warnings of a stack file. Each has its place in the file, and all are reported together.
+//! Findings are the errors, denials and warnings for a stack file. Each has a location in the file, and all
+//! are reported together.
 
 use bulkhead_proto::text::printable;
 use serde::{Serialize, Serializer};
 
-use super::yaml::Place;
+use super::yaml::SourceLocation;
 
-/// Findings of each weight that one answer has. More are one kind of mistake, made often.
-const MOST: usize = 200;
+/// Maximum number of findings per severity. Any more are usually repetitions of one mistake.
+const MAX_FINDINGS_PER_SEVERITY: usize = 200;
 
-/// What follows from a finding.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Weight {
-    /// The file is wrong: nothing is deployed.
+pub(crate) enum Severity {
+    /// The file is invalid, and nothing is deployed.
     Error,
     /// Nothing is deployed unless an operator grants it.
     Refused,
-    /// It is deployed, and said.
+    /// The stack is deployed with a warning.
     Warned,
 }
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $weight:ident;)*) => {
-        /// Kinds of findings, as scripts read them.
+        /// The kinds of findings, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Kind { $($(#[$doc])* $name,)* }
 
         impl Kind {
-            /// Its stable name.
+            /// Returns the stable name.
             pub(crate) const fn name(self) -> &'static str {
                 match self { $(Kind::$name => $text,)* }
             }
 
-            /// What follows from it.
-            pub(crate) const fn weight(self) -> Weight {
-                match self { $(Kind::$name => Weight::$weight,)* }
+            /// Returns the severity.
+            pub(crate) const fn severity(self) -> Severity {
+                match self { $(Kind::$name => Severity::$weight,)* }
             }
         }
     };
 }
 
 kinds! {
-    /// It is not YAML, or over a limit.
+    /// The file is not valid YAML, or exceeds a limit.
     Syntax = "syntax", Error;
-    /// A key stands twice in one map.
+    /// A key occurs twice in one map.
     DuplicateKey = "duplicate-key", Error;
-    /// No such key is known there.
+    /// An unknown key.
     UnknownKey = "unknown-key", Error;
-    /// The key is known, and this cluster has nothing like it.
+    /// A known key that Bulkhead does not support.
     Unsupported = "unsupported", Error;
-    /// A list where a text is due, and the like.
+    /// A value of the wrong type, such as a list instead of a string.
     WrongType = "wrong-type", Error;
-    /// A value that means nothing there.
+    /// An invalid value.
     BadValue = "bad-value", Error;
-    /// A file that the stack file names cannot be read.
+    /// A referenced file cannot be read.
     Unreadable = "unreadable-file", Error;
-    /// A variable that has to be set.
+    /// A required variable is not set.
     RequiredVariable = "required-variable", Error;
-    /// A `$` that begins no variable.
+    /// A `$` that does not start a valid variable.
     BadVariable = "bad-variable", Error;
     /// A service without an image.
     NoImage = "no-image", Error;
-    /// A service that the file does not have.
+    /// A reference to an undefined service.
     UndefinedService = "undefined-service", Error;
-    /// The same of a network.
+    /// A reference to an undefined network.
     UndefinedNetwork = "undefined-network", Error;
-    /// The same of a volume.
+    /// A reference to an undefined volume.
     UndefinedVolume = "undefined-volume", Error;
-    /// The same of a config.
+    /// A reference to an undefined config.
     UndefinedConfig = "undefined-config", Error;
-    /// The same of a secret.
+    /// A reference to an undefined secret.
     UndefinedSecret = "undefined-secret", Error;
-    /// Services that wait for each other.
+    /// Services that depend on each other in a cycle.
     DependencyCycle = "dependency-cycle", Error;
-    /// Everything that a sandbox keeps away.
+    /// A privileged container.
     Privileged = "privileged", Refused;
-    /// A capability of the kernel's.
+    /// An additional Linux capability.
     Capability = "capability", Refused;
-    /// A device of the host's.
+    /// A host device.
     Device = "device", Refused;
-    /// A filter that is turned off.
+    /// A security option that disables part of the sandbox.
     Unconfined = "unconfined", Refused;
     /// The host's network.
     HostNetwork = "host-network", Refused;
-    /// Another namespace of the host's, or of another service.
+    /// Another namespace of the host or of another service.
     HostNamespace = "host-namespace", Refused;
     /// The network of another service.
     SharedNetwork = "shared-network", Refused;
-    /// The socket that commands a host's container engine.
+    /// The socket of the host's container engine.
     DockerSocket = "docker-socket", Refused;
-    /// What the kernel says of the host.
+    /// The host's /proc or /sys.
     HostFigures = "host-figures", Refused;
-    /// A folder or file of the host's.
-    HostFolder = "host-folder", Refused;
-    /// A file system that root would mount from the network.
+    /// A bind mount of a host directory or file.
+    BindMount = "bind-mount", Refused;
+    /// A network file system, which root would have to mount.
     NetworkFileSystem = "network-file-system", Refused;
     /// A constraint that no worker meets.
     ManagerOnly = "manager-only", Warned;
-    /// A password that everybody can read who may look at the service.
+    /// A password that anyone who can inspect the service can read.
     PasswordInEnvironment = "password-in-environment", Warned;
-    /// An image that is another one tomorrow.
+    /// An image without a fixed tag.
     Latest = "latest", Warned;
-    /// A port that only programs on the task's own node reach.
+    /// A port that is reachable only from the task's own node.
     LoopbackPort = "loopback-port", Warned;
-    /// Files beside the stack file that tasks write into copies of.
+    /// A writable mount of local files, which gives each task a temporary copy.
     WritableCopy = "writable-copy", Warned;
-    /// A service of a profile that was not asked for.
+    /// A service in a profile that is not enabled.
     Profile = "profile", Warned;
     /// A variable without a value.
     UnsetVariable = "unset-variable", Warned;
-    /// A key that has no effect here, and whose absence does no harm.
+    /// A key that has no effect and is safe to ignore.
     Ignored = "ignored", Warned;
 }
 
 impl Kind {
-    /// What is undefined, for the kinds that say so: "volume", "secret" and so on.
+    /// Returns the resource type of an `Undefined*` kind: "volume", "secret" and so on.
     pub(super) fn noun(self) -> &'static str {
         self.name().trim_start_matches("undefined-")
     }
@@ -125,29 +126,29 @@ impl Serialize for Kind {
     }
 }
 
-/// One of them.
+/// An error, denial or warning at one location.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
     /// The file, if it is not the stack file itself.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) file: String,
-    /// From 1; 0: the file as a whole.
+    /// The 1-based line, or 0 for the file as a whole.
     pub(crate) line: usize,
     /// The path of the key, like `services.web.ports[0]`.
     pub(crate) key: String,
     pub(crate) kind: Kind,
-    /// What is wrong.
+    /// The description of the problem.
     pub(crate) what: String,
-    /// What to write instead.
+    /// The suggested fix.
     pub(crate) help: String,
-    /// Whether a grant of the cluster's allows it.
+    /// Whether a grant can allow it.
     #[serde(skip)]
     pub(crate) is_grantable: bool,
 }
 
 impl Finding {
-    /// As people read it. `stack_file` is the name of the stack file itself.
-    pub(super) fn shown(&self, stack_file: &str) -> String {
+    /// Formats the finding for display. `stack_file` is the name of the main stack file.
+    pub(super) fn render(&self, stack_file: &str) -> String {
         let file = if self.file.is_empty() {
             stack_file
         } else {
@@ -169,21 +170,21 @@ impl Finding {
         }
     }
 
-    fn place(&self) -> (&str, usize, &str) {
+    fn location(&self) -> (&str, usize, &str) {
         (&self.file, self.line, &self.key)
     }
 }
 
-/// All of them, each place and kind once.
+/// A set of findings, with at most one per location and kind.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
-    /// Adds one.
+    /// Adds a finding, unless it is a duplicate or its severity has reached the limit.
     pub(super) fn add(
         &mut self,
         kind: Kind,
-        place: &Place,
+        place: &SourceLocation,
         what: impl Into<String>,
         help: impl Into<String>,
     ) {
@@ -196,33 +197,36 @@ impl Findings {
             help: help.into(),
             is_grantable: false,
         };
-        let is_known = |it: &Finding| it.kind == kind && it.place() == new.place();
-        let as_heavy = self.0.iter().filter(|it| it.kind.weight() == kind.weight());
-        if as_heavy.count() < MOST && !self.0.iter().any(is_known) {
+        let is_known = |finding: &Finding| finding.kind == kind && finding.location() == new.location();
+        let same_severity = self
+            .0
+            .iter()
+            .filter(|finding| finding.kind.severity() == kind.severity());
+        if same_severity.count() < MAX_FINDINGS_PER_SEVERITY && !self.0.iter().any(is_known) {
             self.0.push(new);
         }
     }
 
-    /// Marks the finding of this kind and place as one that a grant of the cluster can allow.
-    pub(super) fn grantable(&mut self, kind: Kind, place: &Place) {
+    /// Marks the finding of this kind and location as one that a grant can allow.
+    pub(super) fn mark_grantable(&mut self, kind: Kind, place: &SourceLocation) {
         let place = (&*place.source.name, place.line, &*place.key());
         let mut all = self.0.iter_mut();
-        if let Some(found) = all.find(|it| it.kind == kind && it.place() == place) {
+        if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == place) {
             found.is_grantable = true;
         }
     }
 
-    /// Whether something was said of this place.
-    pub(super) fn has(&self, place: &Place) -> bool {
+    /// Returns whether there is a finding at this location.
+    pub(super) fn has(&self, place: &SourceLocation) -> bool {
         let place = (&*place.source.name, place.line, &*place.key());
-        self.0.iter().any(|it| it.place() == place)
+        self.0.iter().any(|finding| finding.location() == place)
     }
 
-    /// Those of one weight, in the order of files and lines.
-    pub(super) fn of(&self, weight: Weight) -> Vec<Finding> {
+    /// Returns the findings of one severity, sorted by file and line.
+    pub(super) fn with_severity(&self, severity: Severity) -> Vec<Finding> {
         let mut all = self.0.clone();
-        all.retain(|it| it.kind.weight() == weight);
-        all.sort_by(|one, other| one.place().cmp(&other.place()));
+        all.retain(|finding| finding.kind.severity() == severity);
+        all.sort_by(|one, other| one.location().cmp(&other.location()));
         all
     }
 }

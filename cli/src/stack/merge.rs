@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::yaml::{Map, Merge, Node, Value};
 
-/// Lists that are replaced as a whole: two commands in a row are none.
+/// Lists that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED: &[&str] = &["command", "entrypoint", "test"];
 /// Lists that are another way to write a map.
 const KEYED: &[&str] = &[
@@ -17,16 +17,16 @@ const KEYED: &[&str] = &[
     "networks",
 ];
 
-/// Lists of which one item may stand alone.
+/// Lists that may be written as a single item.
 const JOINED: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
 
-/// `base` with `over` on top: maps are merged, lists joined, and of anything else the later one counts.
+/// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
 pub(super) fn merge(base: &Node, over: &Node) -> Node {
     if over.merge == Merge::Replace {
         return over.clone();
     }
     let name = over.place.name();
-    let is_list = |it: &Node| matches!(it.value, Value::List(_));
+    let is_list = |node: &Node| matches!(node.value, Value::List(_));
     if KEYED.contains(&name) && (is_list(base) || is_list(over)) {
         return merge_maps(&keyed(base), &keyed(over));
     }
@@ -38,13 +38,13 @@ pub(super) fn merge(base: &Node, over: &Node) -> Node {
         (Value::List(_), Value::List(_)) if !REPLACED.contains(&name) => {
             over.with(Value::List(Rc::new([base.items(), over.items()].concat())))
         }
-        // `web:` alone says nothing new.
+        // A bare `web:` overrides nothing.
         (_, Value::Null) => base.clone(),
         _ => over.clone(),
     }
 }
 
-/// One text as the list that it stands for.
+/// Converts a single string to a list with that item.
 fn listed(node: &Node) -> Node {
     match &node.value {
         Value::Text(_) => node.with(Value::List(Rc::new(vec![node.clone()]))),
@@ -57,7 +57,7 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
     for (key, node) in over.entries() {
         let at = entries.iter().position(|(name, _)| name == key);
         match (at, node.merge) {
-            // It stays in its place: what is merged below later is not to come back.
+            // Keep the removal marker, so that a later merge with a lower layer does not restore the key.
             (Some(at), Merge::Remove) => entries[at].1 = node.clone(),
             (Some(at), _) => entries[at].1 = merge(&entries[at].1, node),
             (None, _) => entries.push((key.clone(), node.clone())),
@@ -66,16 +66,20 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
     over.with_entries(entries)
 }
 
-/// What is left when everything is merged: without what was taken out.
-pub(super) fn settled(node: &Node) -> Node {
+/// Drops the entries that are marked as removed. Called once all merging is done.
+pub(super) fn without_removed(node: &Node) -> Node {
     let Value::Map(map) = &node.value else {
         return node.clone();
     };
     let left = map.iter().filter(|(_, node)| node.merge != Merge::Remove);
-    node.with_entries(left.map(|(key, node)| (key.clone(), settled(node))).collect())
+    node.with_entries(
+        left.map(|(key, node)| (key.clone(), without_removed(node)))
+            .collect(),
+    )
 }
 
-/// A list of `NAME=value`, or of names, as the map that it stands for. Variables are found by their names.
+/// Converts a list of `NAME=value`, or of names, to the equivalent map. Variables are located by name rather
+/// than by index.
 pub(super) fn keyed(node: &Node) -> Node {
     let Value::List(items) = &node.value else {
         return node.clone();
@@ -97,7 +101,7 @@ pub(super) fn keyed(node: &Node) -> Node {
     };
     let mut entries: Map = Vec::new();
     for (name, value) in items.iter().filter_map(one) {
-        entries.retain(|(known, _)| *known != name); // the last one counts
+        entries.retain(|(known, _)| *known != name); // the last one wins
         entries.push((name, value));
     }
     node.with_entries(entries)

@@ -1,6 +1,7 @@
-//! A stack file after merging and with its variables filled in, as `bulkhead stack config` prints it.
+//! A stack file after merging and variable interpolation, as `bulkhead stack config` prints it.
 //!
-//! Times are in milliseconds, sizes in bytes. What the file does not say is left out, and is the cluster's default then.
+//! Times are in milliseconds and sizes in bytes. Settings that the file omits are omitted here too, and take
+//! the cluster's defaults.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,15 @@ use serde_json::{Map, Value};
 
 use super::finding::Finding;
 
-/// Names with texts.
+/// A map of strings.
 pub(crate) type Texts = BTreeMap<String, String>;
-/// What stands beside the services, by its names in the file.
+/// Top-level resources of one kind, by their key in the file.
 pub(crate) type Resources = BTreeMap<String, Resource>;
 
-/// A stack file, whole.
+/// A complete stack file.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Application {
-    /// Of this form.
+    /// The version of this output format.
     pub(crate) format: u32,
     /// The stack file's name.
     pub(crate) file: String,
@@ -40,42 +41,43 @@ pub(crate) struct Application {
 }
 
 impl Application {
-    /// Whether the cluster keeps a config under its name. Others travel along with their service.
-    pub(crate) fn keeps_config(&self, name: &str) -> bool {
+    /// Returns whether a config is stored in the cluster under its name. Other configs are uploaded with
+    /// their service's files.
+    pub(crate) fn is_cluster_config(&self, name: &str) -> bool {
         let config = self.configs.get(name);
-        config.is_some_and(|it| it.external || it.template)
+        config.is_some_and(|config| config.external || config.template)
     }
 
-    /// What it asks for that no task may have here.
+    /// Returns the denied requests that no grant can allow.
     pub(crate) fn never_granted(&self) -> impl Iterator<Item = &Finding> {
-        self.refused.iter().filter(|it| !it.is_grantable)
+        self.refused.iter().filter(|finding| !finding.is_grantable)
     }
 }
 
-/// A service, as far as it follows from what the file says of it alone.
+/// A service as its own section of the file defines it.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Service {
     pub(crate) name: String,
-    /// What `stack config` shows of it.
+    /// The values that `stack config` shows.
     #[serde(flatten)]
     pub(crate) shown: Map<String, Value>,
-    /// What becomes of it. Everything that it names is called as in the file.
+    /// The resulting spec. Referenced resources still have their names from the file.
     #[serde(skip)]
     pub(crate) spec: ServiceSpec,
-    /// Files and folders beside the stack file, which travel along.
+    /// Local files and directories that are uploaded with the service.
     #[serde(skip)]
-    pub(crate) beside: Vec<Beside>,
-    /// What the cluster does otherwise.
+    pub(crate) local_files: Vec<LocalFile>,
+    /// Notes on how the cluster deviates from the file.
     #[serde(skip)]
     pub(crate) notes: Vec<String>,
-    /// Why it cannot be deployed, though the file is good.
+    /// Reasons why the service cannot be deployed although the file is valid.
     #[serde(skip)]
-    pub(crate) mistakes: Vec<String>,
+    pub(crate) deploy_errors: Vec<String>,
 }
 
-/// A file or folder beside the stack file, and where the tasks have it.
+/// A file or directory next to the stack file, and its path in the tasks.
 #[derive(Debug, Clone)]
-pub(crate) struct Beside {
+pub(crate) struct LocalFile {
     pub(crate) source: String,
     pub(crate) target: String,
 }
@@ -83,26 +85,26 @@ pub(crate) struct Beside {
 /// A network, volume, config or secret.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Resource {
-    /// It is there already.
+    /// Whether the resource already exists in the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) external: bool,
-    /// Its name in the cluster, if that is said.
+    /// The resource's name in the cluster, if specified.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) name: String,
-    /// A network without a way out.
+    /// Whether a network has no external connectivity.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) internal: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) driver_opts: Texts,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: Texts,
-    /// Where the content comes from, as it is written.
+    /// The path of the file with the content, as written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) file: Option<String>,
-    /// The variable that has it.
+    /// The environment variable with the content.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) environment: Option<String>,
-    /// Places in it are filled in for each task.
+    /// Whether placeholders in the content are expanded for each task.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) template: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -110,13 +112,13 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
-    /// An option of its driver; empty if the file does not give it.
+    /// Returns a driver option, or an empty string if it is not set.
     pub(crate) fn option(&self, name: &str) -> &str {
         self.driver_opts.get(name).map_or("", String::as_str)
     }
 
-    /// Whether it is the network that Docker has for programs of the host.
-    pub(crate) fn is_of_host(&self) -> bool {
+    /// Returns whether this is Docker's predefined `host` network.
+    pub(crate) fn is_host_network(&self) -> bool {
         self.external && self.name == "host"
     }
 }

@@ -1,27 +1,28 @@
-//! Reads what a service mounts: volumes, tmpfs, files beside the stack file, configs, secrets, and folders of the host.
+//! Reads a service's mounts: volumes, tmpfs, local files next to the stack file, configs, secrets and bind
+//! mounts.
 
 use std::path::{Component, Path, PathBuf};
 
 use bulkhead_proto::wire::{ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
-use super::field::Field::{Size, Text, Truth};
+use super::field::Field::{Bool, Size, Text};
 use super::finding::Kind;
 use super::key::{Key, Reader, without_empty};
-use super::model::Beside;
-use super::service::Draft;
-use super::yaml::{Node, Place};
+use super::model::LocalFile;
+use super::service::ServiceBuilder;
+use super::yaml::{Node, SourceLocation};
 use crate::mount::Mount;
 use crate::service::given;
 
-const VOLUME: &str = "write NAME:/path for a volume, or ./file:/path for what is beside this file";
-pub(super) const LIST: &str = "write each on a line that begins with '- '";
+const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
+pub(super) const LIST_HINT: &str = "write each on a line that begins with '- '";
 
-/// A mount while it is read.
+/// A mount as the file specifies it.
 #[derive(Debug, Default)]
-struct Wanted {
+struct MountSpec {
     kind: Option<&'static str>,
-    /// An empty one is a variable without a value, which is a mistake.
+    /// An empty source comes from an unset variable, and is an error.
     source: Option<String>,
     target: String,
     read_only: bool,
@@ -29,53 +30,57 @@ struct Wanted {
     size: Option<u64>,
 }
 
-const LONG: &[Key<Wanted>] = &[
-    Key::<Wanted>::custom("type", |it, node, to| {
-        to.kind = it.word(node, &["volume", "bind", "tmpfs"]);
+const LONG_SYNTAX: &[Key<MountSpec>] = &[
+    Key::<MountSpec>::custom("type", |reader, node, to| {
+        to.kind = reader.word(node, &["volume", "bind", "tmpfs"]);
     })
     .note("volume, bind or tmpfs"),
-    Key::field("source", Text(|it| it.source.get_or_insert_default())),
-    Key::field("target", Text(|it| &mut it.target)),
-    Key::field("read_only", Truth(|it| &mut it.read_only)),
-    Key::custom("volume", |it, node, to| it.fields(node, OF_VOLUME, to)),
-    Key::custom("tmpfs", |it, node, to| it.fields(node, OF_TMPFS, to)),
-    Key::unread("bind").accepted("how a host shares it with others"),
-    Key::unread("consistency").accepted("for other systems than Linux"),
+    Key::field("source", Text(|object| object.source.get_or_insert_default())),
+    Key::field("target", Text(|object| &mut object.target)),
+    Key::field("read_only", Bool(|object| &mut object.read_only)),
+    Key::custom("volume", |reader, node, to| {
+        reader.fields(node, VOLUME_OPTIONS, to)
+    }),
+    Key::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
+    Key::unread("bind").ignored("mount propagation options do not apply"),
+    Key::unread("consistency").ignored("applies only to non-Linux systems"),
 ];
 
-const OF_VOLUME: &[Key<Wanted>] = &[
-    Key::field("nocopy", Truth(|it| &mut it.no_copy)),
-    Key::unread("labels").accepted(""),
+const VOLUME_OPTIONS: &[Key<MountSpec>] = &[
+    Key::field("nocopy", Bool(|object| &mut object.no_copy)),
+    Key::unread("labels").ignored(""),
     Key::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
 ];
 
-const OF_TMPFS: &[Key<Wanted>] = &[
-    Key::field("size", Size(|it| it.size.get_or_insert_default())),
-    Key::unread("mode").accepted(""),
+const TMPFS_OPTIONS: &[Key<MountSpec>] = &[
+    Key::field("size", Size(|object| object.size.get_or_insert_default())),
+    Key::unread("mode").ignored(""),
 ];
 
-/// `volumes` of a service.
-pub(super) fn volumes(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    for item in it.items(node, LIST) {
+/// Reads a service's `volumes`.
+pub(super) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for item in reader.items(node, LIST_HINT) {
         let wanted = match item.text() {
-            Some(text) => short(text),
-            None => Ok(it.item(item, LONG, Wanted::default())),
+            Some(text) => parse_short_syntax(text),
+            None => Ok(reader.item(item, LONG_SYNTAX, MountSpec::default())),
         };
         let place = &item.place;
         match wanted {
-            Err(what) => it.bad(place, what, VOLUME),
-            Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(it, place, to),
-            Ok(wanted) if wanted.target.is_empty() => it.bad(place, "the mount has no target path", VOLUME),
-            Ok(wanted) => it.bad(
+            Err(what) => reader.bad_value(place, what, VOLUME_HINT),
+            Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(reader, place, to),
+            Ok(wanted) if wanted.target.is_empty() => {
+                reader.bad_value(place, "the mount has no target path", VOLUME_HINT)
+            }
+            Ok(wanted) => reader.bad_value(
                 place,
                 format!("'{}' is not an absolute path", wanted.target),
-                VOLUME,
+                VOLUME_HINT,
             ),
         }
     }
 }
 
-fn short(text: &str) -> Result<Wanted, String> {
+fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => (None, target, ""),
@@ -83,16 +88,16 @@ fn short(text: &str) -> Result<Wanted, String> {
         [source, target, options] => (Some(source), target, options),
         _ => return Err(format!("'{text}' has too many parts")),
     };
-    let mut wanted = Wanted {
+    let mut wanted = MountSpec {
         source: source.map(str::to_owned),
         target: target.to_owned(),
-        ..Wanted::default()
+        ..MountSpec::default()
     };
     for option in options.split(',') {
         match option {
             "ro" => wanted.read_only = true,
             "nocopy" => wanted.no_copy = true,
-            // How a host labels it and shares it with others: here it does neither.
+            // SELinux labels, consistency and propagation options, none of which apply.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate"
             | "shared" | "rshared" | "slave" | "rslave" => {}
             other => {
@@ -105,31 +110,32 @@ fn short(text: &str) -> Result<Wanted, String> {
     Ok(wanted)
 }
 
-impl Wanted {
-    /// Mounts it in place of what the tasks have there: of two files that mount something at one place, the later one counts.
-    fn mount(self, it: &mut Reader<'_>, place: &Place, to: &mut Draft) {
+impl MountSpec {
+    /// Adds the mount, replacing any at the same target: if two files mount something there, the later one
+    /// wins.
+    fn mount(self, reader: &mut Reader<'_>, place: &SourceLocation, to: &mut ServiceBuilder) {
         let target = match self.target.trim_end_matches('/') {
             "" => &self.target,
             trimmed => trimmed,
         };
         crate::mount::clear(&mut to.spec, target);
         to.mounts.retain(|known| known["target"] != target);
-        it.service.beside.retain(|known| known.target != target);
+        reader.service.local_files.retain(|known| known.target != target);
         let is_path = self
             .source
             .as_ref()
-            .is_some_and(|it| it.starts_with(['/', '.', '~']));
+            .is_some_and(|source| source.starts_with(['/', '.', '~']));
         to.mounts.push(match self.kind {
-            Some("tmpfs") => self.memory(target, &mut to.spec),
-            Some("bind") if self.source.is_some() => self.path(it, place, target, &mut to.spec),
-            None if is_path => self.path(it, place, target, &mut to.spec),
-            _ => self.volume(it, place, target, &mut to.spec),
+            Some("tmpfs") => self.add_tmpfs(target, &mut to.spec),
+            Some("bind") if self.source.is_some() => self.add_path(reader, place, target, &mut to.spec),
+            None if is_path => self.add_path(reader, place, target, &mut to.spec),
+            _ => self.volume(reader, place, target, &mut to.spec),
         });
     }
 
     // Each of the next three adds a kind of mount to the spec, and returns what `stack config` shows of it.
 
-    fn memory(&self, target: &str, spec: &mut ServiceSpec) -> Json {
+    fn add_tmpfs(&self, target: &str, spec: &mut ServiceSpec) -> Json {
         // Each task has one at /tmp anyway.
         if target != "/tmp" || self.size.is_some() {
             let path = target.to_owned();
@@ -139,12 +145,20 @@ impl Wanted {
         without_empty(json!({ "kind": "tmpfs", "target": target, "size": self.size }))
     }
 
-    fn volume(&self, it: &mut Reader<'_>, place: &Place, target: &str, spec: &mut ServiceSpec) -> Json {
+    fn volume(
+        &self,
+        reader: &mut Reader<'_>,
+        place: &SourceLocation,
+        target: &str,
+        spec: &mut ServiceSpec,
+    ) -> Json {
         if let Some(source) = &self.source {
-            it.refer(Kind::UndefinedVolume, source, place);
+            reader.refer(Kind::UndefinedVolume, source, place);
         }
         if self.no_copy {
-            it.note("'nocopy' has no effect: an empty volume begins with what the image has there");
+            reader.note(
+                "'nocopy' has no effect: an empty volume is populated with the image's content at that path",
+            );
         }
         let source = self.source.as_deref().unwrap_or("");
         Mount::volume(source, target, self.read_only).add_to(spec);
@@ -157,69 +171,77 @@ impl Wanted {
         }))
     }
 
-    /// A path outside of the task: of a file beside the stack file, or of the host's.
-    fn path(&self, it: &mut Reader<'_>, place: &Place, target: &str, spec: &mut ServiceSpec) -> Json {
+    /// Adds a mount of a path: a local file next to the stack file, or a bind mount.
+    fn add_path(
+        &self,
+        reader: &mut Reader<'_>,
+        place: &SourceLocation,
+        target: &str,
+        spec: &mut ServiceSpec,
+    ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
-        let Some(source) = beside(it.folder, &place.source.folder, source) else {
-            refuse(it, place, source, read_only);
-            Mount::host(&plain(source), target, read_only).add_to(spec);
+        let Some(source) = resolve_local_path(reader.directory, &place.source.directory, source) else {
+            report_bind_mount(reader, place, source, read_only);
+            Mount::host(&normalize(source), target, read_only).add_to(spec);
             return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         };
         if !read_only {
-            let what = "each task writes into a copy of its own, which is lost when the task ends";
+            let what = "each task writes to its own copy, which is lost when the task stops";
             let help = "add :ro if it only reads, or use a volume for data that must persist";
-            it.add(Kind::WritableCopy, place, what, help);
+            reader.add(Kind::WritableCopy, place, what, help);
         }
         let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
         let target = target.to_owned();
-        it.service.beside.push(Beside { source, target });
+        reader.service.local_files.push(LocalFile { source, target });
         shown
     }
 }
 
-/// Says what a path of the host would tell a task, or let it do.
-fn refuse(it: &mut Reader<'_>, place: &Place, source: &str, read_only: bool) {
-    let is_below = |folder: &str| Path::new(source).starts_with(folder);
+/// Reports a bind mount, explaining what it would expose to the task.
+fn report_bind_mount(reader: &mut Reader<'_>, place: &SourceLocation, source: &str, read_only: bool) {
+    let is_below = |directory: &str| Path::new(source).starts_with(directory);
     let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
     if sockets.iter().any(|socket| source.ends_with(socket)) {
-        docker_socket(it, place);
+        report_docker_socket(reader, place);
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
-        let what = format!("'{source}' tells a task about everything that runs on its host");
+        let what = format!("'{source}' exposes information about every process on the host");
         let help = "'bulkhead node inspect' shows a node's resources";
-        it.add(Kind::HostFigures, place, what, help);
+        reader.add(Kind::HostFigures, place, what, help);
     } else if source.starts_with(['/', '~']) {
-        let what = format!("'{source}' is a path of the host, which no task sees unless it is granted");
-        let help = "use a volume, which 'bulkhead volume import' fills with what is there; or let the host offer it, and 'bulkhead grant create host-folder'";
-        it.add(Kind::HostFolder, place, what, help);
+        let what = format!("'{source}' is a host path, which requires a grant");
+        let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
+         and run 'bulkhead grant create bind-mount'";
+        reader.add(Kind::BindMount, place, what, help);
         if source.starts_with('/') {
-            it.findings.grantable(Kind::HostFolder, place);
+            reader.findings.mark_grantable(Kind::BindMount, place);
         }
     } else {
-        let what = format!("'{source}' is not beside this file");
+        let what = format!("'{source}' does not exist in this file's directory");
         let help =
             "create it if it should be uploaded with the stack; for data that tasks write, use a volume";
-        it.add(Kind::HostFolder, place, what, help);
+        reader.add(Kind::BindMount, place, what, help);
     }
 }
 
-/// The engine's socket is asked for.
-pub(super) fn docker_socket(it: &mut Reader<'_>, place: &Place) {
-    let what = "whoever can use the engine's socket is root of its host, also where it is mounted read-only";
-    let help = "a program that looks at the cluster, as reverse proxies do, needs x-cluster-api: true in place of it, and tcp://cluster.internal:2375 for the socket";
-    it.add(Kind::DockerSocket, place, what, help);
+/// Reports that a service requests the container engine's socket.
+pub(super) fn report_docker_socket(reader: &mut Reader<'_>, place: &SourceLocation) {
+    let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
+    let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
+     true instead, with tcp://cluster.internal:2375 as the socket";
+    reader.add(Kind::DockerSocket, place, what, help);
 }
 
-/// The path from the stack file's folder, if there is something, and it does not lead out of that.
-fn beside(folder: &Path, from: &Path, source: &str) -> Option<String> {
+/// Returns the path relative to the stack file's directory, if it exists and stays within that directory.
+fn resolve_local_path(directory: &Path, from: &Path, source: &str) -> Option<String> {
     if source.starts_with(['/', '~']) {
         return None;
     }
-    // What is linked to somewhere else is not beside.
+    // Reject symlinks that point outside the directory.
     let whole = from.join(source).canonicalize().ok()?;
-    whole.strip_prefix(folder.canonicalize().ok()?).ok()?;
+    whole.strip_prefix(directory.canonicalize().ok()?).ok()?;
     let mut plain = PathBuf::new();
-    let inner = from.strip_prefix(folder).unwrap_or(Path::new(""));
+    let inner = from.strip_prefix(directory).unwrap_or(Path::new(""));
     for part in inner.join(source).components() {
         match part {
             Component::Normal(part) => plain.push(part),
@@ -231,39 +253,39 @@ fn beside(folder: &Path, from: &Path, source: &str) -> Option<String> {
     Some(if plain.is_empty() { ".".to_owned() } else { plain })
 }
 
-/// A path without what changes nothing in it.
-fn plain(path: &str) -> String {
+/// Removes empty and `.` components from a path.
+fn normalize(path: &str) -> String {
     let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
     let plain: String = parts.map(|part| format!("/{part}")).collect();
     if plain.is_empty() { "/".to_owned() } else { plain }
 }
 
-/// `tmpfs` of a service.
-pub(super) fn tmpfs(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    for (place, text) in it.texts(node) {
+/// Reads a service's `tmpfs`.
+pub(super) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for (place, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
-        let size = options.split(',').find_map(|it| it.strip_prefix("size="));
+        let size = options.split(',').find_map(|option| option.strip_prefix("size="));
         match size.map(crate::quantity::size).transpose() {
             Ok(size) if target.starts_with('/') => {
-                let wanted = Wanted {
+                let wanted = MountSpec {
                     kind: Some("tmpfs"),
                     target: target.to_owned(),
                     size,
-                    ..Wanted::default()
+                    ..MountSpec::default()
                 };
-                wanted.mount(it, &place, to);
+                wanted.mount(reader, &place, to);
             }
             _ => {
                 let what = format!("'{text}' is not a valid tmpfs mount");
-                it.bad(&place, what, "write /path, or /path:size=64m");
+                reader.bad_value(&place, what, "write /path, or /path:size=64m");
             }
         }
     }
 }
 
-/// A config or secret as the tasks have it.
+/// A config or secret mounted as a file.
 #[derive(Debug)]
-struct File {
+struct FileMount {
     source: String,
     target: String,
     uid: String,
@@ -271,25 +293,25 @@ struct File {
     mode: u32,
 }
 
-const FILE: &[Key<File>] = &[
-    Key::field("source", Text(|it| &mut it.source)),
-    Key::field("target", Text(|it| &mut it.target)),
-    Key::field("uid", Text(|it| &mut it.uid)),
-    Key::field("gid", Text(|it| &mut it.gid)),
-    Key::<File>::custom("mode", |it, node, to| {
+const FILE: &[Key<FileMount>] = &[
+    Key::field("source", Text(|object| &mut object.source)),
+    Key::field("target", Text(|object| &mut object.target)),
+    Key::field("uid", Text(|object| &mut object.uid)),
+    Key::field("gid", Text(|object| &mut object.gid)),
+    Key::<FileMount>::custom("mode", |reader, node, to| {
         let octal = |text: &str| given::file_mode(text.strip_prefix("0o").unwrap_or(text));
-        to.mode = it
+        to.mode = reader
             .parse(node, "a mode in octal, like 0440", octal)
             .unwrap_or(to.mode);
     })
     .note("octal, like 0440"),
 ];
 
-/// `configs` of a service.
-pub(super) fn configs(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    for file in files(it, node, to, Kind::UndefinedConfig, "/") {
+/// Reads a service's `configs`.
+pub(super) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, Kind::UndefinedConfig, "/") {
         to.spec.configs.push(ConfigReference {
-            owner: file.owner(it),
+            owner: file.owner(reader),
             name: file.source,
             path: file.target,
             ..ConfigReference::default()
@@ -297,19 +319,25 @@ pub(super) fn configs(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
     }
 }
 
-/// `secrets` of a service.
-pub(super) fn secrets(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    for file in files(it, node, to, Kind::UndefinedSecret, given::SECRETS) {
-        let secret = given::file(file.source.clone(), &file.target, file.owner(it));
+/// Reads a service's `secrets`.
+pub(super) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, Kind::UndefinedSecret, given::SECRETS_DIR) {
+        let secret = given::file(file.source.clone(), &file.target, file.owner(reader));
         to.spec.secrets.push(secret);
     }
 }
 
-/// Reads and shows configs or secrets. Relative targets are in `folder`.
-fn files(it: &mut Reader<'_>, node: &Node, to: &mut Draft, undefined: Kind, folder: &str) -> Vec<File> {
-    let mut files: Vec<File> = Vec::new();
-    for item in it.items(node, LIST) {
-        let mut file = File {
+/// Reads and shows configs or secrets. Relative targets are resolved against the given directory.
+fn files(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    to: &mut ServiceBuilder,
+    undefined: Kind,
+    directory: &str,
+) -> Vec<FileMount> {
+    let mut files: Vec<FileMount> = Vec::new();
+    for item in reader.items(node, LIST_HINT) {
+        let mut file = FileMount {
             source: item.text().unwrap_or_default().to_owned(),
             target: String::new(),
             uid: "0".to_owned(),
@@ -317,10 +345,10 @@ fn files(it: &mut Reader<'_>, node: &Node, to: &mut Draft, undefined: Kind, fold
             mode: 0o444,
         };
         if item.text().is_none() {
-            file = it.item(item, FILE, file);
+            file = reader.item(item, FILE, file);
         }
         if file.source.is_empty() {
-            it.bad(
+            reader.bad_value(
                 &item.place,
                 "the entry does not name its source",
                 "write source: NAME",
@@ -331,28 +359,31 @@ fn files(it: &mut Reader<'_>, node: &Node, to: &mut Draft, undefined: Kind, fold
             file.target.clone_from(&file.source);
         }
         if !file.target.starts_with('/') {
-            file.target.insert_str(0, folder);
+            file.target.insert_str(0, directory);
         }
-        it.refer(undefined, &file.source, &item.place);
+        reader.refer(undefined, &file.source, &item.place);
         files.retain(|known| known.target != file.target);
         files.push(file);
     }
     to.mounts
-        .extend(files.iter().map(|it| it.shown(undefined.noun())));
+        .extend(files.iter().map(|file| file.to_json(undefined.noun())));
     files
 }
 
-impl File {
-    fn shown(&self, kind: &str) -> Json {
+impl FileMount {
+    fn to_json(&self, kind: &str) -> Json {
         let mode = format!("{:04o}", self.mode);
         json!({ "kind": kind, "source": self.source, "target": self.target, "uid": self.uid, "gid": self.gid, "mode": mode })
     }
 
-    /// Owner and rights, where they are not those that every file of its kind has.
-    fn owner(&self, it: &mut Reader<'_>) -> Option<FileOwner> {
+    /// Returns the owner and mode, or `None` if they are the defaults.
+    fn owner(&self, reader: &mut Reader<'_>) -> Option<FileOwner> {
         let id = |text: &str| text.parse::<u16>().map(u32::from);
         let (Ok(uid), Ok(gid), mode) = (id(&self.uid), id(&self.gid), self.mode) else {
-            it.mistake(format!("uid and gid of {} are numbers up to 65534", self.source));
+            reader.deploy_error(format!(
+                "uid and gid of {} must be numbers up to 65534",
+                self.source
+            ));
             return None;
         };
         let is_usual = self.uid == "0" && self.gid == "0" && mode == 0o444;

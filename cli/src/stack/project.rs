@@ -7,23 +7,23 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::field::Field::{Text, Texts};
-use super::finding::{Findings, Kind, Weight};
+use super::finding::{Findings, Kind, Severity};
 use super::key::{Key, Reader};
-use super::merge::{merge, settled};
+use super::merge::{merge, without_removed};
 use super::model::{Application, Service};
 use super::resource;
-use super::service::{Draft, SERVICE};
+use super::service::{SERVICE, ServiceBuilder};
 use super::variables::{self, Variables};
-use super::yaml::{self, Node, Place, Source, Value};
+use super::yaml::{self, Node, Source, SourceLocation, Value};
 
-/// Files that extend or include one another.
-const CHAIN: usize = 16;
+/// Maximum depth of `extends` and `include`.
+const MAX_NESTING: usize = 16;
 
-/// What is read.
+/// Flags that select the files to read.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Options {
-    /// The stack file, as Docker has it; further ones override the first [default: compose.yaml, docker-compose.yml, docker-stack.yml or
-    /// stack.yml, here]
+    /// Stack file in Compose format; further files override the first [default: compose.yaml,
+    /// docker-compose.yml, docker-stack.yml or stack.yml in the current directory]
     #[arg(
         short = 'c',
         long = "compose-file",
@@ -31,10 +31,10 @@ pub(crate) struct Options {
         value_name = "FILE"
     )]
     pub(crate) files: Vec<PathBuf>,
-    /// A file of variables to use in place of the .env beside the stack file; variables of the shell take precedence
+    /// Environment file to use instead of the .env next to the stack file; shell variables take precedence
     #[arg(long = "env-file", value_name = "FILE")]
     pub(crate) env_files: Vec<PathBuf>,
-    /// Includes the services of this profile; '*' includes all
+    /// Enable the services of this profile; '*' enables all
     #[arg(long = "profile", value_name = "PROFILE")]
     pub(crate) profiles: Vec<String>,
     /// The shell's variables.
@@ -43,104 +43,117 @@ pub(crate) struct Options {
 }
 
 pub(super) const FILE: &[Key<Application>] = &[
-    Key::unread("version").accepted(""),
-    Key::<Application>::field("name", Text(|it| it.name.get_or_insert_default()))
-        .note("the stack's name, unless the command says another"),
+    Key::unread("version").ignored(""),
+    Key::<Application>::field("name", Text(|object| object.name.get_or_insert_default()))
+        .note("the stack's name, unless the command line gives another"),
     Key::unread("services networks volumes configs secrets include"),
     Key::unread("models").unsupported("run the model as a service"),
 ];
 
-/// Other files that one includes.
+/// An `include` entry.
 #[derive(Debug, Default)]
 struct Include {
-    paths: Vec<(Place, String)>,
-    /// From which their own paths go out, unless from their own.
-    folder: Option<String>,
+    paths: Vec<(SourceLocation, String)>,
+    /// The base directory for the included files' relative paths. Defaults to each file's own directory.
+    directory: Option<String>,
     env_files: Vec<String>,
 }
 
 const INCLUDE: &[Key<Include>] = &[
-    Key::custom("path", |it, node, to| to.paths = it.texts(node)),
-    Key::field("project_directory", Text(|it| it.folder.get_or_insert_default())),
-    Key::field("env_file", Texts(|it| &mut it.env_files)),
+    Key::custom("path", |reader, node, to| to.paths = reader.texts(node)),
+    Key::field(
+        "project_directory",
+        Text(|object| object.directory.get_or_insert_default()),
+    ),
+    Key::field("env_file", Texts(|object| &mut object.env_files)),
 ];
 
-/// Reads stack files, with the variables that were known. What is wrong with the files is part of the answer.
+/// Reads stack files. Returns the application, which includes all findings, and the variables that were used.
 pub(crate) fn read(options: &Options) -> (Application, Variables) {
     let mut findings = Findings::default();
     let first = options.files.first().cloned().unwrap_or_default();
-    let folder = match first.parent() {
+    let directory = match first.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
-    // The shell's variables win over those of files.
+    // Shell variables take precedence over those from files.
     let variables = Variables::new(options.variables.iter().cloned());
-    let variables = extended_by(&variables, &options.env_files, folder, &mut findings);
-    let mut files = Files {
-        reader: Reader::new(findings, &variables, folder),
+    let variables = with_env_files(&variables, &options.env_files, directory, &mut findings);
+    let mut files = FileLoader {
+        reader: Reader::new(findings, &variables, directory),
         loaded: BTreeMap::new(),
-        whole: None,
+        merged: None,
     };
     for (number, path) in options.files.iter().enumerate() {
         // Findings name only the other files.
         let name = if number == 0 {
             String::new()
         } else {
-            relative(path, folder)
+            relative(path, directory)
         };
-        let whole = Place::of(&Source::of(name, folder));
+        let whole = SourceLocation::of(&Source::of(name, directory));
         if let Some(node) = files.load(path, &whole, &whole, &variables) {
-            let node = files.include(node, CHAIN);
-            files.whole = Some(match files.whole.take() {
+            let node = files.include(node, MAX_NESTING);
+            files.merged = Some(match files.merged.take() {
                 Some(base) => merge(&base, &node),
                 None => node,
             });
         }
     }
-    let whole = files.extended_whole();
-    let mut application = judged(files.reader, whole, &options.profiles);
+    let whole = files.resolve_all_extends();
+    let mut application = build_application(files.reader, whole, &options.profiles);
     application.file = first.file_name().unwrap_or_default().display().to_string();
     (application, variables)
 }
 
-/// Reads a stack file that a program wrote. Nothing is beside it.
+/// Reads a generated stack file, which has no directory and no local files.
 pub(super) fn read_document(text: &str) -> Application {
     let (variables, mut findings) = (Variables::new([]), Findings::default());
     let source = Source::of(String::new(), Path::new(""));
     let whole = yaml::load(text, &source, &variables, &mut findings);
-    judged(Reader::new(findings, &variables, Path::new("")), whole, &[])
+    build_application(Reader::new(findings, &variables, Path::new("")), whole, &[])
 }
 
-/// The application of a stack file with its findings. A wrong file has nothing but its errors: nobody knows what its author meant.
-fn judged(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
+/// Builds the application with its findings. An invalid file yields only its errors, because its author's
+/// intent is unknown.
+fn build_application(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
     let application = whole.map(|whole| assemble(&mut reader, &whole, profiles));
-    let errors = reader.findings.of(Weight::Error);
+    let errors = reader.findings.with_severity(Severity::Error);
     let mut application = application.filter(|_| errors.is_empty()).unwrap_or_default();
     if errors.is_empty() {
-        application.refused = reader.findings.of(Weight::Refused);
-        application.warned = reader.findings.of(Weight::Warned);
+        application.refused = reader.findings.with_severity(Severity::Refused);
+        application.warned = reader.findings.with_severity(Severity::Warned);
     }
     (application.format, application.errors) = (1, errors);
     application
 }
 
-/// A path as findings name it: from this folder, if it is in there.
-fn relative(path: &Path, folder: &Path) -> String {
-    path.strip_prefix(folder).unwrap_or(path).display().to_string()
+/// Formats a path for findings: relative to the given directory if it is inside it.
+fn relative(path: &Path, directory: &Path) -> String {
+    path.strip_prefix(directory).unwrap_or(path).display().to_string()
 }
 
-/// The variables with those of files besides, which they win over; without any it is `.env` of this folder.
-fn extended_by(known: &Variables, files: &[PathBuf], folder: &Path, findings: &mut Findings) -> Variables {
+/// Returns `known` extended by the variables in `files`, or in the directory's `.env` if there are none.
+/// `known` takes precedence.
+fn with_env_files(
+    known: &Variables,
+    files: &[PathBuf],
+    directory: &Path,
+    findings: &mut Findings,
+) -> Variables {
     let mut variables = known.clone();
-    let beside = [folder.join(".env")];
-    let paths = if files.is_empty() { &beside } else { files };
-    // Of several files the last one counts, so that is asked first.
+    let default_file = [directory.join(".env")];
+    let paths = if files.is_empty() { &default_file } else { files };
+    // The last file takes precedence, so read it first.
     for path in paths.iter().rev() {
-        let place = Place::of(&Source::of(relative(path, folder), folder));
+        let place = SourceLocation::of(&Source::of(relative(path, directory), directory));
         match super::read_text(path) {
             Ok(text) => {
                 let entries = variables::read_file(&text, &variables, &place, findings);
-                entries.into_iter().rev().for_each(|it| variables.or(it));
+                entries
+                    .into_iter()
+                    .rev()
+                    .for_each(|entry| variables.set_default(entry));
             }
             Err(_) if files.is_empty() && !path.exists() => {}
             Err(why) => findings.add(Kind::Unreadable, &place, why, "correct the path"),
@@ -150,23 +163,30 @@ fn extended_by(known: &Variables, files: &[PathBuf], folder: &Path, findings: &m
 }
 
 /// Finds and loads files.
-struct Files<'a> {
+struct FileLoader<'a> {
     reader: Reader<'a>,
-    /// Those that services extend, each read once.
+    /// Cache of the files that are extended or included.
     loaded: BTreeMap<PathBuf, Option<Node>>,
-    /// The stack file with those that go over it.
-    whole: Option<Node>,
+    /// The stack file, merged with its override files.
+    merged: Option<Node>,
 }
 
-impl Files<'_> {
-    /// Reads the file whose place as a whole is `file`, and which is named at `place`.
-    fn load(&mut self, path: &Path, file: &Place, place: &Place, variables: &Variables) -> Option<Node> {
+impl FileLoader<'_> {
+    /// Loads a YAML file. `file` is the location of the file as a whole, and `place` is where it is
+    /// referenced.
+    fn load(
+        &mut self,
+        path: &Path,
+        file: &SourceLocation,
+        place: &SourceLocation,
+        variables: &Variables,
+    ) -> Option<Node> {
         let findings = &mut self.reader.findings;
         let text = super::read_text(path).map_err(|why| format!("{}: {why}", path.display()));
         let text = text.map_err(|what| findings.add(Kind::Unreadable, place, what, "correct the path"));
         let node = yaml::load(&text.ok()?, &file.source, variables, findings)?;
         if !matches!(node.value, Value::Map(_)) {
-            let what = "there is no map of services in it";
+            let what = "the file does not contain a map of services";
             let help = "a stack file begins with 'services:'";
             findings.add(Kind::WrongType, &node.place, what, help);
             return None;
@@ -174,18 +194,24 @@ impl Files<'_> {
         Some(node)
     }
 
-    /// Another file, whose own paths go out from this folder.
-    fn other(&mut self, path: PathBuf, folder: &Path, place: &Place, variables: &Variables) -> Option<Node> {
+    /// Loads a referenced file, whose relative paths are resolved against the given directory.
+    fn load_referenced(
+        &mut self,
+        path: PathBuf,
+        directory: &Path,
+        place: &SourceLocation,
+        variables: &Variables,
+    ) -> Option<Node> {
         if let Some(known) = self.loaded.get(&path) {
             return known.clone();
         }
-        let file = Place::of(&Source::of(relative(&path, self.reader.folder), folder));
+        let file = SourceLocation::of(&Source::of(relative(&path, self.reader.directory), directory));
         let node = self.load(&path, &file, place, variables);
         self.loaded.insert(path, node.clone());
         node
     }
 
-    /// The file over those that it includes.
+    /// Returns the file merged over the files that it includes.
     fn include(&mut self, mut whole: Node, chain: usize) -> Node {
         let Some(included) = whole.get("include").cloned() else {
             return whole;
@@ -193,7 +219,7 @@ impl Files<'_> {
         for item in self.reader.items(&included, "write include: [other.yml]") {
             if chain == 0 {
                 let what = "files include each other in a cycle";
-                self.reader.bad(&item.place, what, "remove one of them");
+                self.reader.bad_value(&item.place, what, "remove one of them");
                 return whole;
             }
             let mut include = Include::default();
@@ -201,17 +227,21 @@ impl Files<'_> {
                 Value::Map(_) => include = self.reader.item(item, INCLUDE, include),
                 _ => include.paths = self.reader.texts(item),
             }
-            let from = &item.place.source.folder;
+            let from = &item.place.source.directory;
             for (place, path) in include.paths {
                 let path = from.join(path);
-                let folder = match &include.folder {
-                    Some(folder) => from.join(folder),
+                let directory = match &include.directory {
+                    Some(directory) => from.join(directory),
                     None => path.parent().unwrap_or(from).to_owned(),
                 };
-                let files: Vec<PathBuf> = include.env_files.iter().map(|it| from.join(it)).collect();
-                let variables =
-                    extended_by(self.reader.variables, &files, &folder, &mut self.reader.findings);
-                if let Some(base) = self.other(path, &folder, &place, &variables) {
+                let files: Vec<PathBuf> = include.env_files.iter().map(|file| from.join(file)).collect();
+                let variables = with_env_files(
+                    self.reader.variables,
+                    &files,
+                    &directory,
+                    &mut self.reader.findings,
+                );
+                if let Some(base) = self.load_referenced(path, &directory, &place, &variables) {
                     whole = merge(&self.include(base, chain - 1), &whole);
                 }
             }
@@ -219,19 +249,19 @@ impl Files<'_> {
         whole
     }
 
-    /// The stack file, with each service over the one that it extends.
-    fn extended_whole(&mut self) -> Option<Node> {
-        let whole = self.whole.clone()?;
+    /// Returns the stack file with each service's `extends` resolved.
+    fn resolve_all_extends(&mut self) -> Option<Node> {
+        let whole = self.merged.clone()?;
         let mut entries = whole.entries().to_vec();
         for (_, services) in entries.iter_mut().filter(|(name, _)| **name == *"services") {
             let all = services.entries().iter();
-            let all = all.map(|(name, node)| (name.clone(), self.extended(node, CHAIN)));
+            let all = all.map(|(name, node)| (name.clone(), self.extended(node, MAX_NESTING)));
             *services = services.with_entries(all.collect());
         }
-        Some(settled(&whole.with_entries(entries)))
+        Some(without_removed(&whole.with_entries(entries)))
     }
 
-    /// The service over the one that it extends.
+    /// Returns the service merged over the one that it extends.
     fn extended(&mut self, node: &Node, chain: usize) -> Node {
         let base = self.base(node, chain);
         base.map_or_else(|| node.clone(), |base| merge(&base, node))
@@ -240,31 +270,31 @@ impl Files<'_> {
     fn base(&mut self, node: &Node, chain: usize) -> Option<Node> {
         let extends = node.get("extends")?;
         let place = &extends.place;
-        let it = &mut self.reader;
+        let reader = &mut self.reader;
         if chain == 0 {
             let what = "services extend each other in a cycle";
-            it.add(Kind::DependencyCycle, place, what, "remove one of them");
+            reader.add(Kind::DependencyCycle, place, what, "remove one of them");
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
             let what = "the name of a service is expected here";
-            it.add(Kind::WrongType, place, what, "write service: NAME");
+            reader.add(Kind::WrongType, place, what, "write service: NAME");
             return None;
         };
         let file = match extends.get("file").and_then(Node::text) {
             Some(path) => {
-                let path = place.source.folder.join(path);
-                let folder = path.parent().unwrap_or(it.folder).to_owned();
-                self.other(path, &folder, place, self.reader.variables)?
+                let path = place.source.directory.join(path);
+                let directory = path.parent().unwrap_or(reader.directory).to_owned();
+                self.load_referenced(path, &directory, place, self.reader.variables)?
             }
             None => {
-                // In the same file: one that was extended itself, or the stack file.
+                // The base is in the same file: either an extended file or the stack file.
                 let mut loaded = self.loaded.values().flatten();
-                let own = loaded.find(|it| it.place.source == node.place.source);
-                own.or(self.whole.as_ref())?.clone()
+                let own = loaded.find(|loaded_file| loaded_file.place.source == node.place.source);
+                own.or(self.merged.as_ref())?.clone()
             }
         };
-        let Some(base) = file.get("services").and_then(|it| it.get(name)) else {
+        let Some(base) = file.get("services").and_then(|services| services.get(name)) else {
             let what = format!("there is no service '{name}' to extend");
             self.reader
                 .add(Kind::UndefinedService, place, what, "correct the name");
@@ -274,44 +304,47 @@ impl Files<'_> {
     }
 }
 
-fn assemble(it: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Application {
-    let mut application = it.item(whole, FILE, Application::default());
+fn assemble(reader: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Application {
+    let mut application = reader.item(whole, FILE, Application::default());
     let services = whole.get("services").map_or(&[][..], Node::entries);
     if services.is_empty() {
         let help = "write services: with a service below";
-        it.bad(&whole.place, "it has no services", help);
+        reader.bad_value(&whole.place, "the file defines no services", help);
     }
-    let mut waits = Waits::new();
+    let mut waits = DependencyMap::new();
     for (name, node) in services {
-        if is_chosen(it, name, node, profiles) {
-            let mut draft = Draft::new();
-            it.fields(node, SERVICE, &mut draft);
+        if is_enabled(reader, name, node, profiles) {
+            let mut draft = ServiceBuilder::new();
+            reader.fields(node, SERVICE, &mut draft);
             waits.insert(name, draft.depends_on.clone());
-            let service = draft.finish(it, name);
-            check_image(it, &service, node);
+            let service = draft.finish(reader, name);
+            check_image(reader, &service, node);
             application.services.push(service);
         }
     }
-    application.networks = resource::read(it, whole.get("networks"), resource::NETWORK);
-    application.volumes = resource::read(it, whole.get("volumes"), resource::VOLUME);
-    application.configs = resource::read(it, whole.get("configs"), resource::CONFIG);
-    application.secrets = resource::read(it, whole.get("secrets"), resource::SECRET);
-    let mut members = application.services.iter().flat_map(|it| &it.spec.networks);
-    if members.any(|it| it.name == "default") {
+    application.networks = resource::read(reader, whole.get("networks"), resource::NETWORK);
+    application.volumes = resource::read(reader, whole.get("volumes"), resource::VOLUME);
+    application.configs = resource::read(reader, whole.get("configs"), resource::CONFIG);
+    application.secrets = resource::read(reader, whole.get("secrets"), resource::SECRET);
+    let mut members = application
+        .services
+        .iter()
+        .flat_map(|service| &service.spec.networks);
+    if members.any(|network| network.name == "default") {
         application.networks.entry("default".to_owned()).or_default();
     }
-    check_references(it, &application, &waits);
-    resource::refuse(it, whole, &application);
-    check_cycles(it, &application, &waits);
+    check_references(reader, &application, &waits);
+    resource::report_host_access(reader, whole, &application);
+    check_cycles(reader, &application, &waits);
     application
 }
 
-/// For each service, the services that it depends on, and where the file says so.
-type Waits<'a> = BTreeMap<&'a str, Vec<(String, Place)>>;
+/// For each service, the services that it depends on and where each dependency is declared.
+type DependencyMap<'a> = BTreeMap<&'a str, Vec<(String, SourceLocation)>>;
 
-/// Finds what services refer to and the file does not have.
-fn check_references(it: &mut Reader<'_>, application: &Application, waits: &Waits<'_>) {
-    for (kind, name, place) in &it.references {
+/// Reports references to resources that the file does not define.
+fn check_references(reader: &mut Reader<'_>, application: &Application, waits: &DependencyMap<'_>) {
+    for (kind, name, place) in &reader.references {
         let is_there = match kind {
             Kind::UndefinedNetwork => application.networks.contains_key(name),
             Kind::UndefinedVolume => application.volumes.contains_key(name),
@@ -327,30 +360,33 @@ fn check_references(it: &mut Reader<'_>, application: &Application, waits: &Wait
                 noun => format!("correct the name, or add it at the end of the file: {noun}s: {{ {name}: }}"),
             };
             let what = format!("there is no {} '{name}' in this file", kind.noun());
-            it.findings.add(*kind, place, what, help);
+            reader.findings.add(*kind, place, what, help);
         }
     }
 }
 
-/// Whether the service is of no profile, or of one that was asked for.
-fn is_chosen(it: &mut Reader<'_>, name: &str, node: &Node, asked: &[String]) -> bool {
+/// Returns whether the service has no profile or an enabled one.
+fn is_enabled(reader: &mut Reader<'_>, name: &str, node: &Node, enabled: &[String]) -> bool {
     let Some(profiles) = node.get("profiles") else {
         return true;
     };
-    let own = it.plain_texts(profiles);
-    if own.is_empty() || own.iter().any(|one| asked.contains(one)) || asked.iter().any(|it| it == "*") {
+    let own = reader.plain_texts(profiles);
+    if own.is_empty()
+        || own.iter().any(|one| enabled.contains(one))
+        || enabled.iter().any(|profile| profile == "*")
+    {
         return true;
     }
-    let what = format!("{name} is left out");
-    let help = format!("it is there with --profile {}", own.join(" or --profile "));
-    it.add(Kind::Profile, &profiles.place, what, help);
+    let what = format!("{name} is skipped");
+    let help = format!("enable it with --profile {}", own.join(" or --profile "));
+    reader.add(Kind::Profile, &profiles.place, what, help);
     false
 }
 
-fn check_image(it: &mut Reader<'_>, service: &Service, node: &Node) {
+fn check_image(reader: &mut Reader<'_>, service: &Service, node: &Node) {
     let (name, image) = (&service.name, &service.spec.image_name);
     let build = node.get("build");
-    let written = node.get("image").map_or(&node.place, |it| &it.place);
+    let written = node.get("image").map_or(&node.place, |value| &value.place);
     if image.is_empty() {
         let help = match build {
             Some(_) => format!(
@@ -358,46 +394,47 @@ fn check_image(it: &mut Reader<'_>, service: &Service, node: &Node) {
             ),
             None => "write image: NAME:TAG".to_owned(),
         };
-        // Unless it was said what is wrong with it.
-        if !it.findings.has(written) {
-            it.add(Kind::NoImage, &node.place, format!("{name} has no image"), help);
+        // Unless a problem with the image was already reported.
+        if !reader.findings.has(written) {
+            reader.add(Kind::NoImage, &node.place, format!("{name} has no image"), help);
         }
         return;
     }
     if let Some(build) = build {
-        let help = "the image is taken as it is; build and push it before";
-        let what = "build has no effect beside an image";
-        it.add(Kind::Ignored, &build.place, what, help);
+        let help = "the image is used as is; build and push it first";
+        let what = "build has no effect when image is set";
+        reader.add(Kind::Ignored, &build.place, what, help);
     }
     let last = image.rsplit('/').next().unwrap_or_default();
     if !image.contains('@') && (!last.contains(':') || last.ends_with(":latest")) {
-        let what = format!("{image} has no fixed version, so it may be another image tomorrow");
-        it.add(Kind::Latest, written, what, "name a version, like :1.2");
+        let what = format!("{image} has no fixed version, so its content may change");
+        reader.add(Kind::Latest, written, what, "name a version, like :1.2");
     }
 }
 
-/// Finds services that wait for each other.
-fn check_cycles(it: &mut Reader<'_>, application: &Application, waits: &Waits<'_>) {
-    let names = || application.services.iter().map(|it| &*it.name);
-    let mut told = BTreeSet::new();
+/// Reports dependency cycles.
+fn check_cycles(reader: &mut Reader<'_>, application: &Application, waits: &DependencyMap<'_>) {
+    let names = || application.services.iter().map(|service| &*service.name);
+    let mut reported = BTreeSet::new();
     for name in names() {
-        let before = needed_by(name, waits);
-        if !before.contains(name) || told.contains(name) {
+        let before = transitive_dependencies(name, waits);
+        if !before.contains(name) || reported.contains(name) {
             continue;
         }
-        let is_in_circle = |it: &&str| before.contains(it) && needed_by(it, waits).contains(name);
+        let is_in_circle =
+            |other: &&str| before.contains(other) && transitive_dependencies(other, waits).contains(name);
         let circle: Vec<&str> = names().filter(is_in_circle).collect();
         if let Some((_, place)) = waits[name].iter().find(|(on, _)| circle.contains(&&**on)) {
-            let what = format!("{} wait for each other", circle.join(", "));
+            let what = format!("{} depend on each other", circle.join(", "));
             let help = "remove one of these dependencies";
-            it.add(Kind::DependencyCycle, place, what, help);
+            reader.add(Kind::DependencyCycle, place, what, help);
         }
-        told.extend(circle);
+        reported.extend(circle);
     }
 }
 
-/// Everything that has to be there before a service.
-fn needed_by<'a>(name: &'a str, waits: &'a Waits<'_>) -> BTreeSet<&'a str> {
+/// Returns the transitive dependencies of a service.
+fn transitive_dependencies<'a>(name: &'a str, waits: &'a DependencyMap<'_>) -> BTreeSet<&'a str> {
     let (mut found, mut next) = (BTreeSet::new(), vec![name]);
     while let Some(name) = next.pop() {
         let on = waits.get(name).into_iter().flatten();

@@ -1,13 +1,13 @@
 //! Prints the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
 //! the parser's own tables, so the two cannot disagree.
 
-use super::key::{Fate, Key};
+use super::key::{Key, KeySupport};
 use super::{deploy, project, resource, service};
 
-/// The table, in Markdown.
+/// Returns the table in Markdown.
 pub(crate) fn keys() -> String {
     [
-        "| key | what becomes of it | |\n|---|---|---|\n".to_owned(),
+        "| key | support | notes |\n|---|---|---|\n".to_owned(),
         rows("", project::FILE),
         rows("services.NAME.", service::SERVICE),
         rows("services.NAME.healthcheck.", service::HEALTH),
@@ -29,13 +29,13 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
         .iter()
         .flat_map(|key| key.names.split(' ').map(move |name| (name, key)));
     let row = |(name, key): (&str, &Key<T>)| {
-        let fate = match key.fate {
-            Fate::Honoured => "honoured",
-            Fate::Later => "read, and not done yet",
-            Fate::Refused => "refused",
-            Fate::Reported => "reported: no effect",
-            Fate::Accepted => "accepted: nothing to do",
-            Fate::Unsupported => "a mistake: nothing like it here",
+        let fate = match key.support {
+            KeySupport::Supported => "supported",
+            KeySupport::NotImplemented => "parsed, not implemented yet",
+            KeySupport::Denied => "denied",
+            KeySupport::IgnoredWithWarning => "ignored with a warning",
+            KeySupport::Ignored => "ignored",
+            KeySupport::Unsupported => "unsupported (error)",
         };
         format!("| `{path}{name}` | {fate} | {} |\n", key.note)
     };
@@ -45,11 +45,11 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_documentation_has_this_table() {
+    fn documentation_contains_current_table() {
         let page = include_str!("../../../docs/reference/stack-files.md");
         assert!(
             page.contains(&super::keys()),
-            "put in what 'bulkhead help stack-keys' prints"
+            "update the page with the output of 'bulkhead help stack-keys'"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Whole stack files, each with what the cluster makes of it.
+//! Tests that read complete stack files and check the result.
 
 use std::fs;
 use std::path::Path;
@@ -8,27 +8,33 @@ use serde_json::{Value, json};
 
 use super::{Options, read};
 
-/// What is read of a folder with these files, of which the first is the stack file.
+/// Writes `files` to a directory and returns the `stack config` output. The first file is the stack file.
 fn config(files: &[(&str, &str)], options: Options) -> Value {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     for (name, content) in files {
-        let path = folder.path().join(name);
-        fs::create_dir_all(path.parent().expect("below the folder")).expect("made");
+        let path = directory.path().join(name);
+        fs::create_dir_all(path.parent().expect("below the directory")).expect("create directories");
         fs::write(path, content).expect("written");
     }
-    let below = |path: &Path| folder.path().join(path);
-    let named = options.files.iter().map(|it| below(it));
+    let below = |path: &Path| directory.path().join(path);
+    let named = options.files.iter().map(|path| below(path));
     let files = [below(Path::new(files[0].0))].into_iter().chain(named).collect();
     let (application, _) = read(&Options { files, ..options });
     serde_json::to_value(&application).expect("plain keys")
 }
 
-/// `kind line key` of each finding of a list.
-fn said(config: &Value, list: &str) -> Vec<String> {
+/// Returns `kind file:line key` for each finding in a list.
+fn findings(config: &Value, list: &str) -> Vec<String> {
     let all = config[list].as_array().expect("a list");
-    let one = |it: &Value| {
-        let text = |field: &str| it[field].as_str().unwrap_or_default().to_owned();
-        format!("{} {}:{} {}", text("kind"), text("file"), it["line"], text("key"))
+    let one = |finding: &Value| {
+        let text = |field: &str| finding[field].as_str().unwrap_or_default().to_owned();
+        format!(
+            "{} {}:{} {}",
+            text("kind"),
+            text("file"),
+            finding["line"],
+            text("key")
+        )
     };
     all.iter().map(one).collect()
 }
@@ -36,17 +42,17 @@ fn said(config: &Value, list: &str) -> Vec<String> {
 #[track_caller]
 fn check(text: &str, list: &str, expected: &[&str]) {
     let config = config(&[("stack.yml", text)], Options::default());
-    assert_eq!(said(&config, list), expected, "{text}");
+    assert_eq!(findings(&config, list), expected, "{text}");
 }
 
 #[test]
-fn a_variable_without_a_value_makes_no_other_volume() {
+fn unset_variable_as_volume_source_is_an_error() {
     let text = "services:\n  db:\n    image: db:1\n    volumes: [\"${PGDATA}:/data\"]\n";
     check(text, "errors", &["undefined-volume :4 services.db.volumes[0]"]);
 }
 
 #[test]
-fn all_mistakes_come_in_one_answer_with_their_places() {
+fn all_errors_are_reported_together_with_locations() {
     let text = "\
 services:
   web:
@@ -91,14 +97,14 @@ services:
     assert_eq!(
         (&broken["services"], &broken["warned"]),
         (&json!([]), &json!([])),
-        "nothing by halves"
+        "an invalid file yields no partial result"
     );
     let help = broken["errors"][0]["help"].as_str();
     assert_eq!(help, Some("did you mean replicas?"));
 }
 
 #[test]
-fn what_is_no_stack_file_is_said_and_read_in_no_time() {
+fn malformed_and_hostile_files_are_rejected_quickly() {
     for (text, expected) in [
         ("", "wrong-type :0 "),
         ("- web", "wrong-type :1 "),
@@ -108,7 +114,7 @@ fn what_is_no_stack_file_is_said_and_read_in_no_time() {
         ("services: {}\n", "bad-value :1 "),
     ] {
         let config = config(&[("stack.yml", text)], Options::default());
-        let first = said(&config, "errors").into_iter().next().unwrap_or_default();
+        let first = findings(&config, "errors").into_iter().next().unwrap_or_default();
         assert_eq!(first, expected, "{text:?}");
     }
     let deep: String = (0..500).map(|level| " ".repeat(level) + "a:\n").collect();
@@ -141,7 +147,7 @@ fn what_is_no_stack_file_is_said_and_read_in_no_time() {
 }
 
 #[test]
-fn what_a_sandbox_keeps_away_is_refused_and_listed_whole() {
+fn all_sandbox_violations_are_denied_and_listed() {
     let text = "\
 services:
   a:
@@ -176,19 +182,19 @@ volumes:
         "unconfined :8 services.a.security_opt[0]",
         "docker-socket :10 services.a.volumes[0]",
         "host-figures :11 services.a.volumes[1]",
-        "host-folder :12 services.a.volumes[2]",
-        "host-folder :13 services.a.volumes[3]",
+        "bind-mount :12 services.a.volumes[2]",
+        "bind-mount :13 services.a.volumes[3]",
         "host-network :16 services.b.network_mode",
         "shared-network :17 services.c.network_mode",
         "host-network :19 networks.outer",
         "network-file-system :21 volumes.store.driver_opts.type",
-        "host-folder :22 volumes.home.driver_opts.device",
+        "bind-mount :22 volumes.home.driver_opts.device",
     ];
     check(text, "refused", &expected);
 }
 
 #[test]
-fn what_is_worth_a_word_is_said_once_for_each_place() {
+fn warnings_are_reported_once_per_location() {
     let text = "\
 x-both: &both
   image: web
@@ -222,7 +228,7 @@ services:
 }
 
 #[test]
-fn files_go_over_each_other() {
+fn overrides_extends_and_includes_are_merged() {
     let stack = "\
 include: [tools/compose.yml]
 services:
@@ -270,10 +276,12 @@ services:
         ..Options::default()
     };
     let config = config(&files, options);
-    assert_eq!(said(&config, "errors"), [""; 0]);
+    assert_eq!(findings(&config, "errors"), [""; 0]);
     let service = |name: &str| {
         let mut all = config["services"].as_array().expect("a list").iter();
-        all.find(|it| it["name"] == name).cloned().expect("it is there")
+        all.find(|entry| entry["name"] == name)
+            .cloned()
+            .expect("it is there")
     };
     let web = service("web");
     for (pointer, expected) in [
@@ -325,7 +333,7 @@ secrets: {key: {external: true}}
 configs: {conf: {content: x}}
 ";
     let config = config(&[("stack.yml", text)], Options::default());
-    assert_eq!(said(&config, "errors"), [""; 0]);
+    assert_eq!(findings(&config, "errors"), [""; 0]);
     let mut service = config["services"][0].clone();
     let file = |kind: &str, source: &str, target: &str, uid: &str, mode: &str| json!({ "kind": kind, "source": source, "target": target, "uid": uid, "gid": "0", "mode": mode });
     let port = |published: u16, target: u16, mode: &str| json!({ "published": published, "target": target, "protocol": "udp", "mode": mode });
@@ -348,17 +356,20 @@ configs: {conf: {content: x}}
     });
     for (key, value) in expected.as_object().expect("a map") {
         assert_eq!(
-            service.as_object_mut().and_then(|it| it.remove(key)).as_ref(),
+            service
+                .as_object_mut()
+                .and_then(|object| object.remove(key))
+                .as_ref(),
             Some(value),
             "{key}"
         );
     }
-    assert_eq!(service, json!({}), "nothing else is said");
+    assert_eq!(service, json!({}), "no unexpected keys");
     assert_eq!(config["networks"], json!({ "inner": { "internal": true } }));
 }
 
 #[test]
-fn a_dollar_in_a_file_of_variables_is_not_lost() {
+fn dollar_in_env_file_is_kept_or_reported() {
     let files = [
         (
             "stack.yml",
@@ -368,15 +379,15 @@ fn a_dollar_in_a_file_of_variables_is_not_lost() {
         ("raw.env", "HASH=$2y$10$abc\n"),
     ];
     let config = config(&files, Options::default());
-    assert_eq!(said(&config, "errors"), [""; 0]);
+    assert_eq!(findings(&config, "errors"), [""; 0]);
     let environment = &config["services"][0]["environment"];
     assert_eq!(environment["GOOD"], "pa$word");
     assert_eq!(environment["HASH"], "$2y$10$abc");
-    assert_eq!(said(&config, "warned"), ["unset-variable plain.env:2 "]);
+    assert_eq!(findings(&config, "warned"), ["unset-variable plain.env:2 "]);
 }
 
 #[test]
-fn included_files_have_their_own_folder_and_variables() {
+fn included_files_have_their_own_directory_and_variables() {
     let files = [
         ("stack.yml", "include: [{path: sub/stack.yml}]\n"),
         (
@@ -387,7 +398,7 @@ fn included_files_have_their_own_folder_and_variables() {
         ("sub/s.txt", "secret"),
     ];
     let config = config(&files, Options::default());
-    assert_eq!(said(&config, "errors"), [""; 0]);
+    assert_eq!(findings(&config, "errors"), [""; 0]);
     assert_eq!(config["services"][0]["image"], "a:7");
     assert_eq!(config["secrets"]["s"]["file"], "sub/s.txt");
     check(
@@ -398,7 +409,7 @@ fn included_files_have_their_own_folder_and_variables() {
 }
 
 #[test]
-fn files_over_each_other_add_up_as_by_compose() {
+fn override_files_merge_as_in_compose() {
     let base = "\
 services:
   web: {image: \"a:1\", env_file: one.env, ports: [\"80:80\"], healthcheck: {test: [CMD, x]}}
@@ -421,7 +432,7 @@ services:
         ..Options::default()
     };
     let config = config(&files, options);
-    assert_eq!(said(&config, "errors"), [""; 0]);
+    assert_eq!(findings(&config, "errors"), [""; 0]);
     let [web] = &config["services"].as_array().expect("a list")[..] else {
         panic!("one is left: {config}")
     };
@@ -431,7 +442,7 @@ services:
 }
 
 #[test]
-fn nothing_of_the_wrong_shape_vanishes() {
+fn values_of_the_wrong_type_are_reported() {
     for (service, key) in [
         ("ulimits: [nofile=1]", "ulimits"),
         ("devices: /dev/sda", "devices"),
@@ -453,14 +464,14 @@ fn nothing_of_the_wrong_shape_vanishes() {
 }
 
 #[test]
-fn what_others_wait_for_runs_once_and_an_empty_entrypoint_is_none() {
+fn awaited_service_runs_once_and_empty_entrypoint_is_dropped() {
     let text = "\
 services:
   migrate: {image: \"a:1\", entrypoint: \"\", command: up}
   web: {image: \"a:1\", depends_on: {migrate: {condition: service_completed_successfully}}}
 ";
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("stack.yml");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("stack.yml");
     fs::write(&path, text).expect("written");
     let (application, _) = read(&Options {
         files: vec![path],
@@ -470,7 +481,7 @@ services:
     let [migrate, web] = &specs.services[..] else {
         panic!("two: {specs:?}")
     };
-    let condition = |it: &ServiceSpec| it.restart.expect("one").condition();
+    let condition = |spec: &ServiceSpec| spec.restart.expect("one").condition();
     assert_eq!(condition(migrate), RestartCondition::OnFailure);
     assert_eq!(condition(web), RestartCondition::Any);
     assert_eq!(
@@ -480,10 +491,13 @@ services:
 }
 
 #[test]
-fn a_host_folder_that_two_services_share_makes_nothing_else_grantable() {
+fn shared_bind_mount_does_not_make_other_findings_grantable() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
     let application = super::project::read_document(text);
-    let never: Vec<&str> = application.never_granted().map(|it| it.kind.name()).collect();
+    let never: Vec<&str> = application
+        .never_granted()
+        .map(|finding| finding.kind.name())
+        .collect();
     assert_eq!(never, ["privileged"]);
 }
 

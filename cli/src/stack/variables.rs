@@ -1,46 +1,46 @@
-//! Variables: in stack files, and in files of variables like `.env`.
+//! Variable interpolation in stack files, and parsing of environment files such as `.env`.
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::text::is_made_of;
+use bulkhead_proto::text::is_alphanumeric_or;
 
 use super::finding::{Findings, Kind};
-use super::yaml::Place;
+use super::yaml::SourceLocation;
 
-/// `${A:-${B:-${C}}}` and so on.
-const DEPTH: usize = 16;
+/// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
+const MAX_DEPTH: usize = 16;
 
 /// Variables with their values.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Variables(BTreeMap<String, String>);
 
-/// What a text has that cannot be filled in.
+/// A variable reference that cannot be interpolated.
 #[derive(Debug, PartialEq, Eq)]
-enum Gap {
-    /// A variable without a value: it is empty.
+enum InterpolationError {
+    /// An unset variable, which expands to an empty string.
     Unset(String),
-    /// One that has to have a value, with what the file says of it.
+    /// A required variable that is unset, with the message from the file.
     Required(String, String),
-    /// A `$` that begins no variable.
+    /// A `$` that does not start a valid variable.
     Malformed,
 }
 
-impl Gap {
-    fn say(self, place: &Place, findings: &mut Findings, literally: &str) {
+impl InterpolationError {
+    fn report(self, place: &SourceLocation, findings: &mut Findings, literally: &str) {
         match self {
-            Gap::Unset(name) => {
-                let what = format!("the variable {name} has no value, so it is empty");
+            InterpolationError::Unset(name) => {
+                let what = format!("the variable {name} is not set, so it is empty");
                 let help =
-                    format!("set it in .env, or write ${{{name}:-default}}; for a '$' itself {literally}");
+                    format!("set it in .env, or write ${{{name}:-default}}; for a literal '$', {literally}");
                 findings.add(Kind::UnsetVariable, place, what, help);
             }
-            Gap::Required(name, why) => {
+            InterpolationError::Required(name, why) => {
                 let colon = if why.is_empty() { "" } else { ": " };
-                let what = format!("the variable {name} has to be set{colon}{why}");
+                let what = format!("the variable {name} must be set{colon}{why}");
                 let help = format!("write {name}=VALUE into .env, or set it in the shell");
                 findings.add(Kind::RequiredVariable, place, what, help);
             }
-            Gap::Malformed => findings.add(
+            InterpolationError::Malformed => findings.add(
                 Kind::BadVariable,
                 place,
                 "a '$' is not followed by a valid variable",
@@ -51,34 +51,34 @@ impl Gap {
 }
 
 impl Variables {
-    /// These.
+    /// Creates a set from name-value pairs.
     pub(super) fn new(all: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(all.into_iter().collect())
     }
 
-    /// Its value.
+    /// Returns a variable's value.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Takes the value of an entry, unless its variable has one already.
-    pub(super) fn or(&mut self, (_, name, value): Entry) {
+    /// Inserts an entry's value, unless the variable is already set.
+    pub(super) fn set_default(&mut self, (_, name, value): Entry) {
         if let Some(value) = value {
             self.0.entry(name).or_insert(value);
         }
     }
 
-    /// The text with its variables filled in; what is missing is a finding.
-    pub(super) fn fill(&self, text: &str, place: &Place, findings: &mut Findings) -> String {
+    /// Interpolates variables in `text`, and reports errors as findings.
+    pub(super) fn interpolate(&self, text: &str, place: &SourceLocation, findings: &mut Findings) -> String {
         let mut gaps = Vec::new();
-        let filled = self.filled(text, DEPTH, &mut gaps);
+        let filled = self.expand(text, MAX_DEPTH, &mut gaps);
         for gap in gaps {
-            gap.say(place, findings, "write $$ for the sign itself, or ${NAME}");
+            gap.report(place, findings, "write $$; for a variable, write ${NAME}");
         }
         filled
     }
 
-    fn filled(&self, text: &str, depth: usize, gaps: &mut Vec<Gap>) -> String {
+    fn expand(&self, text: &str, depth: usize, gaps: &mut Vec<InterpolationError>) -> String {
         let mut filled = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
@@ -89,46 +89,50 @@ impl Variables {
                 rest = after;
             } else if let Some(inside) = rest.strip_prefix('{') {
                 let Some(end) = closing(inside) else {
-                    gaps.push(Gap::Malformed);
-                    break; // looking for the end of each further one would take for ever
+                    gaps.push(InterpolationError::Malformed);
+                    break; // searching for each later closing brace would take quadratic time
                 };
                 filled.push_str(&self.expression(&inside[..end], depth, gaps));
                 rest = &inside[end + 1..];
             } else {
-                // `$NAME` is `${NAME}`, however deep it stands.
+                // `$NAME` is `${NAME}` at any nesting depth.
                 let name = name(rest);
-                filled.push_str(&self.expression(name, DEPTH, gaps));
+                filled.push_str(&self.expression(name, MAX_DEPTH, gaps));
                 rest = &rest[name.len()..];
             }
         }
         filled + rest
     }
 
-    /// What stands between `${` and `}`: a name, and what holds where it has no value (`-`, `?`) or has one (`+`). With a colon an empty one
-    /// counts as none.
-    fn expression(&self, text: &str, depth: usize, gaps: &mut Vec<Gap>) -> String {
+    /// Evaluates the text between `${` and `}`: a name, optionally followed by a word for when it is unset
+    /// (`-`, `?`) or set (`+`). With a colon, an empty value counts as unset.
+    fn expression(&self, text: &str, depth: usize, gaps: &mut Vec<InterpolationError>) -> String {
         let name = name(text);
         let rest = &text[name.len()..];
         let (empty_counts, rest) = rest.strip_prefix(':').map_or((true, rest), |rest| (false, rest));
-        let value = self.get(name).filter(|it| empty_counts || !it.is_empty());
+        let value = self.get(name).filter(|value| empty_counts || !value.is_empty());
         let mut operators = rest.chars();
         let operator = operators.next();
         let word = operators.as_str();
         let gap = match (operator, value) {
-            _ if name.is_empty() || depth == 0 || (operator.is_none() && !empty_counts) => Gap::Malformed,
+            _ if name.is_empty() || depth == 0 || (operator.is_none() && !empty_counts) => {
+                InterpolationError::Malformed
+            }
             (None | Some('-' | '?'), Some(value)) => return value.to_owned(),
-            (Some('-'), None) | (Some('+'), Some(_)) => return self.filled(word, depth - 1, gaps),
+            (Some('-'), None) | (Some('+'), Some(_)) => return self.expand(word, depth - 1, gaps),
             (Some('+'), None) => return String::new(),
-            (None, None) => Gap::Unset(name.to_owned()),
-            (Some('?'), None) => Gap::Required(name.to_owned(), self.filled(word, depth - 1, gaps)),
-            _ => Gap::Malformed,
+            (None, None) => InterpolationError::Unset(name.to_owned()),
+            (Some('?'), None) => {
+                InterpolationError::Required(name.to_owned(), self.expand(word, depth - 1, gaps))
+            }
+            _ => InterpolationError::Malformed,
         };
         gaps.push(gap);
         String::new()
     }
 }
 
-/// The name at the beginning of a text.
+/// Returns the variable name at the start of `text`.
 fn name(text: &str) -> &str {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let end = text.find(|c| !is_part(c)).unwrap_or(text.len());
@@ -138,7 +142,7 @@ fn name(text: &str) -> &str {
     }
 }
 
-/// Where the brace is that closes an expression.
+/// Returns the position of the brace that closes an expression.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 0;
     for (at, c) in text.char_indices() {
@@ -152,16 +156,22 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-/// One variable of a file, with its line; without a value it is the shell's.
+/// A variable from an environment file: line, name and value. Without a value, the shell's is used.
 pub(super) type Entry = (usize, String, Option<String>);
 
-/// Reads a file of variables as Docker's documentation has it: values as they stand, in `'…'` literally, in `"…"` with `\n` and its like.
-/// Outside of `'…'` variables are filled in, with those of the lines before, too. What is wrong is a finding.
-pub(super) fn read_file(text: &str, known: &Variables, file: &Place, findings: &mut Findings) -> Vec<Entry> {
+/// Parses an environment file as Docker documents it: values are unquoted, literal in `'…'`, or with escapes
+/// such as `\n` in `"…"`. Outside `'…'`, variables are interpolated, including those from earlier lines.
+/// Errors are reported as findings.
+pub(super) fn read_file(
+    text: &str,
+    known: &Variables,
+    file: &SourceLocation,
+    findings: &mut Findings,
+) -> Vec<Entry> {
     let mut gaps = Vec::new();
     let entries = entries(text, known, &mut gaps);
     for (line, gap) in gaps {
-        gap.say(&file.on_line(line), findings, "put the value into '…'");
+        gap.report(&file.on_line(line), findings, "put the value into '…'");
     }
     entries.unwrap_or_else(|(line, what)| {
         findings.add(Kind::BadValue, &file.on_line(line), what, "write NAME=value");
@@ -169,7 +179,7 @@ pub(super) fn read_file(text: &str, known: &Variables, file: &Place, findings: &
     })
 }
 
-/// Reads a file of variables whose values are meant as they stand, quotes included.
+/// Parses an environment file whose values are literal, including any quotes.
 pub(super) fn read_raw(text: &str) -> Vec<Entry> {
     let lines = text.lines().zip(1..);
     let lines = lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
@@ -180,11 +190,12 @@ pub(super) fn read_raw(text: &str) -> Vec<Entry> {
     lines.map(one).collect()
 }
 
-/// The variables of a file, and what its values lack, by line; or the line that is none, and why.
+/// Parses the entries of an environment file, collecting interpolation errors by line. Fails with the line
+/// and reason of a syntax error.
 fn entries(
     text: &str,
     outside: &Variables,
-    gaps: &mut Vec<(usize, Gap)>,
+    gaps: &mut Vec<(usize, InterpolationError)>,
 ) -> Result<Vec<Entry>, (usize, String)> {
     let mut known = outside.clone();
     let mut entries = Vec::new();
@@ -200,8 +211,8 @@ fn entries(
         let mut used = first.len();
         match after.chars().next() {
             _ if content.trim().is_empty() || content.starts_with('#') => {}
-            _ if name.is_empty() || !is_made_of(name, "_.-") => {
-                return Err((line, "it is not NAME=value".to_owned()));
+            _ if name.is_empty() || !is_alphanumeric_or(name, "_.-") => {
+                return Err((line, "expected NAME=value".to_owned()));
             }
             None | Some('#') => entries.push((line, name.to_owned(), None)),
             Some(_) => {
@@ -221,15 +232,19 @@ fn entries(
     Ok(entries)
 }
 
-/// A value, and how much of the text it takes, to the end of its last line.
-fn value(text: &str, known: &Variables, gaps: &mut Vec<Gap>) -> Result<(String, usize), String> {
-    let blanks = text.len() - text.trim_start_matches([' ', '\t']).len();
-    let body = &text[blanks..];
-    let Some(quote) = body.chars().next().filter(|it| matches!(it, '\'' | '"')) else {
+/// Parses a value. Returns it with the number of bytes consumed, up to the end of its last line.
+fn value(
+    text: &str,
+    known: &Variables,
+    gaps: &mut Vec<InterpolationError>,
+) -> Result<(String, usize), String> {
+    let indent = text.len() - text.trim_start_matches([' ', '\t']).len();
+    let body = &text[indent..];
+    let Some(quote) = body.chars().next().filter(|c| matches!(c, '\'' | '"')) else {
         let line = body.split('\n').next().unwrap_or_default();
         let comment = line.find(" #").or(line.starts_with('#').then_some(0));
         let value = line[..comment.unwrap_or(line.len())].trim_end();
-        return Ok((known.filled(value, DEPTH, gaps), blanks + line.len()));
+        return Ok((known.expand(value, MAX_DEPTH, gaps), indent + line.len()));
     };
     let mut value = String::new();
     let mut chars = body.char_indices().skip(1);
@@ -250,15 +265,15 @@ fn value(text: &str, known: &Variables, gaps: &mut Vec<Gap>) -> Result<(String, 
                     return Err("unexpected text follows the closing quote".to_owned());
                 }
                 let filled = match quote {
-                    '"' => known.filled(&value, DEPTH, gaps),
+                    '"' => known.expand(&value, MAX_DEPTH, gaps),
                     _ => value,
                 };
-                return Ok((filled, blanks + at + 1 + line.len()));
+                return Ok((filled, indent + at + 1 + line.len()));
             }
             c => value.push(c),
         }
     }
-    Err("its quote is never closed".to_owned())
+    Err("unterminated quote".to_owned())
 }
 
 #[cfg(test)]
@@ -271,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_a_variable() {
+    fn all_interpolation_forms_are_supported() {
         for (text, filled, gaps) in [
             ("$A ${A} $$A", "one one $A", 0),
             ("${A:-x} ${EMPTY:-x} ${EMPTY-x} ${NONE-x}", "one x  x", 0),
@@ -286,17 +301,17 @@ mod tests {
             ("Grüße $A", "Grüße one", 0),
         ] {
             let mut found = Vec::new();
-            assert_eq!(known().filled(text, DEPTH, &mut found), filled, "{text}");
+            assert_eq!(known().expand(text, MAX_DEPTH, &mut found), filled, "{text}");
             assert_eq!(found.len(), gaps, "{text}: {found:?}");
         }
         let deep = "${N:-".repeat(100_000) + &"}".repeat(100_000);
         let mut gaps = Vec::new();
-        known().filled(&deep, DEPTH, &mut gaps);
-        assert_eq!(gaps, [Gap::Malformed]);
+        known().expand(&deep, MAX_DEPTH, &mut gaps);
+        assert_eq!(gaps, [InterpolationError::Malformed]);
     }
 
     #[test]
-    fn a_file_of_variables_is_read_as_docker_reads_it() {
+    fn env_file_is_parsed_as_in_docker() {
         let text = "\u{feff}# first\r\n\r\nPLAIN= a b  # said\r\nHASH=a#b\nexport X=1\nLITERAL='$A # \\'it\\''\nDOUBLE=\"$A\\n\\$A \\\"x\\\"\" # more\n\
                     LINES='one\ntwo'\nAFTER=$X${X}\nSHELL_ONE\nCOLON: yes\nNOTHING=\nQ=\"a\\qb\"";
         let read = entries(text, &known(), &mut Vec::new()).expect("all are good");
@@ -328,7 +343,7 @@ mod tests {
             ("\n\nA=\"\n\n", 3),
         ] {
             assert_eq!(
-                entries(text, &known(), &mut Vec::new()).map_err(|it| it.0),
+                entries(text, &known(), &mut Vec::new()).map_err(|error| error.0),
                 Err(line),
                 "{text}"
             );

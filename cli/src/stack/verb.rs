@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use bulkhead_proto::grant::{OfHost, command, covers};
+use bulkhead_proto::grant::{HostAccess, command, covers};
 use bulkhead_proto::wire::{
-    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, Listed, Placement,
+    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, ListItem, Placement,
     Secret, Service, ServiceSpec, StackChange,
 };
 use clap::{Args, Subcommand};
@@ -13,18 +13,18 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::model::{Application, Resource};
-use super::spec::{Specs, named, specs};
+use super::spec::{Specs, cluster_name, specs};
 use super::variables::Variables;
 use super::{Options, export, files, read};
 use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Code, Exit, Refusal};
-use crate::service::{self, Waiting};
+use crate::refusal::{CliError, Code, Exit};
+use crate::service::{self, WaitOptions};
 use crate::{config, environment, field, image, noun, secret};
 
-/// Where a stack file is looked for unless said, in this order.
-const FILES: &[&str] = &[
+/// Default stack file names, in search order.
+const DEFAULT_FILES: &[&str] = &[
     "compose.yaml",
     "compose.yml",
     "docker-compose.yml",
@@ -33,115 +33,125 @@ const FILES: &[&str] = &[
     "stack.yml",
 ];
 
-/// What can be done with stacks.
+/// Subcommands of `stack`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum StackVerb {
-    /// Creates or updates all services of a stack file in one step, and waits until they run
+pub(crate) enum StackCommand {
+    /// Create or update all services of a stack file in one step, and wait until they are running
     #[command(visible_alias = "up")]
     Deploy {
         #[command(flatten)]
-        wanted: Wanted,
+        wanted: DeployOptions,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
-    /// Shows what 'deploy' would change and where it would run, and changes nothing; the exit code is 11 if something would change, and 7 if no
-    /// node can take a service
+    /// Show what 'deploy' would change and where it would run, without changing anything; exits with 11 if
+    /// something would change, and 7 if no node can run a service
     #[command(visible_alias = "diff")]
-    Plan(Wanted),
-    /// Prints a stack file as the cluster reads it, with all errors, refusals and warnings
+    Plan(DeployOptions),
+    /// Print a stack file as the cluster reads it, with all errors, denials and warnings
     Config(Options),
-    /// Says what is wrong with a stack file, without a cluster
+    /// Validate a stack file without a cluster
     Validate(Options),
-    /// Lists the stacks
+    /// List stacks
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Lists the services of a stack
+    /// List the services of a stack
     Services {
-        /// Its name
+        /// Name of the stack
         stack: String,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Lists the tasks of a stack, ended ones too
+    /// List the tasks of a stack, including stopped tasks
     Ps {
-        /// Its name
+        /// Name of the stack
         stack: String,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Prints a running stack as a stack file
+    /// Print a running stack as a stack file
     Export {
-        /// Its name
+        /// Name of the stack
         stack: String,
     },
-    /// Prints what the tasks of a stack wrote, in the order of time
-    Logs(service::logs::OfStack),
-    /// Removes stacks: their services and networks. Volumes and secrets stay
+    /// Fetch the logs of a stack, in chronological order
+    Logs(service::logs::StackLogs),
+    /// Remove stacks with their services and networks. Volumes and secrets are kept
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
-        /// Their names
+        /// Names of the stacks
         #[arg(required = true, value_name = "STACK")]
         stacks: Vec<String>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
 }
 
-/// What a stack is to be, and under which conditions it is changed.
+/// Flags shared by `stack deploy` and `stack plan`.
 #[derive(Debug, Args)]
-pub(crate) struct Wanted {
+pub(crate) struct DeployOptions {
     #[command(flatten)]
     source: Options,
-    /// The stack's name, with which those of its services begin [default: as the file says]
+    /// Name of the stack, which prefixes its services' names [default: the name in the file]
     #[arg(value_parser = secret::name)]
     stack: Option<String>,
-    /// Removes services that the file does not have any more
+    /// Remove services that are no longer in the file
     #[arg(long)]
     prune: bool,
-    /// Refuses if something of the stack changed after this index, which 'plan' printed
+    /// Fail if the stack has changed since this index, which 'plan' prints
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     if_index: u64,
 }
 
-pub(crate) async fn run(verb: StackVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: StackCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
     match verb {
-        StackVerb::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
-        StackVerb::Plan(wanted) => return plan(app, &wanted).await,
-        StackVerb::Config(source) => {
+        StackCommand::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
+        StackCommand::Plan(wanted) => return plan(app, &wanted).await,
+        StackCommand::Config(source) => {
             let application = Stack::read(&source)?.application;
-            let text = serde_json::to_string_pretty(&application).expect("it has plain keys");
+            let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
             app.print(&format!("{text}\n"))?;
             if !application.errors.is_empty() {
                 return Ok(Exit::Usage);
             }
         }
-        StackVerb::Validate(source) => {
+        StackCommand::Validate(source) => {
             let mut stack = Stack::read(&source)?;
-            let said = &stack.application;
-            for finding in said.errors.iter().chain(&said.refused).chain(&said.warned) {
-                app.print(&format!("{}\n", finding.shown(&stack.file)))?;
+            let application = &stack.application;
+            for finding in application
+                .errors
+                .iter()
+                .chain(&application.refused)
+                .chain(&application.warned)
+            {
+                app.print(&format!("{}\n", finding.render(&stack.file)))?;
             }
             stack.check()?;
             stack.name = "stack".to_owned();
-            stack.make_specs(app)?;
-            if stack.application.refused.iter().any(|it| it.is_grantable) {
-                app.say("the stack needs grants for the folders, devices or networks of hosts that it uses");
+            stack.build_specs(app)?;
+            if stack
+                .application
+                .refused
+                .iter()
+                .any(|finding| finding.is_grantable)
+            {
+                app.info("the stack needs grants for the bind mounts, devices or host networks that it uses");
             }
         }
-        StackVerb::Ls { filters } => ls(app, &filters).await?,
-        StackVerb::Services { stack, filters } => {
+        StackCommand::Ls { filters } => ls(app, &filters).await?,
+        StackCommand::Services { stack, filters } => {
             let services = members(&service::all(app).await?, &stack)?;
             noun::list::<Service>(app, &services, &filters)?;
         }
-        StackVerb::Ps { stack, filters } => {
+        StackCommand::Ps { stack, filters } => {
             service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
         }
-        StackVerb::Export { stack } => export(app, &stack).await?,
-        StackVerb::Logs(logs) => return service::logs::of_stack(logs, app).await,
-        StackVerb::Rm { stacks, waiting } => {
+        StackCommand::Export { stack } => export(app, &stack).await?,
+        StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
+        StackCommand::Rm { stacks, waiting } => {
             return service::rm(app, member_names(app, &stacks).await?, waiting).await;
         }
     }
@@ -152,75 +162,85 @@ fn count(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// A stack file that was read.
+/// A parsed stack file.
 struct Stack {
     name: String,
     application: Application,
     /// The file's name, as findings show it.
     file: String,
-    folder: PathBuf,
+    directory: PathBuf,
     variables: Variables,
     specs: Specs,
 }
 
-async fn deploy(app: &mut App<'_>, wanted: &Wanted, waiting: Waiting) -> Result<Exit, Refusal> {
+async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions) -> Result<Exit, CliError> {
     let mut stack = Stack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
-    let images: BTreeSet<&String> = stack.specs.services.iter().map(|it| &it.image_name).collect();
+    let images: BTreeSet<&String> = stack.specs.services.iter().map(|spec| &spec.image_name).collect();
     for image in images {
-        image::provide(&mut app.progress(), &mut connection, image).await?;
+        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
     }
-    stack.give_secrets(app, &mut connection).await?;
-    stack.give_configs(&mut connection).await?;
-    stack.give_files(app, &mut connection, true).await?;
-    let answer = stack.ask(&mut connection, wanted, false).await?;
-    for change in &answer.changes {
-        match change.stays {
-            true => app.say(&format!("{}; --prune removes it", line(change))),
-            false => app.print(&format!("{}\n", line(change)))?,
+    stack.store_secrets(app, &mut connection).await?;
+    stack.store_configs(&mut connection).await?;
+    stack.attach_files(app, &mut connection, true).await?;
+    let response = stack.send_deploy(&mut connection, wanted, false).await?;
+    for change in &response.changes {
+        match change.orphaned {
+            true => app.info(&format!("{}; --prune removes it", format_change(change))),
+            false => app.print(&format!("{}\n", format_change(change)))?,
         }
     }
-    let names: Vec<String> = stack.specs.services.into_iter().map(|it| it.name).collect();
+    let names: Vec<String> = stack.specs.services.into_iter().map(|spec| spec.name).collect();
     service::wait_for(app, &mut connection, &names, waiting).await
 }
 
-async fn plan(app: &mut App<'_>, wanted: &Wanted) -> Result<Exit, Refusal> {
+async fn plan(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
     let mut stack = Stack::prepare(app, wanted)?;
     let mut connection = app.connect()?;
     stack.check_grants(app, &mut connection).await?;
-    stack.give_files(app, &mut connection, false).await?;
-    let answer = stack.ask(&mut connection, wanted, true).await?;
-    for change in &answer.changes {
-        app.print(&format!("{}\n", line(change)))?;
-        let places = change.placement.iter().flat_map(places);
+    stack.attach_files(app, &mut connection, false).await?;
+    let response = stack.send_deploy(&mut connection, wanted, true).await?;
+    for change in &response.changes {
+        app.print(&format!("{}\n", format_change(change)))?;
+        let places = change.placement.iter().flat_map(format_placement);
         for detail in details(change).into_iter().chain(places) {
             app.print(&format!("    {detail}\n"))?;
         }
     }
-    let mut placements = answer.changes.iter().filter_map(|it| it.placement.as_ref());
-    if placements.any(|it| !it.ever) {
-        app.say("a service that no node can take would still be deployed, and wait for a node");
+    let mut placements = response
+        .changes
+        .iter()
+        .filter_map(|change| change.placement.as_ref());
+    if placements.any(|placement| !placement.schedulable_when_empty) {
+        app.info("a service that no node can run would still be deployed, and stay pending");
         return Ok(Exit::Unplaceable);
     }
-    if answer.changes.iter().all(|it| it.stays) {
-        app.say("nothing would change");
+    if response.changes.iter().all(|change| change.orphaned) {
+        app.info("nothing would change");
         return Ok(Exit::Done);
     }
-    let index = answer.index;
-    app.say(&format!(
-        "'bulkhead stack deploy --if-index {index}' does this, and nothing else"
+    let index = response.index;
+    app.info(&format!(
+        "'bulkhead stack deploy --if-index {index}' applies exactly this plan"
     ));
     Ok(Exit::Changes)
 }
 
 impl Stack {
-    fn read(source: &Options) -> Result<Self, Refusal> {
+    fn read(source: &Options) -> Result<Self, CliError> {
         let mut source = source.clone();
         if source.files.is_empty() {
-            let usual = FILES.iter().map(PathBuf::from).find(|path| path.exists());
+            let usual = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
             let help = "name it with -c FILE";
-            let none = || Refusal::new(Code::Unreadable, ".", "there is no stack file here", help);
+            let none = || {
+                CliError::new(
+                    Code::Unreadable,
+                    ".",
+                    "no stack file found in the current directory",
+                    help,
+                )
+            };
             source.files.push(usual.ok_or_else(none)?);
         }
         source.variables = environment::variables();
@@ -229,78 +249,82 @@ impl Stack {
             name: application.name.clone().unwrap_or_default(),
             application,
             file: source.files[0].display().to_string(),
-            folder: source.files[0].parent().unwrap_or(Path::new("")).to_owned(),
+            directory: source.files[0].parent().unwrap_or(Path::new("")).to_owned(),
             variables,
             specs: Specs::default(),
         })
     }
 
-    /// Reads the stack file, and says what there is to know about it. One that cannot be deployed is refused.
-    fn prepare(app: &mut App<'_>, wanted: &Wanted) -> Result<Self, Refusal> {
+    /// Reads the stack file and prints its findings. Fails if the stack cannot be deployed.
+    fn prepare(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
         let mut stack = Self::read(&wanted.source)?;
         if let Some(name) = &wanted.stack {
             stack.name.clone_from(name);
         }
         let application = &stack.application;
         for finding in application.errors.iter().chain(application.never_granted()) {
-            app.tell(&finding.shown(&stack.file));
+            app.print_stderr(&finding.render(&stack.file));
         }
         for finding in &application.warned {
-            app.say(&finding.shown(&stack.file));
+            app.info(&finding.render(&stack.file));
         }
         stack.check()?;
-        let refuse = |why: &str, help| Refusal::new(Code::BadField, "STACK", why, help);
+        let refuse = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
         if stack.name.is_empty() {
             let help = "give the name after the file, like: -c FILE shop";
             return Err(refuse("the stack has no name", help));
         }
         secret::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
-        stack.make_specs(app)?;
+        stack.build_specs(app)?;
         Ok(stack)
     }
 
-    /// Refuses a file that is wrong, or asks for what nobody can grant. What it is has been said before.
-    fn check(&self) -> Result<(), Refusal> {
+    /// Fails if the file is invalid or requests something that cannot be granted. The caller has already
+    /// printed the findings.
+    fn check(&self) -> Result<(), CliError> {
         let mistakes = self.application.errors.len();
         let refused = self.application.never_granted().count();
         if mistakes > 0 {
-            return Err(self.invalid(count(mistakes, "mistake")));
+            return Err(self.invalid(count(mistakes, "error")));
         }
         if refused > 0 {
             let reason = format!(
-                "it asks {} for what no task may have here",
-                count(refused, "time")
+                "the file has {} that the sandbox does not allow",
+                count(refused, "setting")
             );
-            let help = "take it out, or those services; nothing was changed";
-            return Err(Refusal::new(Code::Denied, &self.file, reason, help));
+            let help = "remove those settings or services; nothing was changed";
+            return Err(CliError::new(Code::Denied, &self.file, reason, help));
         }
         Ok(())
     }
 
-    fn invalid(&self, reason: impl Into<String>) -> Refusal {
+    fn invalid(&self, reason: impl Into<String>) -> CliError {
         let help = "correct the file; nothing was changed";
-        Refusal::new(Code::Invalid, &self.file, reason, help)
+        CliError::new(Code::Invalid, &self.file, reason, help)
     }
 
-    /// Makes the specs of its services. What the cluster cannot do of it, or does otherwise, is said.
-    fn make_specs(&mut self, app: &mut App<'_>) -> Result<(), Refusal> {
+    /// Builds the services' specs, and prints any errors and deviations from the file.
+    fn build_specs(&mut self, app: &mut App<'_>) -> Result<(), CliError> {
         self.specs = specs(&self.name, &self.application);
-        self.specs.mistakes.iter().for_each(|mistake| app.tell(mistake));
-        if !self.specs.mistakes.is_empty() {
-            return Err(self.invalid("this version cannot deploy it"));
+        self.specs
+            .errors
+            .iter()
+            .for_each(|mistake| app.print_stderr(mistake));
+        if !self.specs.errors.is_empty() {
+            return Err(self.invalid("this version of Bulkhead cannot deploy the file"));
         }
-        self.specs.notes.iter().for_each(|note| app.say(note));
+        self.specs.notes.iter().for_each(|note| app.info(note));
         let services = count(self.specs.services.len(), "service");
-        app.say(&format!("{}: {services} can be deployed", self.file));
+        app.info(&format!("{}: {services} can be deployed", self.file));
         Ok(())
     }
 
-    async fn ask(
+    async fn send_deploy(
         &self,
         connection: &mut Connection,
-        wanted: &Wanted,
+        wanted: &DeployOptions,
         dry_run: bool,
-    ) -> Result<DeployStackResponse, Refusal> {
+    ) -> Result<DeployStackResponse, CliError> {
         let request = DeployStackRequest {
             request_id: text::new_id().to_vec(),
             stack: self.name.clone(),
@@ -313,59 +337,73 @@ impl Stack {
         connection.change(&place, request, Control::deploy_stack).await
     }
 
-    /// Says all that is the hosts' and not granted, with the command that does so, before anything is changed.
-    async fn check_grants(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), Refusal> {
+    /// Reports every missing grant for host access, with the command that creates it, before anything is
+    /// changed.
+    async fn check_grants(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
         let services = &self.specs.services;
-        if services.iter().flat_map(OfHost::of).next().is_none() {
+        if services.iter().flat_map(HostAccess::of).next().is_none() {
             return Ok(());
         }
         let grants: Vec<Grant> = connection.all().await?;
         let mut commands = BTreeSet::new();
         for spec in services {
-            for asked in OfHost::of(spec).filter(|it| !grants.iter().any(|grant| covers(grant, spec, *it))) {
-                let command = command(spec, asked);
-                app.tell(&format!("{}: {asked} is not granted\n    {command}", spec.name));
+            for access in
+                HostAccess::of(spec).filter(|needed| !grants.iter().any(|grant| covers(grant, spec, *needed)))
+            {
+                let command = command(spec, access);
+                app.print_stderr(&format!("{}: {access} is not granted\n    {command}", spec.name));
                 commands.insert(command);
             }
         }
         if commands.is_empty() {
             return Ok(());
         }
-        let reason = format!("it lacks {}", count(commands.len(), "grant"));
+        let reason = format!("the stack is missing {}", count(commands.len(), "grant"));
         let help = "use volumes, or grant what it needs; nothing was changed";
         let place = format!("stack {}", self.name);
-        Err(Refusal::new(Code::Denied, place, reason, help))
+        Err(CliError::new(Code::Denied, place, reason, help))
     }
 
-    /// Stores the secrets whose values the file says. Services that use one which has another value by now are given that.
-    async fn give_secrets(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), Refusal> {
-        let used = self.application.services.iter().flat_map(|it| &it.spec.secrets);
-        let used: BTreeSet<&String> = used.map(|it| &it.source).collect();
+    /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
+    /// value.
+    async fn store_secrets(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
+        let used = self
+            .application
+            .services
+            .iter()
+            .flat_map(|service| &service.spec.secrets);
+        let used: BTreeSet<&String> = used.map(|reference| &reference.source).collect();
         for source in used {
-            let Some(resource) = self.application.secrets.get(source).filter(|it| !it.external) else {
-                continue; // it is there, or the cluster says that it is not
+            let Some(resource) = self
+                .application
+                .secrets
+                .get(source)
+                .filter(|declared| !declared.external)
+            else {
+                continue; // external: the cluster checks that it exists
             };
-            let called = named(&self.name, source, &self.application.secrets);
-            let value = self.value(resource, &called)?;
+            let name = cluster_name(&self.name, source, &self.application.secrets);
+            let value = self.value(resource, &name)?;
             let labels = field::labels(&resource.labels);
-            let before: Result<Secret, Refusal> = connection.get(&called).await;
-            let id = secret::store(connection, (&called, &labels), &value, true).await?;
-            if before.is_ok_and(|it| it.id != id) {
-                app.say(&format!("secret {called} has a new value"));
+            let before: Result<Secret, CliError> = connection.get(&name).await;
+            let id = secret::store(connection, (&name, &labels), &value, true).await?;
+            if before.is_ok_and(|previous| previous.id != id) {
+                app.info(&format!("secret {name} has a new value"));
             }
         }
         Ok(())
     }
 
-    /// Stores the configs that the cluster is to fill in for each task.
-    async fn give_configs(&self, connection: &mut Connection) -> Result<(), Refusal> {
+    /// Stores the template configs, which the cluster expands for each task.
+    async fn store_configs(&self, connection: &mut Connection) -> Result<(), CliError> {
         let configs = self.application.configs.iter();
-        for (source, config) in configs.filter(|(_, it)| it.template && !it.external) {
-            let name = named(&self.name, source, &self.application.configs);
-            let value = files::config_content(&self.folder, config, &self.variables).map_err(|reason| {
-                let place = format!("config {name}");
-                Refusal::new(Code::Unreadable, place, reason, "correct the stack file")
-            })?;
+        for (source, config) in configs.filter(|(_, declared)| declared.template && !declared.external) {
+            let name = cluster_name(&self.name, source, &self.application.configs);
+            let value =
+                files::config_content(&self.directory, config, &self.variables).map_err(|reason| {
+                    let place = format!("config {name}");
+                    CliError::new(Code::Unreadable, place, reason, "correct the stack file")
+                })?;
             let request = CreateConfigRequest {
                 name,
                 value,
@@ -379,37 +417,37 @@ impl Stack {
         Ok(())
     }
 
-    fn value(&self, resource: &Resource, name: &str) -> Result<Zeroizing<Vec<u8>>, Refusal> {
+    fn value(&self, resource: &Resource, name: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
         if let Some(path) = &resource.file {
-            return secret::value_of(&self.folder.join(path));
+            return secret::read_value(&self.directory.join(path));
         }
         let variable = resource.environment.as_deref().unwrap_or_default();
         let value = self.variables.get(variable).ok_or_else(|| {
             let reason = format!("no value is given for it in the file, nor in the variable '{variable}'");
-            let help = "write file: PATH, or external: true for one that is there";
-            Refusal::new(Code::BadField, format!("secret {name}"), reason, help)
+            let help = "write file: PATH, or external: true for an existing secret";
+            CliError::new(Code::BadField, format!("secret {name}"), reason, help)
         })?;
         Ok(Zeroizing::new(value.as_bytes().to_vec()))
     }
 
-    /// Gives the services the files that travel along.
-    async fn give_files(
+    /// Attaches each service's layer of local files. A missing layer is uploaded only if `upload` is set.
+    async fn attach_files(
         &mut self,
         app: &mut App<'_>,
         connection: &mut Connection,
-        make: bool,
-    ) -> Result<(), Refusal> {
+        upload: bool,
+    ) -> Result<(), CliError> {
         for (spec, service) in self.specs.services.iter_mut().zip(&self.application.services) {
-            let layer = files::layer(&self.folder, &self.application, service, &self.variables)?;
+            let layer = files::layer(&self.directory, &self.application, service, &self.variables)?;
             let Some(layer) = layer else { continue };
             let packed = image::pack_layer(&layer)?;
             let digest: String = packed.manifest.hex().chars().take(12).collect();
-            let called = format!("{}-files:{digest}", spec.name.replace('_', "/"));
-            let found: Result<Image, Refusal> = connection.get(&called).await;
+            let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
+            let found: Result<Image, CliError> = connection.get(&name).await;
             spec.files_id = match found {
                 Ok(image) => image.id,
                 Err(refusal) if refusal.code() != Code::NotFound => return Err(refusal),
-                Err(_) if make => image::store(app, &packed, &called).await?,
+                Err(_) if upload => image::store(app, &packed, &name).await?,
                 Err(_) => Vec::new(),
             };
         }
@@ -417,8 +455,8 @@ impl Stack {
     }
 }
 
-/// A change in a line.
-fn line(change: &StackChange) -> String {
+/// Formats a change as one line.
+fn format_change(change: &StackChange) -> String {
     let replicas = |spec: &ServiceSpec| match spec.global {
         true => "on every node".to_owned(),
         false => format!("{} ×", spec.replicas),
@@ -426,33 +464,37 @@ fn line(change: &StackChange) -> String {
     match (&change.before, &change.after) {
         (None, Some(new)) => format!("+ {}: {} {}", new.name, replicas(new), new.image_name),
         (Some(_), Some(new)) if change.replaces_tasks => format!("~ {}: its tasks are replaced", new.name),
-        (Some(_), Some(new)) => format!("~ {}: changed, its tasks run on", new.name),
-        (Some(old), None) if change.stays => format!("  {}: not in the file any more, and stays", old.name),
+        (Some(_), Some(new)) => format!("~ {}: changed, its tasks keep running", new.name),
+        (Some(old), None) if change.orphaned => format!("  {}: no longer in the file, but kept", old.name),
         (Some(old), None) => format!("- {}", old.name),
         (None, None) => String::new(),
     }
 }
 
-/// Where its tasks can go, if that is not anywhere.
-fn places(it: &Placement) -> Vec<String> {
-    if it.fitting == 0 {
-        let first = match it.ever {
-            true => "no node can take it now",
-            false => "no node can ever take it as things stand",
+/// Describes where a service's tasks can run. Returns nothing if every node is suitable.
+fn format_placement(placement: &Placement) -> Vec<String> {
+    if placement.fitting == 0 {
+        let first = match placement.schedulable_when_empty {
+            true => "no node has capacity now",
+            false => "no current node can ever run it",
         };
-        let fix = Some(&it.nearest_fix).filter(|fix| !fix.is_empty());
-        let reasons = it.refusals.iter().chain(fix).map(|it| format!("  {it}"));
+        let fix = Some(&placement.nearest_fix).filter(|fix| !fix.is_empty());
+        let reasons = placement
+            .pending_reasons
+            .iter()
+            .chain(fix)
+            .map(|reason| format!("  {reason}"));
         return std::iter::once(first.to_owned()).chain(reasons).collect();
     }
-    let names = it.nodes.join(", ");
-    match u64::from(it.fitting).saturating_sub(it.nodes.len() as u64) {
-        _ if it.refusals.is_empty() => Vec::new(),
+    let names = placement.nodes.join(", ");
+    match u64::from(placement.fitting).saturating_sub(placement.nodes.len() as u64) {
+        _ if placement.pending_reasons.is_empty() => Vec::new(),
         0 => vec![format!("would run on {names}")],
         more => vec![format!("would run on {names} or {more} more")],
     }
 }
 
-/// What of a service changes, and what it may do that it could not before.
+/// Describes a service's changed fields and the permissions that it gains.
 fn details(change: &StackChange) -> Vec<String> {
     let Some(new) = &change.after else {
         return Vec::new();
@@ -462,43 +504,46 @@ fn details(change: &StackChange) -> Vec<String> {
     if change.before.is_some() {
         details = service::difference::between(&old, new);
     }
-    // New ones have no id before they are sent.
+    // New files have no id until they are uploaded.
     if old.files_id != new.files_id {
         details.push("the files uploaded with the stack change".to_owned());
     }
-    let had = |name: &str| old.secrets.iter().any(|it| it.name == name);
-    for secret in new.secrets.iter().filter(|it| !had(&it.name)) {
+    let had = |name: &str| old.secrets.iter().any(|existing| existing.name == name);
+    for secret in new.secrets.iter().filter(|candidate| !had(&candidate.name)) {
         details.push(format!("may read the secret {} from now on", secret.name));
     }
-    if new.sees_cluster && !old.sees_cluster {
-        details.push("may look at the cluster's services, tasks, nodes and networks".to_owned());
+    if new.cluster_api && !old.cluster_api {
+        details.push("may read the cluster's services, tasks, nodes and networks".to_owned());
     }
-    let had: Vec<OfHost<'_>> = OfHost::of(&old).collect();
-    details.extend(OfHost::of(new).filter(|it| !had.contains(it)).map(|it| match it {
-        OfHost::Path(folder) if folder.read_only => format!("may read {it} from now on"),
-        OfHost::Path(_) => format!("may write to {it} from now on"),
-        OfHost::Network => "listens and calls as a program of its host from now on".to_owned(),
-    }));
-    for name in new.networks.iter().map(|it| &it.name) {
-        if !old.networks.iter().any(|it| it.name == *name) {
+    let had: Vec<HostAccess<'_>> = HostAccess::of(&old).collect();
+    details.extend(
+        HostAccess::of(new)
+            .filter(|access| !had.contains(access))
+            .map(|access| match access {
+                HostAccess::Path(directory) if directory.read_only => {
+                    format!("may read {access} from now on")
+                }
+                HostAccess::Path(_) => format!("may write to {access} from now on"),
+                HostAccess::Network => "uses the host's network from now on".to_owned(),
+            }),
+    );
+    for name in new.networks.iter().map(|network| &network.name) {
+        if !old.networks.iter().any(|network| network.name == *name) {
             details.push(format!(
-                "may call the services of network {name}, and be called by them"
+                "may connect to the services of network {name}, and accept connections from them"
             ));
         }
     }
     details
 }
 
-/// The services of a stack.
-fn members(all: &[Listed], stack: &str) -> Result<Vec<Listed>, Refusal> {
-    let of_stack = |it: &&Listed| service::spec_of(it).stack == stack;
+/// Returns the services of a stack. Fails if it has none.
+fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
+    let of_stack = |item: &&ListItem| service::spec_of(item).stack == stack;
     let found: Vec<_> = all.iter().filter(of_stack).cloned().collect();
     if found.is_empty() {
-        let (place, help) = (
-            format!("stack {stack}"),
-            "'bulkhead stack ls' shows what there is",
-        );
-        return Err(Refusal::new(
+        let (place, help) = (format!("stack {stack}"), "'bulkhead stack ls' lists the stacks");
+        return Err(CliError::new(
             Code::NotFound,
             place,
             "no stack has this name",
@@ -508,15 +553,18 @@ fn members(all: &[Listed], stack: &str) -> Result<Vec<Listed>, Refusal> {
     Ok(found)
 }
 
-async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
-    let mut stacks: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
-    for it in service::all(app).await? {
-        stacks.entry(service::spec_of(&it).stack).or_default().push(it);
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+    let mut stacks: BTreeMap<String, Vec<ListItem>> = BTreeMap::new();
+    for item in service::all(app).await? {
+        stacks
+            .entry(service::spec_of(&item).stack)
+            .or_default()
+            .push(item);
     }
     stacks.remove("");
-    let row = |(stack, services): (String, Vec<Listed>)| {
-        let running: u32 = services.iter().map(|it| it.running).sum();
-        let desired: u32 = services.iter().map(|it| it.desired).sum();
+    let row = |(stack, services): (String, Vec<ListItem>)| {
+        let running: u32 = services.iter().map(|item| item.running).sum();
+        let desired: u32 = services.iter().map(|item| item.desired).sum();
         let tasks = format!("{running}/{desired}");
         Row {
             cells: vec![stack.clone(), services.len().to_string(), tasks],
@@ -532,28 +580,35 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     app.list(listing, filters)
 }
 
-async fn export(app: &mut App<'_>, stack: &str) -> Result<(), Refusal> {
+async fn export(app: &mut App<'_>, stack: &str) -> Result<(), CliError> {
     let services = members(&service::all(app).await?, stack)?;
     let specs: Vec<ServiceSpec> = services.iter().map(service::spec_of).collect();
     let mut connection = app.connect()?;
     let secrets: Vec<Secret> = connection.all().await?;
     let configs: Vec<Config> = connection.all().await?;
-    let mut names: export::Names = secrets.into_iter().map(|it| (it.id, it.name)).collect();
-    names.extend(configs.into_iter().map(|it| (it.id, it.name)));
+    let mut names: export::Names = secrets
+        .into_iter()
+        .map(|secret| (secret.id, secret.name))
+        .collect();
+    names.extend(configs.into_iter().map(|config| (config.id, config.name)));
     let (document, lost) = export::document(stack, &specs, &names);
     app.print(&export::yaml(&document))?;
     for what in lost {
-        app.say(&format!("not in the file: {what}"));
+        app.info(&format!("not exported: {what}"));
     }
     Ok(())
 }
 
-/// The names of the services of these stacks.
-async fn member_names(app: &App<'_>, stacks: &[String]) -> Result<Vec<String>, Refusal> {
+/// Returns the names of the services of these stacks.
+async fn member_names(app: &App<'_>, stacks: &[String]) -> Result<Vec<String>, CliError> {
     let all = service::all(app).await?;
     let mut names = Vec::new();
     for stack in stacks {
-        names.extend(members(&all, stack)?.iter().map(|it| service::spec_of(it).name));
+        names.extend(
+            members(&all, stack)?
+                .iter()
+                .map(|item| service::spec_of(item).name),
+        );
     }
     Ok(names)
 }

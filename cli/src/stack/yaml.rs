@@ -1,6 +1,7 @@
-//! YAML (1.2.2) as a tree in which each value knows where it was written. Variables are filled in on the way.
+//! Parses YAML 1.2.2 into a tree in which each value has its source location. Variables are interpolated
+//! during parsing.
 //!
-//! What an anchor names is shared and not copied, so that a small file cannot become a large tree.
+//! Anchored values are shared rather than copied, so that a small file cannot expand into a large tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,39 +12,39 @@ use granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput, Tag};
 use super::finding::{Findings, Kind};
 use super::variables::Variables;
 
-/// Levels of lists and maps. A stack file has about eight.
-const DEPTH: usize = 64;
-/// Values of one file, those that a merge copies included.
-const VALUES: usize = 100_000;
+/// Maximum nesting of lists and maps. A stack file has about eight levels.
+const MAX_DEPTH: usize = 64;
+/// Maximum number of values in one file, including those that a merge copies.
+const MAX_VALUES: usize = 100_000;
 
-/// A file.
+/// A source file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Source {
-    /// As findings name it.
+    /// The name shown in findings.
     pub(super) name: String,
-    /// Paths in it go out from here.
-    pub(super) folder: PathBuf,
+    /// The base directory for relative paths in the file.
+    pub(super) directory: PathBuf,
 }
 
 impl Source {
-    pub(super) fn of(name: String, folder: &Path) -> Rc<Self> {
-        let folder = folder.to_owned();
-        Rc::new(Self { name, folder })
+    pub(super) fn of(name: String, directory: &Path) -> Rc<Self> {
+        let directory = directory.to_owned();
+        Rc::new(Self { name, directory })
     }
 }
 
-/// Where something is written.
+/// The location of a value: file, line and key path.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct SourceLocation {
     pub(super) source: Rc<Source>,
-    /// From 1.
+    /// The 1-based line.
     pub(super) line: usize,
-    path: Option<Rc<Step>>,
+    path: Option<Rc<PathSegment>>,
 }
 
 #[derive(Debug)]
-struct Step {
-    before: Option<Rc<Step>>,
+struct PathSegment {
+    parent: Option<Rc<PathSegment>>,
     name: Name,
 }
 
@@ -53,8 +54,8 @@ enum Name {
     Item(usize),
 }
 
-impl Place {
-    /// The file as a whole.
+impl SourceLocation {
+    /// Returns the location of the file as a whole.
     pub(super) fn of(source: &Rc<Source>) -> Self {
         Self {
             source: source.clone(),
@@ -68,37 +69,37 @@ impl Place {
         Self {
             source: self.source.clone(),
             line,
-            path: Some(Rc::new(Step { before, name })),
+            path: Some(Rc::new(PathSegment { parent: before, name })),
         }
     }
 
-    /// The same on this line.
+    /// Returns the same key path on another line.
     pub(super) fn on_line(&self, line: usize) -> Self {
         Self { line, ..self.clone() }
     }
 
-    /// A key of what is here.
+    /// Returns the location of a key below this one.
     pub(super) fn at(&self, key: &str, line: usize) -> Self {
         self.step(Name::Key(key.into()), line)
     }
 
-    /// The path of the key, like `services.web.ports[0]`.
+    /// Returns the key path, like `services.web.ports[0]`.
     pub(super) fn key(&self) -> String {
-        self.path.as_deref().map(Step::key).unwrap_or_default()
+        self.path.as_deref().map(PathSegment::key).unwrap_or_default()
     }
 
-    /// The last key of its path.
+    /// Returns the last key of the path.
     pub(super) fn name(&self) -> &str {
-        match self.path.as_ref().map(|it| &it.name) {
+        match self.path.as_ref().map(|segment| &segment.name) {
             Some(Name::Key(name)) => name,
             _ => "",
         }
     }
 }
 
-impl Step {
+impl PathSegment {
     fn key(&self) -> String {
-        let before = self.before.as_deref().map(Self::key).unwrap_or_default();
+        let before = self.parent.as_deref().map(Self::key).unwrap_or_default();
         match &self.name {
             Name::Key(name) if before.is_empty() => name.to_string(),
             Name::Key(name) => before + "." + name,
@@ -107,15 +108,15 @@ impl Step {
     }
 }
 
-/// A value with its place.
+/// A value with its location.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    pub(super) place: Place,
+    pub(super) place: SourceLocation,
     pub(super) value: Value,
     pub(super) merge: Merge,
 }
 
-/// What is there.
+/// A YAML value. All scalars are strings.
 #[derive(Debug, Clone)]
 pub(super) enum Value {
     Null,
@@ -124,23 +125,23 @@ pub(super) enum Value {
     Map(Rc<Map>),
 }
 
-/// A map in its order.
+/// A map's entries in source order.
 pub(super) type Map = Vec<(Rc<str>, Node)>;
 
-/// What becomes of it where a file before this one says something else.
+/// How a value is merged with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Merge {
-    /// Both count.
+    /// Both values are merged.
     #[default]
     Add,
-    /// `!override`: this one alone.
+    /// `!override`: this value replaces the earlier one.
     Replace,
-    /// `!reset`: neither.
+    /// `!reset`: the key is removed.
     Remove,
 }
 
 impl Node {
-    /// The entries of a map; none of anything else.
+    /// Returns the entries of a map, or none for any other type.
     pub(super) fn entries(&self) -> &[(Rc<str>, Node)] {
         match &self.value {
             Value::Map(map) => map,
@@ -148,7 +149,7 @@ impl Node {
         }
     }
 
-    /// The items of a list; none of anything else.
+    /// Returns the items of a list, or none for any other type.
     pub(super) fn items(&self) -> &[Node] {
         match &self.value {
             Value::List(list) => list,
@@ -156,7 +157,7 @@ impl Node {
         }
     }
 
-    /// The items of a list, or the value itself in place of a list.
+    /// Returns the items of a list, or the value itself if it is not a list.
     pub(super) fn one_or_more(&self) -> &[Node] {
         match &self.value {
             Value::List(list) => list,
@@ -164,31 +165,31 @@ impl Node {
         }
     }
 
-    /// A map in the place of this value.
+    /// Returns a map with this node's location and merge mode.
     pub(super) fn with_entries(&self, entries: Map) -> Self {
         self.with(Value::Map(Rc::new(entries)))
     }
 
-    /// Another value in the place of this one.
+    /// Returns another value with this node's location and merge mode.
     pub(super) fn with(&self, value: Value) -> Self {
         let place = self.place.clone();
         let merge = self.merge;
         Self { place, value, merge }
     }
 
-    /// The same as if it stood below these keys.
-    pub(super) fn below(&self, path: &[&str]) -> Self {
+    /// Returns this node nested under the keys in `path`.
+    pub(super) fn nested_under(&self, path: &[&str]) -> Self {
         let wrap = |node: Self, key: &&str| self.with_entries(vec![((*key).into(), node)]);
         path.iter().rev().fold(self.clone(), wrap)
     }
 
-    /// What a map has under this key.
+    /// Returns a map's value for `key`.
     pub(super) fn get(&self, key: &str) -> Option<&Node> {
         let found = self.entries().iter().find(|(name, _)| **name == *key);
         found.map(|(_, node)| node)
     }
 
-    /// A text, a number or a truth value, as it is written.
+    /// Returns a scalar as it was written.
     pub(super) fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Text(text) => Some(text),
@@ -197,7 +198,8 @@ impl Node {
     }
 }
 
-/// Reads one document. Nothing where it is no YAML; every other mistake is a finding, and the rest is read.
+/// Parses one document. Returns `None` on a syntax error. Any other error is reported as a finding, and
+/// parsing continues.
 pub(super) fn load(
     text: &str,
     source: &Rc<Source>,
@@ -208,7 +210,7 @@ pub(super) fn load(
     let mut loader = Loader {
         parser: Parser::new_from_str(text),
         text,
-        root: Place::of(source),
+        root: SourceLocation::of(source),
         variables,
         findings,
         anchors: BTreeMap::new(),
@@ -216,14 +218,14 @@ pub(super) fn load(
         documents: 0,
     };
     let read = loader.document();
-    let stopped = |(place, what, help): Stop| findings.add(Kind::Syntax, &place, what, help);
+    let stopped = |(place, what, help): SyntaxError| findings.add(Kind::Syntax, &place, what, help);
     read.map_err(stopped).ok()
 }
 
 struct Loader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     text: &'a str,
-    root: Place,
+    root: SourceLocation,
     variables: &'a Variables,
     findings: &'a mut Findings,
     anchors: BTreeMap<usize, Value>,
@@ -231,22 +233,26 @@ struct Loader<'a> {
     documents: usize,
 }
 
-/// Reading ends, here and for this reason; and what to write instead.
-type Stop = (Place, String, &'static str);
+/// A fatal parse error: location, reason and hint.
+type SyntaxError = (SourceLocation, String, &'static str);
 
-fn stop<T>(place: &Place, why: impl Into<String>) -> Result<T, Stop> {
-    Err((place.clone(), why.into(), "write it flatter, or in several files"))
+fn syntax_error<T>(place: &SourceLocation, why: impl Into<String>) -> Result<T, SyntaxError> {
+    Err((
+        place.clone(),
+        why.into(),
+        "reduce the nesting, or split it into several files",
+    ))
 }
 
 impl<'a> Loader<'a> {
-    /// What comes next of values, with its line.
-    fn next(&mut self) -> Result<Option<(Event<'a>, usize)>, Stop> {
+    /// Returns the next value event and its line.
+    fn next(&mut self) -> Result<Option<(Event<'a>, usize)>, SyntaxError> {
         while let Some(next) = self.parser.next_event() {
             let (event, span) = next.map_err(|error| self.malformed(&error))?;
             let line = span.start.line();
             match event {
                 Event::DocumentStart(..) if self.documents > 0 => {
-                    return stop(&self.root.on_line(line), "a second document begins here");
+                    return syntax_error(&self.root.on_line(line), "a second document begins here");
                 }
                 Event::DocumentStart(..) => self.documents += 1,
                 Event::Scalar(..)
@@ -261,32 +267,33 @@ impl<'a> Loader<'a> {
         Ok(None)
     }
 
-    fn malformed(&self, error: &ScanError) -> Stop {
+    fn malformed(&self, error: &ScanError) -> SyntaxError {
         let place = self.root.on_line(error.marker().line());
         let line = self.text.lines().nth(place.line.saturating_sub(1));
-        let help = if line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
+        let help = if line.is_some_and(|text| text.trim_start_matches(' ').starts_with('\t')) {
             "YAML indents with spaces, never with tabs"
         } else {
-            "look at this line and the one before: check the indentation, the quotes, and that a space follows each ':'"
+            "check this line and the previous one: the indentation, the quotes, and that a space follows \
+             each ':'"
         };
         (place, error.info(), help)
     }
 
-    fn document(&mut self) -> Result<Node, Stop> {
+    fn document(&mut self) -> Result<Node, SyntaxError> {
         let Some((event, line)) = self.next()? else {
             let (place, value, merge) = (self.root.clone(), Value::Null, Merge::Add);
             return Ok(Node { place, value, merge });
         };
         let node = self.node(event, self.root.on_line(line), 0)?;
-        self.next()?; // a second one is a mistake
+        self.next()?; // fails on a second document
         Ok(node)
     }
 
-    /// The value that begins so.
-    fn node(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node, Stop> {
+    /// Parses the value that starts with `event`.
+    fn node(&mut self, event: Event<'a>, place: SourceLocation, depth: usize) -> Result<Node, SyntaxError> {
         self.count(&place)?;
-        if depth > DEPTH {
-            return stop(&place, format!("more than {DEPTH} levels"));
+        if depth > MAX_DEPTH {
+            return syntax_error(&place, format!("more than {MAX_DEPTH} levels"));
         }
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => (self.scalar(&text, style, &place), anchor, tag),
@@ -294,9 +301,9 @@ impl<'a> Loader<'a> {
             Event::MappingStart(_, anchor, tag) => (self.map(&place, depth)?, anchor, tag),
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
                 Some(value) => (value.clone(), 0, None),
-                None => return stop(&place, "the alias refers to an anchor that contains it"),
+                None => return syntax_error(&place, "the alias refers to an anchor that contains it"),
             },
-            _ => return stop(&place, "a value is expected here"),
+            _ => return syntax_error(&place, "a value is expected here"),
         };
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
@@ -305,7 +312,7 @@ impl<'a> Loader<'a> {
         Ok(Node { place, value, merge })
     }
 
-    fn list(&mut self, place: &Place, depth: usize) -> Result<Value, Stop> {
+    fn list(&mut self, place: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
         let mut items = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::SequenceEnd) {
             let place = place.step(Name::Item(items.len()), line);
@@ -314,15 +321,15 @@ impl<'a> Loader<'a> {
         Ok(Value::List(Rc::new(items)))
     }
 
-    fn map(&mut self, place: &Place, depth: usize) -> Result<Value, Stop> {
+    fn map(&mut self, place: &SourceLocation, depth: usize) -> Result<Value, SyntaxError> {
         let (mut entries, mut keys) = (Map::new(), BTreeSet::new());
-        // What `<<` brings in.
+        // The maps merged in with `<<`.
         let mut merged: Vec<Node> = Vec::new();
         while let Some((event, line)) = self.next()?.filter(|(event, _)| *event != Event::MappingEnd) {
             let key: Rc<str> = match event {
                 Event::Scalar(text, ..) => text.into(),
-                Event::Alias(_) => return stop(&place.on_line(line), "a key cannot be an alias"),
-                _ => return stop(&place.on_line(line), "a key has to be a word"),
+                Event::Alias(_) => return syntax_error(&place.on_line(line), "a key cannot be an alias"),
+                _ => return syntax_error(&place.on_line(line), "a key must be a scalar"),
             };
             let Some((event, _)) = self.next()? else { break };
             let node = self.node(event, place.step(Name::Key(key.clone()), line), depth + 1)?;
@@ -331,7 +338,7 @@ impl<'a> Loader<'a> {
                 ("<<", Value::List(list)) => merged.extend(list.iter().cloned()),
                 ("<<", _) => {
                     let what = "'<<' takes a map, or a list of maps";
-                    let help = "write <<: *NAME, with &NAME where the map stands";
+                    let help = "write <<: *NAME, and mark the map with &NAME";
                     self.findings.add(Kind::WrongType, &node.place, what, help);
                 }
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
@@ -351,7 +358,7 @@ impl<'a> Loader<'a> {
         Ok(Value::Map(Rc::new(entries)))
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, place: &Place) -> Value {
+    fn scalar(&mut self, text: &str, style: ScalarStyle, place: &SourceLocation) -> Value {
         if style == ScalarStyle::Plain {
             match text {
                 "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
@@ -360,18 +367,20 @@ impl<'a> Loader<'a> {
                 _ => {}
             }
         }
-        Value::Text(self.variables.fill(text, place, self.findings).into())
+        Value::Text(self.variables.interpolate(text, place, self.findings).into())
     }
 
-    /// What a tag says; those of YAML itself say nothing new of a text.
-    fn merge(&mut self, tag: Option<&Tag>, place: &Place) -> Merge {
-        let tag = tag.filter(|it| it.is_custom()).map(ToString::to_string);
+    /// Returns the merge mode that a tag selects. Standard YAML tags are ignored.
+    fn merge(&mut self, tag: Option<&Tag>, place: &SourceLocation) -> Merge {
+        let tag = tag
+            .filter(|candidate| candidate.is_custom())
+            .map(ToString::to_string);
         match tag.as_deref() {
             Some("!reset") => return Merge::Remove,
             Some("!override") => return Merge::Replace,
             None | Some("!") => {}
             Some(tag) => {
-                let what = format!("the tag {tag} is not supported and means nothing here");
+                let what = format!("the tag {tag} is not supported");
                 let help = "the supported tags are !reset and !override";
                 self.findings.add(Kind::BadValue, place, what, help);
             }
@@ -379,10 +388,10 @@ impl<'a> Loader<'a> {
         Merge::Add
     }
 
-    fn count(&mut self, place: &Place) -> Result<(), Stop> {
+    fn count(&mut self, place: &SourceLocation) -> Result<(), SyntaxError> {
         self.values += 1;
-        match self.values > VALUES {
-            true => stop(place, format!("more than {VALUES} values")),
+        match self.values > MAX_VALUES {
+            true => syntax_error(place, format!("more than {MAX_VALUES} values")),
             false => Ok(()),
         }
     }

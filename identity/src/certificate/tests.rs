@@ -11,7 +11,7 @@ use super::*;
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, rsa_request, subject};
 use crate::{Authority, Bundle, BundleError, Key, csr};
 
-/// A leaf of the profile, still to be changed.
+/// Returns the parameters of a valid leaf, for tests to modify.
 fn leaf(role: Role) -> CertificateParams {
     let subject = subject(role, 1);
     let mut params = CertificateParams::default();
@@ -66,7 +66,7 @@ fn p256() -> KeyPair {
 }
 
 #[test]
-fn the_profile_is_what_it_is() {
+fn issued_certificates_match_profile() {
     for (role, text) in [
         (
             Role::Manager,
@@ -88,12 +88,13 @@ fn the_profile_is_what_it_is() {
         assert_eq!(read.subject(), subject(role, 1), "{text}");
         assert_eq!(read.key_id(), key.key_id());
         assert_eq!(read.not_after_ms() - read.not_before_ms(), HOUR_MS + 60_000);
-        Certificate::from_der(&sign(&leaf(role), &p256(), &p256())).expect("what the table below changes");
+        Certificate::from_der(&sign(&leaf(role), &p256(), &p256()))
+            .expect("the unmodified test leaf is valid");
     }
 }
 
 #[test]
-fn the_profile_reads_as_it_is_kept() {
+fn profile_matches_golden_file() {
     let authority = authority();
     let leaf = |role| {
         issue(
@@ -114,10 +115,10 @@ fn the_profile_reads_as_it_is_kept() {
     assert_eq!(text, include_str!("profile.txt"), "\n{text}");
 }
 
-/// A certificate as text: all of it, but for random bytes, of which the lengths.
+/// Formats a certificate as text. Random fields are shown by their length only.
 fn describe(kind: &str, der: &[u8]) -> String {
     use std::fmt::Write as _;
-    let x509 = parse(der).expect("what leaf and root share");
+    let x509 = parse(der).expect("a valid certificate");
     let hidden = |name: &X509Name<'_>| {
         let text = name.to_string();
         match text.split_once("CN=root ") {
@@ -155,10 +156,10 @@ fn describe(kind: &str, der: &[u8]) -> String {
     text
 }
 
-/// What is changed in a certificate of the profile, of which role, and what is wrong with it then.
-type Difference = (&'static str, Role, ProfileError, fn(&mut CertificateParams));
+/// A test case: description, role, expected error, and the modification to a valid leaf.
+type InvalidCase = (&'static str, Role, ProfileError, fn(&mut CertificateParams));
 
-fn all_refused(table: &[Difference]) {
+fn assert_all_rejected(table: &[InvalidCase]) {
     for (why, role, error, change) in table {
         let mut params = leaf(*role);
         change(&mut params);
@@ -171,11 +172,11 @@ fn all_refused(table: &[Difference]) {
 }
 
 #[test]
-fn other_names_than_those_of_the_profile_are_refused() {
+fn invalid_names_are_rejected() {
     use ProfileError as E;
     let cluster = CLUSTER.to_string();
     let node = subject(Role::Worker, 1).node.to_string();
-    all_refused(&[
+    assert_all_rejected(&[
         ("another role's OU", Role::Worker, E::AlternativeNames, |p| {
             p.distinguished_name
                 .push(DnType::OrganizationalUnitName, "manager");
@@ -216,7 +217,7 @@ fn other_names_than_those_of_the_profile_are_refused() {
         ("an authority", Role::Manager, E::Authority, |p| {
             p.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)
         }),
-        ("no word on authority", Role::Worker, E::Authority, |p| {
+        ("no basic constraints", Role::Worker, E::Authority, |p| {
             p.is_ca = IsCa::NoCa
         }),
         ("no alternative name", Role::Worker, E::AlternativeNames, |p| {
@@ -264,13 +265,13 @@ fn other_names_than_those_of_the_profile_are_refused() {
 }
 
 #[test]
-fn other_uses_and_fields_than_those_of_the_profile_are_refused() {
+fn invalid_usages_and_fields_are_rejected() {
     use ProfileError as E;
-    all_refused(&[
-        ("a worker that serves", Role::Worker, E::KeyUsage, |p| {
+    assert_all_rejected(&[
+        ("a worker with serverAuth", Role::Worker, E::KeyUsage, |p| {
             p.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }),
-        ("a manager that does not", Role::Manager, E::KeyUsage, |p| {
+        ("a manager without serverAuth", Role::Manager, E::KeyUsage, |p| {
             p.extended_key_usages.pop();
         }),
         ("any extended use", Role::Worker, E::KeyUsage, |p| {
@@ -307,14 +308,14 @@ fn other_uses_and_fields_than_those_of_the_profile_are_refused() {
             );
             p.custom_extensions.push(usage);
         }),
-        ("too many bytes", Role::Worker, E::Long, |p| {
-            p.subject_alt_names.push(uri(&"x".repeat(CERTIFICATE_BYTES)));
+        ("too many bytes", Role::Worker, E::TooLarge, |p| {
+            p.subject_alt_names.push(uri(&"x".repeat(MAX_CERTIFICATE_BYTES)));
         }),
     ]);
 }
 
 #[test]
-fn other_keys_and_signatures_are_refused() {
+fn unsupported_keys_and_signatures_are_rejected() {
     for algorithm in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
         let other = KeyPair::generate_for(algorithm).expect("a key");
         let params = leaf(Role::Worker);
@@ -356,7 +357,7 @@ fn other_keys_and_signatures_are_refused() {
 }
 
 #[test]
-fn an_authority_signs_for_its_cluster_only_and_reads_back() {
+fn reloaded_authority_signs_only_for_its_cluster() {
     let authority = authority();
     let again = Authority::from_parts(authority.root_der(), authority.key_pkcs8()).expect("our own root");
     let key = Key::generate().expect("a key");
@@ -387,7 +388,7 @@ fn an_authority_signs_for_its_cluster_only_and_reads_back() {
 }
 
 #[test]
-fn a_bundle_is_one_to_four_roots_of_one_cluster() {
+fn bundle_requires_one_to_four_roots_of_one_cluster() {
     let (one, two) = (authority(), authority());
     let ders = |count: usize| vec![one.root_der().to_vec(); count];
     assert_eq!(Bundle::from_ders(ders(0)).expect_err("none"), BundleError::Count);
@@ -423,7 +424,7 @@ proptest! {
             let at = at.index(der.len());
             der[at] = byte;
             der.truncate(cut.index(der.len()) + 1);
-            let _ = Certificate::from_der(&der); // only that they return
+            let _ = Certificate::from_der(&der); // must not panic
             let _ = Bundle::from_ders(vec![der.clone()]);
             let _ = csr::public_key(&der);
             let _ = Key::from_pkcs8(&der);
@@ -432,13 +433,13 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(der in proptest::collection::vec(any::<u8>(), 0..300)) {
-        let _ = Certificate::from_der(&der); // only that they return
+        let _ = Certificate::from_der(&der); // must not panic
         let _ = Bundle::from_ders(vec![der.clone()]);
         let _ = csr::public_key(&der);
     }
 }
 
-/// Root, leaf and request, made once.
+/// Returns a root, a leaf and a CSR, generated once.
 fn shared() -> &'static (Vec<u8>, Vec<u8>, Vec<u8>) {
     static SHARED: std::sync::LazyLock<(Vec<u8>, Vec<u8>, Vec<u8>)> = std::sync::LazyLock::new(|| {
         let authority = authority();

@@ -10,37 +10,37 @@ use prost::Message;
 use sha2::{Digest as _, Sha256};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
-use super::Enrolment;
+use super::JoinOptions;
 use crate::Key;
 use crate::seam::{SystemEntropy, random};
 use crate::store;
 
-/// The key and the request id of the last join, for the next one that asks for the same.
+/// The key and request id of the last join attempt, reused by the next attempt with the same parameters.
 ///
-/// A program holds it for its life. On disk it is only while an operator is waited for: a program that ended at another
-/// time in between counts as another node.
+/// A process keeps this for its lifetime. It is on disk only while approval is pending, so a restart at any
+/// other time makes the next attempt a different node.
 #[derive(Debug, Default)]
-pub struct Attempts {
+pub struct JoinAttempts {
     last: Mutex<Option<Attempt>>,
     file: Option<PathBuf>,
     pending: Option<JoinRequest>,
 }
 
-/// As whom a joiner asks.
+/// The identity under which a node tries to join.
 #[derive(Debug, Clone)]
 pub(super) struct Attempt {
-    /// The digest of what was asked for.
-    wish: [u8; 32],
+    /// The digest of the join parameters.
+    request_digest: [u8; 32],
     pub(super) key: Key,
     pub(super) request_id: RequestId,
 }
 
-impl Attempts {
-    /// Those of a program of this role, which keeps a wait for approval in this file, for its owner alone. A file that
-    /// an earlier life left is gone on with ([`Attempts::pending`]); one that cannot be read counts as none.
-    pub fn kept(file: &Path, role: Role) -> Self {
+impl JoinAttempts {
+    /// Creates the state for a daemon with `role` that stores a pending approval in `file`, readable only by
+    /// its owner. Resumes from an existing file ([`JoinAttempts::pending`]) and ignores an unreadable one.
+    pub fn persistent(file: &Path, role: Role) -> Self {
         let found = read(file, role).unwrap_or_else(|reason| {
-            tracing::warn!(file = %file.display(), reason, "an earlier wait for approval is lost");
+            tracing::warn!(file = %file.display(), reason, "cannot resume an earlier join that was awaiting approval");
             None
         });
         let (pending, attempt) = found.unzip();
@@ -51,41 +51,47 @@ impl Attempts {
         }
     }
 
-    /// What an earlier life of this program waited for, until that ended one way or the other.
+    /// Returns the join that awaited approval before the restart, until it has succeeded or failed.
     pub fn pending(&self) -> Option<JoinRequest> {
         self.last().as_ref().and(self.pending.clone())
     }
 
-    /// The attempt of the last call where that asked for the same, else a new one; none where the system gives no random bytes.
-    pub(super) fn of(&self, request: &Enrolment) -> Option<Attempt> {
-        let wish = wish(request.role, &order(request));
+    /// Returns the last attempt if it had the same parameters, otherwise a new one. Returns `None` if the
+    /// random number generator fails.
+    pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<Attempt> {
+        let digest = digest_request(request.role, &to_join_request(request));
         let mut last = self.last();
-        if last.as_ref().is_none_or(|attempt| attempt.wish != wish) {
-            *last = Attempt::new(wish);
+        if last
+            .as_ref()
+            .is_none_or(|attempt| attempt.request_digest != digest)
+        {
+            *last = Attempt::new(digest);
         }
         last.clone()
     }
 
-    /// Puts the last attempt on disk, since it may be waited for longer than this program lives.
-    pub(super) fn keep(&self, request: &Enrolment) {
+    /// Writes the last attempt to disk, because the wait for approval may outlast this process.
+    pub(super) fn persist(&self, request: &JoinOptions) {
         let last = self.last();
         let (Some(file), Some(attempt)) = (&self.file, last.as_ref()) else {
             return;
         };
-        let kept = Kept {
-            order: Some(order(request)),
+        let kept = PersistedAttempt {
+            order: Some(to_join_request(request)),
             key: attempt.key.pkcs8().to_vec(),
             request_id: attempt.request_id.to_wire(),
         };
         if let Err(error) = store::replace(file, &Zeroizing::new(kept.encode_to_vec())) {
-            // It waits all the same, for as long as it runs.
-            tracing::warn!(file = %file.display(), %error, "a restart of this program would end its wait for approval");
+            // The wait continues for as long as this process runs.
+            tracing::warn!(file = %file.display(), %error, "cannot save the pending join; a restart would abandon it");
         }
     }
 
-    /// The node is in and its key file is on disk, or its key was refused for good: whoever joins next is another one.
+    /// Discards the attempt, so that the next join counts as a new node. Call this once the key file is on
+    /// disk or the key was permanently rejected.
     ///
-    /// What is on disk is written over before it goes: under autolock no key of a manager stays in the clear.
+    /// The file is overwritten before it is removed, because with autolock no manager key may remain on disk
+    /// in plaintext.
     pub fn forget(&self) {
         *self.last() = None;
         if let Some(file) = &self.file
@@ -103,17 +109,17 @@ impl Attempts {
 impl Attempt {
     fn new(wish: [u8; 32]) -> Option<Self> {
         Some(Self {
-            wish,
+            request_digest: wish,
             key: Key::generate().ok()?,
             request_id: RequestId::from_bytes(random(&SystemEntropy).ok()?),
         })
     }
 }
 
-/// What a join asks for, as a program is told to join.
-fn order(request: &Enrolment) -> JoinRequest {
+/// Converts the join options to the equivalent local API request.
+fn to_join_request(request: &JoinOptions) -> JoinRequest {
     JoinRequest {
-        ticket: request.ticket.to_text().to_string(),
+        join_token: request.join_token.to_text().to_string(),
         addresses: request.addresses.clone(),
         listen: request.listen.clone(),
         advertise: request.advertise.clone(),
@@ -122,11 +128,11 @@ fn order(request: &Enrolment) -> JoinRequest {
     }
 }
 
-/// The digest of all that the node's record is made from.
-fn wish(role: Role, order: &JoinRequest) -> [u8; 32] {
+/// Returns the digest of all parameters that determine the node's record.
+fn digest_request(role: Role, order: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
     let role = role.as_str();
-    for part in [order.ticket.trim(), role, &order.advertise, &order.name] {
+    for part in [order.join_token.trim(), role, &order.advertise, &order.name] {
         digest.update((part.len() as u64).to_be_bytes());
         digest.update(part);
     }
@@ -135,7 +141,7 @@ fn wish(role: Role, order: &JoinRequest) -> [u8; 32] {
 
 #[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
-struct Kept {
+struct PersistedAttempt {
     #[prost(message, optional, tag = "1")]
     #[zeroize(skip)]
     order: Option<JoinRequest>,
@@ -151,10 +157,10 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'sta
         Err(store::StoreError::Missing(_)) => return Ok(None),
         Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
-    let mut kept = Kept::decode(bytes.as_slice()).map_err(|_| "the file is damaged")?;
+    let mut kept = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
     let order = kept.order.take().ok_or("it holds no join request")?;
     let attempt = Attempt {
-        wish: wish(role, &order),
+        request_digest: digest_request(role, &order),
         key: Key::from_pkcs8(&kept.key).map_err(|_| "its private key is not valid")?,
         request_id: kept.request_id[..]
             .try_into()

@@ -1,7 +1,9 @@
-//! The client's side of a local socket: before a request is sent, it checks who owns the socket and which program answers.
+//! The client side of a local socket. Before sending a request, it checks who owns the socket and which
+//! daemon is listening.
 //!
-//! A service user owns the folder of its program's socket, and can put anything in the socket's place: a link to another
-//! program's socket, or a program of its own. Root may open every socket, and must not be misled by that.
+//! A service user owns the directory of its daemon's socket and can replace the socket with a symlink to
+//! another daemon's socket, or with its own server. Root can open every socket and must not be misled by
+//! that.
 
 use std::error::Error;
 use std::io;
@@ -12,22 +14,22 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, openat};
 use rustix::io::Errno;
 use tokio::net::UnixStream;
 
-use super::{SERVING, greet, greeting, named};
+use super::{DAEMONS, daemon_for_socket, greet, greeting};
 use crate::net::Stream;
-use crate::process::Program;
+use crate::process::DaemonKind;
 
-/// A local socket at which the program that is meant cannot be spoken to.
+/// An error from connecting to a daemon's local socket.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", path.display())]
 pub struct DialError {
     /// The socket.
     pub path: PathBuf,
-    /// Why.
-    pub why: Refused,
+    /// The reason.
+    pub why: SocketError,
 }
 
 impl DialError {
-    /// The one because of which a call failed, where it was one.
+    /// Finds a `DialError` in the source chain of `failed`.
     pub fn of<'a>(failed: &'a (dyn Error + 'static)) -> Option<&'a DialError> {
         match failed.downcast_ref() {
             Some(found) => Some(found),
@@ -36,107 +38,113 @@ impl DialError {
     }
 }
 
-/// Why a program at a local socket is not spoken to.
+/// The reason why a local socket cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
-    /// Nothing is there.
+pub enum SocketError {
+    /// The socket does not exist.
     #[error("there is no such socket")]
     Missing,
     /// Its name is not that of a manager's or worker's socket.
-    #[error("its name does not say whose socket it is")]
+    #[error("its name does not identify a manager or worker socket")]
     Unnamed,
-    /// Something else is in its place.
-    #[error("this is {0}, and no socket")]
-    NoSocket(&'static str),
-    /// Neither root, nor the caller, nor who owns the folder.
-    #[error("a program of user {uid} answers here, in a folder of user {owner}")]
-    Stranger {
-        /// Whose program it is.
+    /// The path is not a socket.
+    #[error("this is {0}, not a socket")]
+    NotSocket(&'static str),
+    /// The server's user is not root, the caller or the directory's owner.
+    #[error("the socket is served by user {uid}, but its directory belongs to user {owner}")]
+    UntrustedUser {
+        /// The server's user.
         uid: u32,
-        /// Whose folder the socket is in.
+        /// The owner of the socket's directory.
         owner: u32,
     },
-    /// The other kind of program.
-    #[error("a {answered} answers here, and a {wanted} was meant")]
-    Other {
-        /// Which program was meant.
-        wanted: Program,
-        /// Which one is there.
-        answered: Program,
+    /// The wrong kind of daemon is listening.
+    #[error("expected a {wanted} on this socket, but found a {answered}")]
+    WrongDaemon {
+        /// The expected daemon.
+        wanted: DaemonKind,
+        /// The actual daemon.
+        answered: DaemonKind,
     },
-    /// It does not say what it is.
-    #[error("the program on this socket does not identify itself as a {0}")]
-    Unknown(Program),
-    /// Nobody answers, or the caller may not ask.
+    /// The server sent an unknown greeting.
+    #[error("the process on this socket does not identify itself as a {0}")]
+    Unknown(DaemonKind),
+    /// No process is listening, or the caller lacks permission.
     #[error("cannot connect: {0}")]
     Io(#[from] io::Error),
 }
 
-impl Refused {
-    /// What to do about it.
+impl SocketError {
+    /// Returns a hint on how to fix the error.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Unnamed => "name a socket that a program made: they end with manager.sock or worker.sock",
-            Self::Missing => "check the path, and that the program runs",
-            Self::NoSocket(_) => {
-                "name the socket itself; if the program made one here, its user replaced it: find out why before anything else"
+            Self::Unnamed => "specify a daemon's socket, whose name ends with manager.sock or worker.sock",
+            Self::Missing => "check the path, and that the daemon is running",
+            Self::NotSocket(_) => {
+                "specify the socket itself; if the daemon created one here, its user replaced it, so \
+                 investigate that first"
             }
-            Self::Stranger { .. } => {
-                "keep a program's socket in a folder of its own user; if this is that folder, somebody else answers in the program's name"
+            Self::UntrustedUser { .. } => {
+                "keep a daemon's socket in a directory that its own user owns; if this is that directory, \
+                 another user is impersonating the daemon"
             }
-            Self::Other { .. } => {
-                "somebody put another program's socket in this place: find out who, and name the socket of the program that you mean"
+            Self::WrongDaemon { .. } => {
+                "another daemon's socket was put at this path: find out by whom, and specify the right socket"
             }
-            Self::Unknown(_) => "use the program and the command line of the same version",
-            Self::Io(_) => "check that the program runs, and call this as root or as the program's user",
+            Self::Unknown(_) => "use the same version for the daemon and the CLI",
+            Self::Io(_) => {
+                "check that the daemon is running, and run this command as root or as the daemon's user"
+            }
         }
     }
 }
 
-/// Connects to the program that serves this very socket.
-pub(super) async fn dial(path: &Path) -> Result<Stream, Refused> {
+/// Connects to the daemon that serves exactly this socket.
+pub(super) async fn dial(path: &Path) -> Result<Stream, SocketError> {
     #[cfg(feature = "simulated")]
     if let Some(world) = crate::simulated::world() {
         return Ok(world.connect_local(path)?);
     }
-    let wanted = named(path).ok_or(Refused::Unnamed)?;
+    let wanted = daemon_for_socket(path).ok_or(SocketError::Unnamed)?;
     let (socket, owner) = find(path)?;
-    // By its descriptor: what is put in its place meanwhile is not connected to.
+    // Connect through the descriptor, so that replacing the path in the meantime has no effect.
     let through = PathBuf::from(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let mut stream = UnixStream::connect(through).await?;
     let uid = stream.peer_cred()?.uid();
     if !may_serve(uid, owner, rustix::process::geteuid().as_raw()) {
-        return Err(Refused::Stranger { uid, owner });
+        return Err(SocketError::UntrustedUser { uid, owner });
     }
     let answered = greet(&mut stream, wanted).await?;
-    match SERVING.into_iter().find(|it| *greeting(*it) == answered) {
+    match DAEMONS.into_iter().find(|daemon| *greeting(*daemon) == answered) {
         Some(answered) if answered == wanted => Ok(Box::new(stream)),
-        Some(answered) => Err(Refused::Other { wanted, answered }),
-        None => Err(Refused::Unknown(wanted)),
+        Some(answered) => Err(SocketError::WrongDaemon { wanted, answered }),
+        None => Err(SocketError::Unknown(wanted)),
     }
 }
 
-/// The socket at a path, and the owner of its folder. The last part of the path is not followed if it is a link.
-fn find(path: &Path) -> Result<(OwnedFd, u32), Refused> {
-    let name = path.file_name().ok_or(Refused::NoSocket("a folder"))?;
-    let folder = crate::store::folder(path).ok_or(Refused::NoSocket("a folder"))?;
+/// Opens the socket at `path` and returns it with the owner of its directory. Does not follow a symlink in
+/// the last component.
+fn find(path: &Path) -> Result<(OwnedFd, u32), SocketError> {
+    let name = path.file_name().ok_or(SocketError::NotSocket("a directory"))?;
+    let directory = crate::store::parent_dir(path).ok_or(SocketError::NotSocket("a directory"))?;
     let missing = |error| match error {
-        Errno::NOENT => Refused::Missing,
-        other => Refused::Io(other.into()),
+        Errno::NOENT => SocketError::Missing,
+        other => SocketError::Io(other.into()),
     };
     let only_name = OFlags::PATH | OFlags::CLOEXEC;
-    let folder = openat(CWD, folder, only_name | OFlags::DIRECTORY, Mode::empty()).map_err(missing)?;
-    let socket = openat(&folder, name, only_name | OFlags::NOFOLLOW, Mode::empty()).map_err(missing)?;
-    let owner = fstat(&folder).map_err(missing)?.st_uid;
+    let directory = openat(CWD, directory, only_name | OFlags::DIRECTORY, Mode::empty()).map_err(missing)?;
+    let socket = openat(&directory, name, only_name | OFlags::NOFOLLOW, Mode::empty()).map_err(missing)?;
+    let owner = fstat(&directory).map_err(missing)?.st_uid;
     match FileType::from_raw_mode(fstat(&socket).map_err(missing)?.st_mode) {
         FileType::Socket => Ok((socket, owner)),
-        FileType::Symlink => Err(Refused::NoSocket("a link")),
-        FileType::Directory => Err(Refused::NoSocket("a folder")),
-        _ => Err(Refused::NoSocket("a file")),
+        FileType::Symlink => Err(SocketError::NotSocket("a symlink")),
+        FileType::Directory => Err(SocketError::NotSocket("a directory")),
+        _ => Err(SocketError::NotSocket("a file")),
     }
 }
 
-/// Root, the caller, and the owner of the folder: a socket in a folder that everybody may write to is nobody's.
+/// Returns whether `uid` is root, the caller or the directory's owner. Any user can create a socket in a
+/// world-writable directory.
 fn may_serve(uid: u32, owner: u32, own: u32) -> bool {
     uid == 0 || uid == own || uid == owner
 }
@@ -146,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_the_caller_and_the_folders_owner_may_serve_and_nobody_else() {
+    fn only_root_caller_and_directory_owner_may_serve() {
         for (uid, owner, own, may) in [
             (0, 1000, 1001, true),
             (1000, 1000, 0, true),
@@ -157,7 +165,7 @@ mod tests {
             assert_eq!(
                 may_serve(uid, owner, own),
                 may,
-                "{uid} in a folder of {owner}, to {own}"
+                "server {uid}, directory owner {owner}, client {own}"
             );
         }
     }

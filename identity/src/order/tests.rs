@@ -15,7 +15,7 @@ fn root(authority: &Authority) -> Root {
     Root::from_der(authority.root_der()).expect("a root")
 }
 
-/// A root with a name that is chosen.
+/// Returns a root with the given common name.
 fn named(name: &str) -> Authority {
     let key = Key::generate().expect("a key");
     let mut params = CertificateParams::default();
@@ -31,64 +31,67 @@ fn named(name: &str) -> Authority {
     Authority::from_parts(&der, key.pkcs8()).expect("its own key")
 }
 
-/// The same order with something else in it.
-fn with(order: &Order, change: impl FnOnce(&mut Order)) -> Order {
+/// Returns a modified copy of `order`.
+fn with(order: &CertificateTemplate, change: impl FnOnce(&mut CertificateTemplate)) -> CertificateTemplate {
     let mut other = order.clone();
     change(&mut other);
     other
 }
 
 #[test]
-fn what_was_ordered_is_taken_and_each_difference_has_its_name() {
-    use Difference as D;
+fn each_template_mismatch_is_reported() {
+    use TemplateMismatchError as D;
     let signs = named("a root");
     let (root, key) = (root(&signs), public(&Key::generate().expect("a key")));
     let now = now_ms();
-    let leaf = |subject: Subject, key: &PublicKey| What::Leaf {
+    let leaf = |subject: Subject, key: &PublicKey| CertificateKind::Leaf {
         subject,
         key: key.clone(),
     };
     let wanted = subject(Role::Worker, 1);
-    let order = Order::leaf(wanted, &key, now, now + HOUR_MS).expect("ordered");
-    let sent = |other: &Order| signs.sign(other).expect("signed");
+    let order = CertificateTemplate::leaf(wanted, &key, now, now + HOUR_MS).expect("ordered");
+    let sent = |other: &CertificateTemplate| signs.sign(other).expect("signed");
     assert_eq!(order.check(&root, &sent(&order)), Ok(()));
 
     let other_key = public(&Key::generate().expect("a key"));
-    let differs = |change: &dyn Fn(&mut Order)| {
+    let differs = |change: &dyn Fn(&mut CertificateTemplate)| {
         let der = sent(&with(&order, change));
         order.check(&root, &der).expect_err("it differs")
     };
-    assert_eq!(differs(&|it| it.what = leaf(wanted, &other_key)), D::Key);
     assert_eq!(
-        differs(&|it| it.what = leaf(subject(Role::Manager, 1), &key)),
+        differs(&|template| template.kind = leaf(wanted, &other_key)),
+        D::Key
+    );
+    assert_eq!(
+        differs(&|template| template.kind = leaf(subject(Role::Manager, 1), &key)),
         D::Role {
             wanted: Role::Worker,
             got: Role::Manager
         }
     );
     assert_eq!(
-        differs(&|it| it.what = leaf(subject(Role::Worker, 2), &key)),
+        differs(&|template| template.kind = leaf(subject(Role::Worker, 2), &key)),
         D::Subject
     );
-    assert_eq!(differs(&|it| it.serial[5] ^= 1), D::Serial);
-    type Edit = fn(&mut Order);
+    assert_eq!(differs(&|template| template.serial[5] ^= 1), D::Serial);
+    type Edit = fn(&mut CertificateTemplate);
     let times: [(&str, Edit); 4] = [
-        ("expired", |it| {
-            it.not_before_ms -= YEAR_MS;
-            it.not_after_ms -= YEAR_MS;
+        ("expired", |template| {
+            template.not_before_ms -= YEAR_MS;
+            template.not_after_ms -= YEAR_MS;
         }),
-        ("ten years", |it| it.not_after_ms += 10 * YEAR_MS),
-        ("a second longer", |it| it.not_after_ms += 1_000),
-        ("a second earlier", |it| it.not_before_ms -= 1_000),
+        ("ten years", |template| template.not_after_ms += 10 * YEAR_MS),
+        ("a second longer", |template| template.not_after_ms += 1_000),
+        ("a second earlier", |template| template.not_before_ms -= 1_000),
     ];
     for (what, change) in times {
         assert!(matches!(differs(&change), D::Validity { .. }), "{what}");
     }
-    // An authority, however it is made.
+    // A CA certificate, whether a root or a cross-certificate.
     for der in [
         signs.root_der().to_vec(),
         signs
-            .cross(&self::root(&named("another")), now)
+            .cross_sign(&self::root(&named("another")), now)
             .expect("a cross-certificate"),
     ] {
         assert!(matches!(order.check(&root, &der), Err(D::Profile(_))));
@@ -109,39 +112,41 @@ fn what_was_ordered_is_taken_and_each_difference_has_its_name() {
 }
 
 #[test]
-fn a_cross_certificate_is_of_the_next_roots_name_and_key_and_has_a_level_less() {
-    use Difference as D;
+fn cross_certificate_must_match_name_key_and_path_length() {
+    use TemplateMismatchError as D;
     let (signs, next) = (authority(), authority());
     let (root, next_root) = (root(&signs), self::root(&next));
     let now = now_ms();
-    let order = Order::cross(&root, &next_root, now).expect("ordered");
+    let order = CertificateTemplate::cross(&root, &next_root, now).expect("ordered");
     let der = signs.sign(&order).expect("signed");
     assert_eq!(order.check(&root, &der), Ok(()));
-    let other = with(&order, |it| it.what = What::Cross(self::root(&authority())));
+    let other = with(&order, |template| {
+        template.kind = CertificateKind::Cross(self::root(&authority()))
+    });
     let other = signs.sign(&other).expect("signed");
     assert_eq!(order.check(&root, &other), Err(D::Subject));
-    let longer = with(&order, |it| it.not_after_ms -= HOUR_MS);
+    let longer = with(&order, |template| template.not_after_ms -= HOUR_MS);
     let longer = signs.sign(&longer).expect("signed");
     assert!(matches!(order.check(&root, &longer), Err(D::Validity { .. })));
-    // A root has a level more than a cross-certificate.
+    // A root's path length is one more than a cross-certificate's.
     assert_eq!(
         order.check(&root, next.root_der()),
-        Err(D::Cross(RootError::Levels))
+        Err(D::Cross(RootError::CrossPathLength))
     );
     let key = public(&Key::generate().expect("a key"));
     let leaf = signs.issue(&subject(Role::Manager, 1), &key, now, now + HOUR_MS);
     let leaf = leaf.expect("signed");
     assert!(matches!(order.check(&root, &leaf), Err(D::Cross(_))));
-    // Of the same name, with another key.
+    // The same name with another key.
     let (one, two) = (self::root(&named("next")), self::root(&named("next")));
-    let order = Order::cross(&root, &one, now).expect("ordered");
-    let other = with(&order, |it| it.what = What::Cross(two));
+    let order = CertificateTemplate::cross(&root, &one, now).expect("ordered");
+    let other = with(&order, |template| template.kind = CertificateKind::Cross(two));
     let der = signs.sign(&other).expect("signed");
     assert_eq!(order.check(&root, &der), Err(D::Key));
 }
 
 #[test]
-fn a_certificate_of_another_cluster_is_not_what_was_ordered() {
+fn certificate_of_other_cluster_is_rejected() {
     let elsewhere = ClusterId::from_bytes([8; 16]);
     let other = Authority::generate(elsewhere, now_ms() - HOUR_MS).expect("a root");
     let key = public(&Key::generate().expect("a key"));
@@ -151,17 +156,17 @@ fn a_certificate_of_another_cluster_is_not_what_was_ordered() {
             node: NodeId::from_bytes([1; 16]),
             role: Role::Worker,
         };
-        Order::leaf(subject, &key, now_ms(), now_ms() + HOUR_MS).expect("ordered")
+        CertificateTemplate::leaf(subject, &key, now_ms(), now_ms() + HOUR_MS).expect("ordered")
     };
     let der = other.sign(&order(elsewhere)).expect("signed");
     let own = authority();
     assert_eq!(
         order(CLUSTER).check(&root(&own), &der),
-        Err(Difference::Cluster(elsewhere))
+        Err(TemplateMismatchError::Cluster(elsewhere))
     );
     assert!(
         own.sign(&order(elsewhere)).is_err(),
         "it signs for its own cluster alone"
     );
-    assert!(Order::cross(&root(&own), &root(&other), now_ms()).is_err());
+    assert!(CertificateTemplate::cross(&root(&own), &root(&other), now_ms()).is_err());
 }

@@ -20,14 +20,14 @@ fn key_file() -> KeyFile {
             member: MemberId(1),
             epoch: 2,
             store: [3; 16],
-            made: true,
-            data_key: Unswapped::new([4; 32]),
+            store_created: true,
+            data_key: LockedMemory::new([4; 32]),
             former_data_key: None,
-            envelope_key: Unswapped::new([5; 32]),
+            envelope_key: LockedMemory::new([5; 32]),
             listen: "0.0.0.0:7443".into(),
             advertise: "127.0.0.1:7443".into(),
         }),
-        standby: Some(StandbyPart {
+        standby: Some(StandbyRecord {
             listen: "0.0.0.0:7443".into(),
             advertise: "127.0.0.1:7443".into(),
         }),
@@ -44,13 +44,13 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 #[test]
-fn a_locked_file_holds_no_key_and_opens_with_its_unlock_key_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("node.keys");
+fn locked_file_has_no_plaintext_key_and_needs_unlock_key() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("node.keys");
     let mut file = key_file();
-    file.manager.as_mut().expect("a manager").former_data_key = Some(Unswapped::new([6; 32]));
+    file.manager.as_mut().expect("a manager").former_data_key = Some(LockedMemory::new([6; 32]));
     file.save(&path).expect("saved");
-    let link = folder.path().join("of the old bytes");
+    let link = directory.path().join("of the old bytes");
     fs::hard_link(&path, &link).expect("a link");
     file.lock = Some(unlock_key(9, 2));
     file.save(&path).expect("saved");
@@ -89,45 +89,45 @@ fn a_locked_file_holds_no_key_and_opens_with_its_unlock_key_alone() {
 }
 
 #[test]
-fn nothing_in_a_locked_file_can_be_swapped() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("node.keys");
+fn locked_file_authenticates_its_record() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("node.keys");
     let mut file = key_file();
     file.lock = Some(unlock_key(9, 1));
     let bytes = file.encode().expect("sealed");
-    let (generation, _, sealed) = parts(&bytes).expect("whole");
+    let (generation, _, sealed) = split_parts(&bytes).expect("whole");
     let mut other = key_file();
     other.name = "m2".into();
     other.lock = Some(unlock_key(9, 1));
     let other = other.encode().expect("sealed");
-    // Another's open part, under a sum that fits.
-    let (_, record, _) = parts(&other).expect("whole");
-    fs::write(&path, framed(generation, record, sealed).as_slice()).expect("written");
+    // Another file's plaintext record, with a valid checksum.
+    let (_, record, _) = split_parts(&other).expect("whole");
+    fs::write(&path, assemble(generation, record, sealed).as_slice()).expect("written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("chmod");
     let opened = KeyFile::open(&path, Some(&unlock_key(9, 1)));
     assert!(matches!(opened, Err(StoreError::WrongUnlockKey { .. })));
 }
 
-/// The whole way of a file's bytes.
+/// Parses a key file from memory.
 fn decode(bytes: &[u8]) -> Result<KeyFile, StoreError> {
     KeyFile::parse(bytes, Path::new("node.keys"), None)
 }
 
 #[test]
-fn a_key_file_reads_back_and_is_for_its_owner_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("node.keys");
+fn key_file_round_trips_with_private_mode() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("node.keys");
     assert!(matches!(KeyFile::load(&path), Err(StoreError::Missing(_))));
     let file = key_file();
-    let anothers = folder.path().join("node.new");
+    let anothers = directory.path().join("node.new");
     fs::write(&anothers, "not ours").expect("a file");
     for _ in 0..2 {
-        fs::write(folder.path().join("node.keys.new"), "left by a crash").expect("a file");
+        fs::write(directory.path().join("node.keys.new"), "left by a crash").expect("a file");
         file.save(&path).expect("saved");
     }
     assert_eq!(fs::metadata(&path).expect("it is there").mode() & 0o777, 0o600);
     assert_eq!(fs::read(&anothers).expect("untouched"), b"not ours");
-    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 2);
+    assert_eq!(fs::read_dir(directory.path()).expect("a directory").count(), 2);
     let read = KeyFile::load(&path).expect("our own file");
     assert_eq!(*read.encode().expect("encoded"), *file.encode().expect("encoded"));
     assert_eq!(read.subject(), file.subject());
@@ -142,48 +142,51 @@ fn a_key_file_reads_back_and_is_for_its_owner_alone() {
 }
 
 #[test]
-fn a_folder_that_others_may_write_to_keeps_nothing() {
-    let place = tempfile::tempdir().expect("a folder");
-    let folder = place.path().join("deep/data");
-    own_folder(&folder).expect("new");
-    assert_eq!(fs::metadata(&folder).expect("made").mode() & 0o7777, 0o700);
+fn directory_writable_by_others_is_rejected() {
+    let place = tempfile::tempdir().expect("a directory");
+    let directory = place.path().join("deep/data");
+    ensure_private_dir(&directory).expect("new");
+    assert_eq!(fs::metadata(&directory).expect("made").mode() & 0o7777, 0o700);
     for (mode, ours) in [(0o755, true), (0o711, true), (0o775, false), (0o1777, false)] {
-        fs::set_permissions(&folder, fs::Permissions::from_mode(mode)).expect("chmod");
-        assert_eq!(own_folder(&folder).is_ok(), ours, "{mode:o}");
+        fs::set_permissions(&directory, fs::Permissions::from_mode(mode)).expect("chmod");
+        assert_eq!(ensure_private_dir(&directory).is_ok(), ours, "{mode:o}");
     }
     if rustix::process::geteuid().is_root() {
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o700)).expect("chmod");
-        std::os::unix::fs::chown(&folder, Some(77_300), None).expect("root may");
-        let refused = own_folder(&folder).expect_err("another's").to_string();
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700)).expect("chmod");
+        std::os::unix::fs::chown(&directory, Some(77_300), None).expect("root may");
+        let refused = ensure_private_dir(&directory).expect_err("another's").to_string();
         assert!(refused.contains("user 77300"), "{refused}");
     }
 }
 
 #[test]
-fn a_bare_name_is_in_the_current_folder() {
-    assert_eq!(super::folder(Path::new("bob.key")), Some(Path::new(".")));
-    assert_eq!(super::folder(Path::new("a/bob.key")), Some(Path::new("a")));
-    assert_eq!(super::folder(Path::new("/")), None);
+fn bare_name_is_in_current_directory() {
+    assert_eq!(super::parent_dir(Path::new("bob.key")), Some(Path::new(".")));
+    assert_eq!(super::parent_dir(Path::new("a/bob.key")), Some(Path::new("a")));
+    assert_eq!(super::parent_dir(Path::new("/")), None);
 }
 
 #[test]
-fn what_others_can_read_or_swap_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("node.keys");
+fn exposed_or_symlinked_file_is_rejected() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("node.keys");
     key_file().save(&path).expect("saved");
     for mode in [0o640, 0o604, 0o620, 0o601, 0o777] {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("chmod");
         assert!(matches!(KeyFile::load(&path), Err(StoreError::Exposed { mode: got, .. }) if got == mode));
     }
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("chmod");
-    let link = folder.path().join("link");
+    let link = directory.path().join("link");
     symlink(&path, &link).expect("a link");
     assert!(matches!(KeyFile::load(&link), Err(StoreError::Io { .. })));
-    assert!(matches!(KeyFile::load(folder.path()), Err(StoreError::Owner(_))));
+    assert!(matches!(
+        KeyFile::load(directory.path()),
+        Err(StoreError::Owner(_))
+    ));
 }
 
 #[test]
-fn every_cut_and_every_flipped_byte_is_told() {
+fn truncation_and_corruption_are_detected() {
     let bytes = key_file().encode().expect("encoded");
     for length in 0..bytes.len() {
         assert!(decode(&bytes[..length]).is_err(), "cut at {length}");
@@ -193,11 +196,11 @@ fn every_cut_and_every_flipped_byte_is_told() {
         damaged[at] ^= 0x20;
         assert!(decode(&damaged).is_err(), "flipped at {at}");
     }
-    assert!(decode(&vec![0; FILE_BYTES + 1]).is_err());
+    assert!(decode(&vec![0; MAX_FILE_BYTES + 1]).is_err());
 }
 
 #[test]
-fn parts_that_do_not_belong_together_are_refused() {
+fn mismatched_key_and_certificate_are_rejected() {
     let mut file = key_file();
     let other = credentials(&authority(), Role::Manager, 1);
     let ours = Arc::into_inner(file.credentials).expect("the only owner");
@@ -213,6 +216,6 @@ fn parts_that_do_not_belong_together_are_refused() {
 proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(record in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = decode(&framed(0, &record, &record)); // only that it returns
+        let _ = decode(&assemble(0, &record, &record)); // must not panic
     }
 }

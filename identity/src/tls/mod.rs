@@ -1,7 +1,7 @@
-//! TLS 1.3 both ways: node certificates of one cluster, HTTP/2, no resumption.
+//! Mutual TLS 1.3 with the node certificates of one cluster, for HTTP/2 and without resumption.
 //!
-//! There are no session tickets and no early data, so each connection proves both keys anew and a removed key cannot
-//! come back through an old session.
+//! There are no session tickets and no early data, so each connection proves both keys again and a removed
+//! key cannot resume an old session.
 
 mod client;
 mod room;
@@ -27,22 +27,22 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use crate::Credentials;
 use crate::seam::{Clock as _, SystemClock};
 
-pub use client::{Expect, ask_clock, bundle_channel, channel};
-pub(crate) use client::{client_config, fetch_roots, open, over};
+pub use client::{ExpectedServer, bundle_channel, channel, fetch_clock};
+pub(crate) use client::{channel_over, client_config, fetch_roots, open};
 pub(crate) use server::server_config;
 pub use server::{Incoming, TlsConnection, incoming};
 pub(crate) use verifier::verifying_servers;
 
 /// The application protocol of ordinary connections (RFC 7301): HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
-/// HTTP/2 too, for those who may know the past only: who joins or comes back. When a rotation has ended, the certificate that
-/// leads from the former root to the present one is shown here, and not in ordinary connections.
-pub const ALPN_ENROL: &[u8] = b"bulkhead-enrol";
-/// The same, for those who know managers by their keys: here these also show how each key followed the one before.
+/// HTTP/2 for clients that may know only an old root: joining and re-enrolling nodes. After a rotation, the
+/// cross-certificate from the previous root is presented only here, not on ordinary connections.
+pub const ALPN_ENROL: &[u8] = b"bulkhead-enroll";
+/// Like [`ALPN_ENROL`], for clients that pin manager keys. Managers also present their key rollover notes.
 pub const ALPN_KNOWN: &[u8] = b"bulkhead-known";
 
-/// What both ends may use, best first. It is said here because the library's own lists change with its versions: a group
-/// that others put first makes each handshake twice as dear.
+/// The cipher suites and key exchange groups, in order of preference. They are explicit because the library's
+/// defaults change between versions, and a different first group can double the cost of a handshake.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider {
         cipher_suites: vec![
@@ -55,16 +55,16 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     })
 });
 
-/// ring, by name: whatever else is linked in, no process-wide default decides.
+/// Returns the ring provider explicitly, so that no process-wide default applies.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }
 
-/// The time by which certificates are judged: the system clock's.
+/// The time source for certificate validation: the system clock.
 #[derive(Debug)]
-struct Now;
+struct SystemTimeProvider;
 
-impl TimeProvider for Now {
+impl TimeProvider for SystemTimeProvider {
     fn current_time(&self) -> Option<UnixTime> {
         let now = Duration::from_millis(SystemClock::start().wall_millis());
         Some(UnixTime::since_unix_epoch(now))
@@ -72,18 +72,19 @@ impl TimeProvider for Now {
 }
 
 pub(crate) fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
-    ServerConfig::builder_with_details(provider(), Arc::new(Now))
+    ServerConfig::builder_with_details(provider(), Arc::new(SystemTimeProvider))
         .with_protocol_versions(&[&TLS13])
         .expect("ring has cipher suites of TLS 1.3")
 }
 
 pub(crate) fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_details(provider(), Arc::new(Now))
+    ClientConfig::builder_with_details(provider(), Arc::new(SystemTimeProvider))
         .with_protocol_versions(&[&TLS13])
         .expect("ring has cipher suites of TLS 1.3")
 }
 
-/// A client that offers one protocol, shows the certificate `own` if it has one, and resumes no session.
+/// Completes a client configuration with one ALPN protocol, the optional certificate `own`, and no
+/// resumption.
 pub(crate) fn finish_client(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     own: Option<Arc<CertifiedKey>>,
@@ -98,7 +99,7 @@ pub(crate) fn finish_client(
     config
 }
 
-/// A server of these protocols that resumes no session and takes no early data.
+/// Returns a server configuration for these ALPN protocols, without resumption or early data.
 pub(crate) fn finish_server(
     clients: Arc<dyn ClientCertVerifier>,
     own: Arc<dyn ResolvesServerCert>,
@@ -106,14 +107,14 @@ pub(crate) fn finish_server(
 ) -> ServerConfig {
     let builder = server_builder().with_client_cert_verifier(clients);
     let mut config = builder.with_cert_resolver(own);
-    config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.max_early_data_size = 0;
     config
 }
 
-/// The key with the certificates that `protocol` shows.
+/// Returns the key and the certificates to present for `protocol`.
 pub(crate) fn presented(credentials: &Credentials, protocol: &[u8]) -> Arc<CertifiedKey> {
     let chain = credentials.presented(protocol);
     let chain = chain.map(|der| CertificateDer::from(der.to_vec())).collect();

@@ -1,9 +1,9 @@
 //! Limits the connections of one listener, and decides which one is closed when a limit is reached. Does no I/O.
 //!
-//! Connections are of three kinds: handshakes, whose callers have proved nothing yet; strangers, who have no certificate or one
-//! whose key the cluster does not list; and nodes. Each kind has its own limit, so that strangers never push out nodes. When a
-//! kind is full, a new connection replaces the longest silent one of the caller that holds the most: a caller with a thousand
-//! connections gives way to a caller with one.
+//! There are three kinds of connections: handshakes in progress; unauthenticated connections, which have no
+//! certificate or an unregistered key; and nodes. Each kind has its own limit, so unauthenticated clients
+//! never evict nodes. When a kind is full, a new connection evicts the longest-idle connection of the client
+//! that has the most. A client with a thousand connections thus yields to a client with one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,46 +12,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::limits::{HANDSHAKES, NODE_CONNECTIONS, STRANGER_SILENCE, STRANGER_STAY, STRANGERS};
+use bulkhead_proto::limits::{
+    MAX_CONCURRENT_HANDSHAKES, MAX_NODE_CONNECTIONS, MAX_UNAUTHENTICATED_CONNECTIONS,
+    UNAUTHENTICATED_CONNECTION_LIFETIME, UNAUTHENTICATED_IDLE_TIMEOUT,
+};
 
 use crate::Certificate;
-use crate::net::Seat;
+use crate::net::ConnectionHandle;
 
-/// Descriptors for what is no caller's: files of log and images, and connections to other managers.
-const OWN: usize = 256;
+/// File descriptors reserved for the log, images and outbound connections to other managers.
+const RESERVED_DESCRIPTORS: usize = 256;
 
-/// How many connections of each kind there may be.
+/// The maximum number of connections of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Budgets {
+pub(super) struct ConnectionLimits {
     pub(super) handshakes: usize,
-    pub(super) strangers: usize,
+    pub(super) unauthenticated: usize,
     pub(super) nodes: usize,
 }
 
-impl Budgets {
-    /// Shares out what a process may open. Where that is little, nodes still have half of what callers get.
+impl ConnectionLimits {
+    /// Divides the process's file descriptors among the kinds. Even with few descriptors, nodes get at least
+    /// half.
     pub(super) fn of(descriptors: usize) -> Self {
-        let callers = descriptors.saturating_sub(OWN).max(8);
-        let handshakes = HANDSHAKES.min(callers / 4);
-        let strangers = STRANGERS.min(callers / 4);
+        let callers = descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(8);
+        let handshakes = MAX_CONCURRENT_HANDSHAKES.min(callers / 4);
+        let unauthenticated = MAX_UNAUTHENTICATED_CONNECTIONS.min(callers / 4);
         Self {
             handshakes,
-            strangers,
-            nodes: NODE_CONNECTIONS.min(callers - handshakes - strangers),
+            unauthenticated: unauthenticated,
+            nodes: MAX_NODE_CONNECTIONS.min(callers - handshakes - unauthenticated),
         }
     }
 }
 
-/// Who answers for a connection.
+/// The client that a connection is accounted to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Holder {
-    /// An address, and for IPv6 its network: a single caller has 2^64 addresses there (RFC 6177).
+pub(super) enum Owner {
+    /// An IPv4 address or an IPv6 /64, since a single client controls all 2^64 addresses of the latter (RFC
+    /// 6177).
     Address(IpAddr),
     Node(NodeId),
 }
 
-impl Holder {
-    pub(super) fn at(address: IpAddr) -> Self {
+impl Owner {
+    pub(super) fn from_address(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
             v4 => v4,
@@ -59,165 +64,181 @@ impl Holder {
     }
 }
 
-/// A connection.
+/// The limiter's record of a connection.
 #[derive(Debug)]
-pub(super) struct Guest {
-    seat: Arc<Seat>,
-    holder: Holder,
-    /// Once it has shown one.
+pub(super) struct TrackedConnection {
+    handle: Arc<ConnectionHandle>,
+    owner: Owner,
+    /// The client certificate, once one has been presented.
     certificate: Option<Arc<Certificate>>,
     opened: Duration,
-    heard: Duration,
+    last_active: Duration,
 }
 
-impl Guest {
-    pub(super) fn new(seat: Arc<Seat>, from: IpAddr, now: Duration) -> Self {
+impl TrackedConnection {
+    pub(super) fn new(handle: Arc<ConnectionHandle>, from: IpAddr, now: Duration) -> Self {
         Self {
-            seat,
-            holder: Holder::at(from),
+            handle: handle,
+            owner: Owner::from_address(from),
             certificate: None,
             opened: now,
-            heard: now,
+            last_active: now,
         }
     }
 
-    /// Whether the connection is still there: it holds the other half of the seat.
-    fn is_here(&self) -> bool {
-        Arc::strong_count(&self.seat) > 1 && !self.seat.is_ended()
+    /// Returns whether the connection is still open. Its stream holds the other reference to the handle.
+    fn is_open(&self) -> bool {
+        Arc::strong_count(&self.handle) > 1 && !self.handle.is_closed()
     }
 
-    fn listen(&mut self, now: Duration) {
-        if self.seat.was_heard() {
-            self.heard = now;
+    fn refresh_activity(&mut self, now: Duration) {
+        if self.handle.take_activity() {
+            self.last_active = now;
         }
     }
 
-    /// Whether a stranger's time is over. A node that this manager does not know yet may go on as long as it speaks.
+    /// Returns whether an unauthenticated connection has timed out. A node that this manager does not know
+    /// yet may stay while it is active.
     fn is_overdue(&self, now: Duration) -> bool {
-        now.saturating_sub(self.heard) >= STRANGER_SILENCE
-            || (self.certificate.is_none() && now.saturating_sub(self.opened) >= STRANGER_STAY)
+        now.saturating_sub(self.last_active) >= UNAUTHENTICATED_IDLE_TIMEOUT
+            || (self.certificate.is_none()
+                && now.saturating_sub(self.opened) >= UNAUTHENTICATED_CONNECTION_LIFETIME)
     }
 }
 
 /// Connections of one kind.
 #[derive(Debug)]
-struct Row {
-    most: usize,
-    guests: Vec<Guest>,
+struct ConnectionPool {
+    limit: usize,
+    connections: Vec<TrackedConnection>,
 }
 
-impl Row {
-    fn new(most: usize) -> Self {
+impl ConnectionPool {
+    fn new(limit: usize) -> Self {
         Self {
-            most,
-            guests: Vec::new(),
+            limit: limit,
+            connections: Vec::new(),
         }
     }
 
-    /// Takes a newcomer in. Gives `true` where somebody had to go for it.
-    fn enter(&mut self, guest: Guest, now: Duration) -> bool {
-        let full = self.guests.len() >= self.most && {
-            self.guests.retain(Guest::is_here);
-            self.guests.len() >= self.most
+    /// Adds a connection. Returns `true` if another was evicted for it.
+    fn insert(&mut self, connection: TrackedConnection, now: Duration) -> bool {
+        let full = self.connections.len() >= self.limit && {
+            self.connections.retain(TrackedConnection::is_open);
+            self.connections.len() >= self.limit
         };
         if full {
-            self.make_way(now);
+            self.evict_one(now);
         }
-        self.guests.push(guest);
+        self.connections.push(connection);
         full
     }
 
-    /// Ends one connection, where there is any.
-    fn make_way(&mut self, now: Duration) -> bool {
-        let heard = |guest: &mut Guest| {
-            guest.listen(now);
-            (guest.holder, guest.heard)
+    /// Closes one connection. Returns `false` if there is none.
+    fn evict_one(&mut self, now: Duration) -> bool {
+        let activity = |connection: &mut TrackedConnection| {
+            connection.refresh_activity(now);
+            (connection.owner, connection.last_active)
         };
-        let found: Vec<_> = self.guests.iter_mut().map(heard).collect();
-        let chosen = gives_way(&found).map(|at| self.guests.swap_remove(at));
-        chosen.inspect(|guest| guest.seat.end()).is_some()
+        let found: Vec<_> = self.connections.iter_mut().map(activity).collect();
+        let chosen = select_victim(&found).map(|at| self.connections.swap_remove(at));
+        chosen.inspect(|connection| connection.handle.close()).is_some()
     }
 
-    fn take(&mut self, seat: &Arc<Seat>) -> Option<Guest> {
-        let at = self.guests.iter().position(|it| Arc::ptr_eq(&it.seat, seat))?;
-        Some(self.guests.swap_remove(at))
+    fn take(&mut self, handle: &Arc<ConnectionHandle>) -> Option<TrackedConnection> {
+        let at = self
+            .connections
+            .iter()
+            .position(|connection| Arc::ptr_eq(&connection.handle, handle))?;
+        Some(self.connections.swap_remove(at))
     }
 }
 
-/// Which connection gives way, of those with this holder that were last heard then: among those of the holder that has
-/// most, the one that was silent for longest.
-fn gives_way(guests: &[(Holder, Duration)]) -> Option<usize> {
-    let mut held = BTreeMap::<Holder, usize>::new();
-    for (holder, _) in guests {
-        *held.entry(*holder).or_default() += 1;
+/// Selects the connection to evict from (owner, last activity) pairs: the longest-idle one of the owner with
+/// the most connections.
+fn select_victim(connections: &[(Owner, Duration)]) -> Option<usize> {
+    let mut held = BTreeMap::<Owner, usize>::new();
+    for (owner, _) in connections {
+        *held.entry(*owner).or_default() += 1;
     }
-    let order =
-        |(_, (holder, heard)): &(usize, &(Holder, Duration))| (held.get(holder).copied(), Reverse(*heard));
-    guests.iter().enumerate().max_by_key(order).map(|(at, _)| at)
+    let order = |(_, (owner, last_active)): &(usize, &(Owner, Duration))| {
+        (held.get(owner).copied(), Reverse(*last_active))
+    };
+    connections.iter().enumerate().max_by_key(order).map(|(at, _)| at)
 }
 
-/// All connections of one listener.
+/// Tracks and limits all connections of one listener.
 #[derive(Debug)]
-pub(super) struct Room {
-    handshakes: Row,
-    strangers: Row,
-    nodes: Row,
+pub(super) struct ConnectionLimiter {
+    handshakes: ConnectionPool,
+    unauthenticated: ConnectionPool,
+    nodes: ConnectionPool,
 }
 
-impl Room {
-    pub(super) fn new(budgets: Budgets) -> Self {
+impl ConnectionLimiter {
+    pub(super) fn new(budgets: ConnectionLimits) -> Self {
         Self {
-            handshakes: Row::new(budgets.handshakes),
-            strangers: Row::new(budgets.strangers),
-            nodes: Row::new(budgets.nodes),
+            handshakes: ConnectionPool::new(budgets.handshakes),
+            unauthenticated: ConnectionPool::new(budgets.unauthenticated),
+            nodes: ConnectionPool::new(budgets.nodes),
         }
     }
 
-    /// Somebody begins a handshake. Gives `true` where somebody else had to go for it.
-    pub(super) fn begin(&mut self, guest: Guest, now: Duration) -> bool {
-        self.handshakes.enter(guest, now)
+    /// Registers a new handshake. Returns `true` if another was evicted for it.
+    pub(super) fn begin_handshake(&mut self, connection: TrackedConnection, now: Duration) -> bool {
+        self.handshakes.insert(connection, now)
     }
 
-    /// A handshake is done, and showed this certificate. Gives `true` where somebody else had to go for it.
+    /// Registers a completed handshake with its client certificate. Returns `true` if another connection was
+    /// evicted for it.
     pub(super) fn admit(
         &mut self,
-        seat: &Arc<Seat>,
+        handle: &Arc<ConnectionHandle>,
         certificate: Option<Arc<Certificate>>,
         listed: impl Fn(&Certificate) -> bool,
         now: Duration,
     ) -> bool {
-        let Some(mut guest) = self.handshakes.take(seat) else {
-            return false; // it had to go a moment ago, and its stream knows
+        let Some(mut connection) = self.handshakes.take(handle) else {
+            return false; // it was just evicted, and its stream is already closed
         };
-        guest.certificate = certificate;
-        match guest.certificate.as_deref().filter(|it| listed(it)) {
+        connection.certificate = certificate;
+        match connection
+            .certificate
+            .as_deref()
+            .filter(|presented| listed(presented))
+        {
             Some(node) => {
-                guest.holder = Holder::Node(node.subject().node);
-                self.nodes.enter(guest, now)
+                connection.owner = Owner::Node(node.subject().node);
+                self.nodes.insert(connection, now)
             }
-            None => self.strangers.enter(guest, now),
+            None => self.unauthenticated.insert(connection, now),
         }
     }
 
-    /// Looks after the strangers: those whose time is over go, and those whose key was listed meanwhile are nodes.
-    pub(super) fn look(&mut self, listed: impl Fn(&Certificate) -> bool, now: Duration) {
-        for mut guest in std::mem::take(&mut self.strangers.guests) {
-            guest.listen(now);
-            match guest.certificate.as_deref().filter(|it| listed(it)) {
-                _ if !guest.is_here() => {}
+    /// Closes timed-out unauthenticated connections, and reclassifies those whose key is now registered as
+    /// nodes.
+    pub(super) fn sweep(&mut self, listed: impl Fn(&Certificate) -> bool, now: Duration) {
+        for mut connection in std::mem::take(&mut self.unauthenticated.connections) {
+            connection.refresh_activity(now);
+            match connection
+                .certificate
+                .as_deref()
+                .filter(|presented| listed(presented))
+            {
+                _ if !connection.is_open() => {}
                 Some(node) => {
-                    guest.holder = Holder::Node(node.subject().node);
-                    self.nodes.enter(guest, now);
+                    connection.owner = Owner::Node(node.subject().node);
+                    self.nodes.insert(connection, now);
                 }
-                None if guest.is_overdue(now) => guest.seat.end(),
-                None => self.strangers.guests.push(guest),
+                None if connection.is_overdue(now) => connection.handle.close(),
+                None => self.unauthenticated.connections.push(connection),
             }
         }
     }
 
-    /// The process can open nothing more: a stranger goes, or else a handshake.
-    pub(super) fn make_way(&mut self, now: Duration) {
-        let _made = self.strangers.make_way(now) || self.handshakes.make_way(now);
+    /// Frees a file descriptor by closing an unauthenticated connection, or else a handshake.
+    pub(super) fn evict_one(&mut self, now: Duration) {
+        let _evicted = self.unauthenticated.evict_one(now) || self.handshakes.evict_one(now);
     }
 }
 
@@ -228,9 +249,9 @@ mod tests {
     use bulkhead_proto::Role;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const ROOMY: Budgets = Budgets {
+    const LIMITS: ConnectionLimits = ConnectionLimits {
         handshakes: 8,
-        strangers: 8,
+        unauthenticated: 8,
         nodes: 8,
     };
 
@@ -239,18 +260,18 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_most_gives_way_and_of_those_the_longest_silent() {
+    fn victim_is_longest_idle_of_largest_owner() {
         let check = |guests: &[(u8, u64)], goes: Option<usize>| {
             let guests: Vec<_> = guests
                 .iter()
                 .map(|(last, heard)| {
                     (
-                        Holder::at(address(*last)),
+                        Owner::from_address(address(*last)),
                         SECOND * u32::try_from(*heard).expect("small"),
                     )
                 })
                 .collect();
-            assert_eq!(gives_way(&guests), goes, "{guests:?}");
+            assert_eq!(select_victim(&guests), goes, "{guests:?}");
         };
         check(&[], None);
         check(&[(1, 5), (2, 3), (3, 4)], Some(1));
@@ -258,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_is_one_holder() {
-        let at = |text: &str| Holder::at(text.parse().expect("an address"));
+    fn ipv6_network_is_one_owner() {
+        let at = |text: &str| Owner::from_address(text.parse().expect("an address"));
         assert_eq!(at("2001:db8:1:2::1"), at("2001:db8:1:2:ffff::"));
         assert_ne!(at("2001:db8:1:2::1"), at("2001:db8:1:3::1"));
         assert_eq!(at("::ffff:10.0.0.1"), at("10.0.0.1"));
@@ -267,74 +288,87 @@ mod tests {
     }
 
     #[test]
-    fn budgets_fit_into_the_descriptors_and_nodes_have_half() {
+    fn limits_fit_descriptors_and_nodes_get_half() {
         for descriptors in [0, 64, 256, 300, 1_024, 4_096, 1 << 20, usize::MAX] {
-            let Budgets {
+            let ConnectionLimits {
                 handshakes,
-                strangers,
+                unauthenticated: strangers,
                 nodes,
-            } = Budgets::of(descriptors);
+            } = ConnectionLimits::of(descriptors);
             assert!(handshakes > 0 && strangers > 0, "{descriptors}");
             assert!(nodes >= handshakes + strangers, "{descriptors}");
             let all = handshakes + strangers + nodes;
-            assert!(all <= descriptors.saturating_sub(OWN).max(8), "{descriptors}");
+            assert!(
+                all <= descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(8),
+                "{descriptors}"
+            );
         }
     }
 
-    /// The connection's half of a seat, whose caller is let in.
-    fn enter(
-        room: &mut Room,
+    /// Admits a connection and returns the stream's handle.
+    fn connect(
+        limiter: &mut ConnectionLimiter,
         certificate: Option<Arc<Certificate>>,
         listed: bool,
         now: Duration,
-    ) -> Arc<Seat> {
-        let seat = Arc::new(Seat::default());
-        room.begin(Guest::new(seat.clone(), address(1), now), now);
-        room.admit(&seat, certificate, |_| listed, now);
-        seat
+    ) -> Arc<ConnectionHandle> {
+        let handle = Arc::new(ConnectionHandle::default());
+        limiter.begin_handshake(TrackedConnection::new(handle.clone(), address(1), now), now);
+        limiter.admit(&handle, certificate, |_| listed, now);
+        handle
     }
 
     #[test]
-    fn strangers_have_their_time_and_nodes_all_they_want() {
+    fn only_unauthenticated_connections_time_out() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
-        let mut room = Room::new(ROOMY);
-        let silent = enter(&mut room, None, false, SECOND);
-        let speaks = enter(&mut room, None, false, SECOND);
-        let unlisted = enter(&mut room, shown.clone(), false, SECOND);
-        let node = enter(&mut room, shown, true, SECOND);
+        let mut limiter = ConnectionLimiter::new(LIMITS);
+        let silent = connect(&mut limiter, None, false, SECOND);
+        let speaks = connect(&mut limiter, None, false, SECOND);
+        let unlisted = connect(&mut limiter, shown.clone(), false, SECOND);
+        let node = connect(&mut limiter, shown, true, SECOND);
         let mut ended = Vec::new();
         for second in 1..=60 {
-            for seat in [&speaks, &unlisted] {
-                seat.hear();
+            for handle in [&speaks, &unlisted] {
+                handle.record_activity();
             }
-            room.look(|_| false, SECOND * second);
-            ended.push([&silent, &speaks, &unlisted, &node].map(|it| it.is_ended()));
+            limiter.sweep(|_| false, SECOND * second);
+            ended.push([&silent, &speaks, &unlisted, &node].map(|connection| connection.is_closed()));
         }
-        let first = |at: usize| ended.iter().position(|all| all[at]).map(|it| it as u64);
-        assert_eq!(first(0), Some(STRANGER_SILENCE.as_secs()));
-        assert_eq!(first(1), Some(STRANGER_STAY.as_secs()));
+        let first = |at: usize| ended.iter().position(|all| all[at]).map(|second| second as u64);
+        assert_eq!(first(0), Some(UNAUTHENTICATED_IDLE_TIMEOUT.as_secs()));
+        assert_eq!(first(1), Some(UNAUTHENTICATED_CONNECTION_LIFETIME.as_secs()));
         assert_eq!((first(2), first(3)), (None, None));
     }
 
     #[test]
-    fn who_is_listed_meanwhile_is_no_stranger_any_more() {
+    fn newly_registered_key_becomes_node_connection() {
         let authority = authority();
         let shown = Some(Arc::new(credentials(&authority, Role::Worker, 1).certificate));
-        let mut room = Room::new(ROOMY);
-        let node = enter(&mut room, shown, false, SECOND);
-        room.look(|_| true, SECOND * 2);
-        assert_eq!((room.strangers.guests.len(), room.nodes.guests.len()), (0, 1));
-        room.look(|_| false, SECOND * 100);
-        assert!(!node.is_ended());
+        let mut limiter = ConnectionLimiter::new(LIMITS);
+        let node = connect(&mut limiter, shown, false, SECOND);
+        limiter.sweep(|_| true, SECOND * 2);
+        assert_eq!(
+            (
+                limiter.unauthenticated.connections.len(),
+                limiter.nodes.connections.len()
+            ),
+            (0, 1)
+        );
+        limiter.sweep(|_| false, SECOND * 100);
+        assert!(!node.is_closed());
     }
 
     #[test]
-    fn connections_that_ended_leave_room() {
-        let mut room = Room::new(ROOMY);
-        let mut seats: Vec<_> = (0..8).map(|_| enter(&mut room, None, false, SECOND)).collect();
+    fn closed_connections_free_capacity() {
+        let mut limiter = ConnectionLimiter::new(LIMITS);
+        let mut seats: Vec<_> = (0..8)
+            .map(|_| connect(&mut limiter, None, false, SECOND))
+            .collect();
         seats.truncate(1);
-        let more: Vec<_> = (0..7).map(|_| enter(&mut room, None, false, SECOND)).collect();
-        assert!(seats.iter().chain(&more).all(|seat| !seat.is_ended()));
+        let more: Vec<_> = (0..7)
+            .map(|_| connect(&mut limiter, None, false, SECOND))
+            .collect();
+        assert!(seats.iter().chain(&more).all(|handle| !handle.is_closed()));
     }
 }

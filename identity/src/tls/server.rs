@@ -1,10 +1,11 @@
-//! The listening end: client certificates are optional, but one that is given must prove a node of this cluster.
+//! The TLS server. Client certificates are optional, but one that is presented must belong to a node of this
+//! cluster.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bulkhead_proto::limits::HANDSHAKE;
+use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use futures::stream::BoxStream;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -14,79 +15,79 @@ use tokio::time::{Duration, Interval, MissedTickBehavior, interval, sleep, timeo
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::room::{Budgets, Guest, Room};
+use super::room::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
 use super::verifier::Verifier;
 use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_server, presented};
 use crate::bundle::VerifyError;
-use crate::net::{Listener, Seat, Seated, Stream};
+use crate::net::{ConnectionHandle, Listener, Stream, TrackedStream};
 use crate::peer::Connection;
 use crate::seam::Clock;
-use crate::succession::lineage;
+use crate::succession::key_lineage;
 use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer, process};
 
 /// A connection whose handshake is done.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
 
-/// Strangers are looked after this often.
-const LOOK: Duration = Duration::from_secs(1);
-/// Where nothing more can be opened, the next caller is tried after this time.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Interval at which unauthenticated connections are checked for timeouts.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before accepting again when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The connections that arrive, for `serve_with_incoming_shutdown`.
+/// Returns the stream of incoming connections, for `serve_with_incoming_shutdown`.
 ///
-/// Handshakes run side by side, [`HANDSHAKE`] long at most. `listed` says whether the cluster lists the key of a certificate
-/// that chains to its roots: those callers have room that no others can take (see [`super::room`]). The stream yields no
-/// errors and never ends.
+/// Handshakes run concurrently, each for at most [`HANDSHAKE_TIMEOUT`]. `listed` returns whether a verified
+/// certificate's key is registered in the cluster. Such clients have reserved capacity (see [`super::limiter`]).
+/// The stream yields no errors and never ends.
 pub fn incoming(
     listener: impl Into<Listener>,
     identity: Identity,
     clock: Arc<dyn Clock>,
     listed: impl Fn(&Certificate) -> bool + Send + Sync + 'static,
 ) -> Incoming {
-    let budgets = Budgets::of(process::descriptors());
-    incoming_within(budgets, listener.into(), identity, clock, Box::new(listed))
+    let budgets = ConnectionLimits::of(process::descriptor_limit());
+    incoming_with_limits(budgets, listener.into(), identity, clock, Box::new(listed))
 }
 
-/// What [`incoming`] gives.
+/// The stream that [`incoming`] returns.
 pub type Incoming = BoxStream<'static, io::Result<TlsConnection>>;
 
-type Listed = Box<dyn Fn(&Certificate) -> bool + Send + Sync>;
+type KeyLookup = Box<dyn Fn(&Certificate) -> bool + Send + Sync>;
 
-pub(super) fn incoming_within(
-    budgets: Budgets,
+pub(super) fn incoming_with_limits(
+    budgets: ConnectionLimits,
     listener: Listener,
     identity: Identity,
     clock: Arc<dyn Clock>,
-    listed: Listed,
+    listed: KeyLookup,
 ) -> Incoming {
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let door = Door {
+    let mut sweep_timer = interval(SWEEP_INTERVAL);
+    sweep_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let acceptor = Acceptor {
         listener,
         identity,
         clock,
         listed,
         handshakes: JoinSet::new(),
-        room: Room::new(budgets),
-        looks,
+        limiter: ConnectionLimiter::new(budgets),
+        sweep_timer: sweep_timer,
     };
-    Box::pin(futures::stream::unfold(door, |mut door| async {
-        let connection = door.next().await;
-        Some((Ok(connection), door))
+    Box::pin(futures::stream::unfold(acceptor, |mut acceptor| async {
+        let connection = acceptor.next().await;
+        Some((Ok(connection), acceptor))
     }))
 }
 
-struct Door {
+struct Acceptor {
     listener: Listener,
     identity: Identity,
     clock: Arc<dyn Clock>,
-    listed: Listed,
-    handshakes: JoinSet<Option<(TlsConnection, Arc<Seat>)>>,
-    room: Room,
-    looks: Interval,
+    listed: KeyLookup,
+    handshakes: JoinSet<Option<(TlsConnection, Arc<ConnectionHandle>)>>,
+    limiter: ConnectionLimiter,
+    sweep_timer: Interval,
 }
 
-impl Door {
+impl Acceptor {
     /// The next connection whose handshake succeeded.
     async fn next(&mut self) -> TlsConnection {
         loop {
@@ -94,19 +95,19 @@ impl Door {
                 biased;
                 // No branch loses anything when dropped: `join_next`, `tick` and `accept` are cancel-safe.
                 Some(done) = self.handshakes.join_next() => {
-                    if let Ok(Some((connection, seat))) = done {
-                        self.admit(&connection, &seat);
+                    if let Ok(Some((connection, handle))) = done {
+                        self.admit(&connection, &handle);
                         return connection;
                     }
                 }
-                _ = self.looks.tick() => self.room.look(&self.listed, self.clock.monotonic()),
+                _ = self.sweep_timer.tick() => self.limiter.sweep(&self.listed, self.clock.monotonic()),
                 accepted = self.listener.0.accept() => match accepted {
                     Ok((stream, address)) => self.begin(stream, address),
-                    Err(error) if is_of_one_connection(&error) => {}
+                    Err(error) if is_per_connection_error(&error) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "no connection can be accepted now; that of an unknown caller is closed");
-                        self.room.make_way(self.clock.monotonic());
-                        sleep(PAUSE).await;
+                        tracing::warn!(%error, "cannot accept connections; closing an unauthenticated connection");
+                        self.limiter.evict_one(self.clock.monotonic());
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
             }
@@ -114,53 +115,56 @@ impl Door {
     }
 
     fn begin(&mut self, stream: Stream, address: SocketAddr) {
-        let (seat, now) = (Arc::new(Seat::default()), self.clock.monotonic());
-        let gone = self.room.begin(Guest::new(seat.clone(), address.ip(), now), now);
-        told(gone, "handshakes");
-        let stream = Box::new(Seated {
+        let (handle, now) = (Arc::new(ConnectionHandle::default()), self.clock.monotonic());
+        let evicted = self
+            .limiter
+            .begin_handshake(TrackedConnection::new(handle.clone(), address.ip(), now), now);
+        log_eviction(evicted, "handshakes");
+        let stream = Box::new(TrackedStream {
             stream,
-            seat: seat.clone(),
+            handle: handle.clone(),
         });
         let config = self.identity.server_config();
         let opened_ms = self.clock.now_ms();
         self.handshakes.spawn(async move {
-            match timeout(HANDSHAKE, accept(stream, address, opened_ms, config)).await {
-                Ok(Ok(connection)) => Some((connection, seat)),
-                Ok(Err(error)) if !seat.is_ended() => {
-                    tracing::info!(target: "audit", %address, %error, "handshake refused");
+            match timeout(HANDSHAKE_TIMEOUT, accept(stream, address, opened_ms, config)).await {
+                Ok(Ok(connection)) => Some((connection, handle)),
+                Ok(Err(error)) if !handle.is_closed() => {
+                    tracing::info!(target: "audit", %address, %error, "handshake rejected");
                     None
                 }
                 Ok(Err(_)) | Err(_) => {
-                    tracing::debug!(%address, "handshake given up");
+                    tracing::debug!(%address, "handshake aborted");
                     None
                 }
             }
         });
     }
 
-    fn admit(&mut self, connection: &TlsConnection, seat: &Arc<Seat>) {
+    fn admit(&mut self, connection: &TlsConnection, handle: &Arc<ConnectionHandle>) {
         let certificate = match &connection.info.peer {
             Peer::Node(certificate) => Some(certificate.clone()),
             Peer::Anonymous | Peer::Local { .. } => None,
         };
         let now = self.clock.monotonic();
-        let gone = self.room.admit(seat, certificate, &self.listed, now);
-        told(gone, "connections");
+        let evicted = self.limiter.admit(handle, certificate, &self.listed, now);
+        log_eviction(evicted, "connections");
     }
 }
 
-/// Says that the door was full.
-fn told(gone: bool, of: &'static str) {
-    if gone {
+/// Logs a warning if a connection was evicted.
+fn log_eviction(evicted: bool, kind: &'static str) {
+    if evicted {
         tracing::warn!(
-            of,
-            "the limit is reached: the connection that was silent for longest was closed"
+            kind,
+            "connection limit reached; closed the longest-idle connection"
         );
     }
 }
 
-/// Whether only one caller is lost, and the next one can be let in at once (accept(2)).
-fn is_of_one_connection(error: &io::Error) -> bool {
+/// Returns whether the error affects only one connection, so that accepting can continue immediately
+/// (accept(2)).
+fn is_per_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
         error.kind(),
@@ -177,14 +181,14 @@ async fn accept(
     let stream = TlsAcceptor::from(config).accept(stream).await?;
     let session = stream.get_ref().1;
     if session.alpn_protocol().is_none() {
-        return Err(io::Error::other("it did not offer HTTP/2"));
+        return Err(io::Error::other("the client did not offer HTTP/2"));
     }
     let (peer, keys) = match session.peer_certificates().unwrap_or_default() {
         [] => (Peer::Anonymous, Vec::new()),
         [leaf, rest @ ..] => {
-            // The verifier checked it; this only reads it once more.
+            // The verifier has already checked it; this only parses it again.
             let certificate = Certificate::from_der(leaf).map_err(io::Error::other)?;
-            let keys = lineage(certificate.key_id(), rest);
+            let keys = key_lineage(certificate.key_id(), rest);
             (Peer::Node(Arc::new(certificate)), keys)
         }
     };
@@ -197,44 +201,46 @@ async fn accept(
     Ok(Connection { stream, info })
 }
 
-/// What a manager serves with. It accepts no certificate, or one of a node of this cluster.
+/// Returns a manager's server configuration. It accepts clients without a certificate or with one from this
+/// cluster.
 pub(crate) fn server_config(credentials: &Credentials) -> ServerConfig {
     let bundle = credentials.bundle.clone();
     let clients = Verifier(Box::new(move |leaf, intermediates, now| {
         let verified = bundle.verify_client(leaf, intermediates, now);
         verified.map(drop).map_err(as_tls)
     }));
-    let own = Presented {
+    let own = AlpnCertResolver {
         ordinary: presented(credentials, ALPN_H2),
-        enrol: presented(credentials, ALPN_ENROL),
+        enroll: presented(credentials, ALPN_ENROL),
         known: presented(credentials, ALPN_KNOWN),
     };
     let protocols = [ALPN_H2, ALPN_ENROL, ALPN_KNOWN];
     finish_server(Arc::new(clients), Arc::new(own), &protocols)
 }
 
-/// Shows the certificate as the protocol has it.
+/// Selects the certificate chain by ALPN protocol.
 #[derive(Debug)]
-struct Presented {
+struct AlpnCertResolver {
     ordinary: Arc<CertifiedKey>,
-    enrol: Arc<CertifiedKey>,
+    enroll: Arc<CertifiedKey>,
     known: Arc<CertifiedKey>,
 }
 
-impl ResolvesServerCert for Presented {
+impl ResolvesServerCert for AlpnCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut offered = hello.alpn().into_iter().flatten();
-        // Of several, the ordinary one is chosen.
-        let shown = match (offered.next(), offered.next()) {
-            (Some(ALPN_ENROL), None) => &self.enrol,
+        // If the client offers several protocols, use the ordinary chain.
+        let selected = match (offered.next(), offered.next()) {
+            (Some(ALPN_ENROL), None) => &self.enroll,
             (Some(ALPN_KNOWN), None) => &self.known,
             _ => &self.ordinary,
         };
-        Some(shown.clone())
+        Some(selected.clone())
     }
 }
 
-/// The alert that the other end gets says little; the reason stays in the local log.
+/// Converts a verification error for rustls. The peer gets a generic alert; the reason stays in the local
+/// log.
 pub(super) fn as_tls(error: VerifyError) -> rustls::Error {
     match error {
         VerifyError::Chain(error) => error,

@@ -1,21 +1,21 @@
 use std::sync::{Arc, Mutex};
 
-use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
-use bulkhead_proto::wire::enrolment_server::{Enrolment, EnrolmentServer};
-use bulkhead_proto::wire::{EnrolRequest, EnrolResponse, GetRootRequest, GetRootResponse};
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+use bulkhead_proto::wire::{EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse};
 use bulkhead_proto::{NodeId, Role};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::room::Budgets;
+use super::room::ConnectionLimits;
 use super::*;
+use crate::join_token::{JoinToken, JoinTokenSecret};
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, subject};
-use crate::ticket::{Ticket, TicketSecret};
 use crate::{Authority, Certificate, ConnectInfo, Credentials, DialError, Identity, Key, Peer};
 
-/// Answers GetRoot and writes down who asked, and every secret that it hears.
+/// A server that responds to `GetRoot`, and records its peers and every secret that it receives.
 #[derive(Clone, Default)]
 struct Recorder {
     roots: Vec<Vec<u8>>,
@@ -24,12 +24,12 @@ struct Recorder {
 }
 
 #[tonic::async_trait]
-impl Enrolment for Recorder {
+impl Enrollment for Recorder {
     async fn get_root(&self, request: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
         let info = request
             .extensions()
             .get::<ConnectInfo>()
-            .expect("every connection says who it is");
+            .expect("every request has connection info");
         assert!(info.address.is_some());
         self.peers.lock().expect("peers").push(info.peer.clone());
         Ok(Response::new(GetRootResponse {
@@ -41,45 +41,45 @@ impl Enrolment for Recorder {
         }))
     }
 
-    async fn enrol(&self, request: Request<EnrolRequest>) -> Result<Response<EnrolResponse>, Status> {
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         self.secrets
             .lock()
             .expect("secrets")
-            .push(request.into_inner().ticket_secret);
+            .push(request.into_inner().join_token_secret);
         Err(Status::unimplemented(""))
     }
 
-    async fn introduce(
+    async fn get_managers(
         &self,
-        _: Request<bulkhead_proto::wire::IntroduceRequest>,
-    ) -> Result<Response<bulkhead_proto::wire::IntroduceResponse>, Status> {
+        _: Request<bulkhead_proto::wire::GetManagersRequest>,
+    ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 
-    async fn r#return(
+    async fn reenroll(
         &self,
-        _: Request<bulkhead_proto::wire::ReturnRequest>,
-    ) -> Result<Response<EnrolResponse>, Status> {
+        _: Request<bulkhead_proto::wire::ReenrollRequest>,
+    ) -> Result<Response<EnrollResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 }
 
-struct Serving {
+struct TestServer {
     address: String,
     recorder: Recorder,
     identity: Identity,
     _server: AbortOnDropHandle<()>,
 }
 
-async fn serve(authority: &Authority, credentials: Credentials) -> Serving {
-    serve_within(Budgets::of(4_096), authority, credentials).await
+async fn serve(authority: &Authority, credentials: Credentials) -> TestServer {
+    serve_with_limits(ConnectionLimits::of(4_096), authority, credentials).await
 }
 
-/// No time passes at the door, so that nobody has to go for being silent.
+/// A frozen clock, so that no connection times out.
 #[derive(Debug)]
-struct Still;
+struct FrozenClock;
 
-impl crate::seam::Clock for Still {
+impl crate::seam::Clock for FrozenClock {
     fn wall_millis(&self) -> u64 {
         0
     }
@@ -89,8 +89,12 @@ impl crate::seam::Clock for Still {
     }
 }
 
-/// Whoever has a certificate counts as listed, but node 9.
-async fn serve_within(budgets: Budgets, authority: &Authority, credentials: Credentials) -> Serving {
+/// Starts a server that treats every certificate as registered, except that of node 9.
+async fn serve_with_limits(
+    budgets: ConnectionLimits,
+    authority: &Authority,
+    credentials: Credentials,
+) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     let recorder = Recorder {
@@ -99,14 +103,14 @@ async fn serve_within(budgets: Budgets, authority: &Authority, credentials: Cred
     };
     let identity = Identity::new(credentials).expect("credentials");
     let (stream, service) = (
-        server::incoming_within(
+        server::incoming_with_limits(
             budgets,
             listener.into(),
             identity.clone(),
-            Arc::new(Still),
+            Arc::new(FrozenClock),
             Box::new(|shown| shown.subject().node != NodeId::from_bytes([9; 16])),
         ),
-        EnrolmentServer::new(recorder.clone()),
+        EnrollmentServer::new(recorder.clone()),
     );
     let server = tokio::spawn(async move {
         let served = tonic::transport::Server::builder()
@@ -115,7 +119,7 @@ async fn serve_within(budgets: Budgets, authority: &Authority, credentials: Cred
             .await;
         served.expect("a server");
     });
-    Serving {
+    TestServer {
         address,
         recorder,
         identity,
@@ -123,25 +127,28 @@ async fn serve_within(budgets: Budgets, authority: &Authority, credentials: Cred
     }
 }
 
-async fn ask(channel: tonic::transport::Channel) -> Result<GetRootResponse, Status> {
-    EnrolmentClient::new(channel)
+async fn get_root(channel: tonic::transport::Channel) -> Result<GetRootResponse, Status> {
+    EnrollmentClient::new(channel)
         .get_root(GetRootRequest {})
         .await
         .map(Response::into_inner)
 }
 
-fn manager(node: u8) -> Expect {
-    Expect::Manager(NodeId::from_bytes([node; 16]), crate::Known::by(|_, _| true))
+fn manager(node: u8) -> ExpectedServer {
+    ExpectedServer::Manager(
+        NodeId::from_bytes([node; 16]),
+        crate::PinnedKeys::from_fn(|_, _| true),
+    )
 }
 
 #[tokio::test]
-async fn each_role_is_seen_as_what_its_certificate_says() {
+async fn server_sees_role_from_certificate() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     for role in Role::ALL {
         let client = Identity::new(credentials(&authority, role, 2)).expect("credentials");
-        for expect in [Expect::AnyManager, manager(1)] {
-            ask(channel(&client, &server.address, expect).expect("an address"))
+        for expect in [ExpectedServer::AnyManager, manager(1)] {
+            get_root(channel(&client, &server.address, expect).expect("an address"))
                 .await
                 .expect("an answer");
             let peer = server.recorder.peers.lock().expect("peers").pop();
@@ -155,18 +162,20 @@ async fn each_role_is_seen_as_what_its_certificate_says() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_one_is_anonymous() {
+async fn client_without_certificate_is_anonymous() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
-    ask(bundle_channel(&bundle(&authority), &server.address, Expect::AnyManager).expect("an address"))
-        .await
-        .expect("an answer");
+    get_root(
+        bundle_channel(&bundle(&authority), &server.address, ExpectedServer::AnyManager).expect("an address"),
+    )
+    .await
+    .expect("an answer");
     let peer = server.recorder.peers.lock().expect("peers").pop();
     assert!(matches!(peer, Some(Peer::Anonymous)), "{peer:?}");
 }
 
 #[tokio::test]
-async fn a_caller_refuses_whoever_is_not_the_manager_it_called() {
+async fn client_rejects_unexpected_server() {
     let (ours, foreign) = (authority(), authority());
     let client = Identity::new(credentials(&ours, Role::Worker, 2)).expect("credentials");
     let expired = |authority: &Authority| {
@@ -200,7 +209,7 @@ async fn a_caller_refuses_whoever_is_not_the_manager_it_called() {
             "a worker that serves",
             &ours,
             credentials(&ours, Role::Worker, 1),
-            Expect::AnyManager,
+            ExpectedServer::AnyManager,
         ),
         (
             "an operator that serves",
@@ -218,19 +227,19 @@ async fn a_caller_refuses_whoever_is_not_the_manager_it_called() {
             "an expired certificate",
             &ours,
             expired(&ours),
-            Expect::AnyManager,
+            ExpectedServer::AnyManager,
         ),
         ("a certificate not yet valid", &ours, future(&ours), manager(1)),
     ] {
         let server = serve(authority, credentials).await;
-        let refused = ask(channel(&client, &server.address, expect).expect("an address")).await;
+        let refused = get_root(channel(&client, &server.address, expect).expect("an address")).await;
         assert_eq!(refused.expect_err(why).code(), tonic::Code::Unavailable, "{why}");
         assert!(server.recorder.peers.lock().expect("peers").is_empty(), "{why}");
     }
 }
 
 #[tokio::test]
-async fn a_listener_refuses_certificates_that_prove_nothing() {
+async fn server_rejects_invalid_client_certificates() {
     let (ours, foreign) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
     let forged = |authority: &Authority, from_ms, to_ms| {
@@ -253,19 +262,19 @@ async fn a_listener_refuses_certificates_that_prove_nothing() {
         ("expired", forged(&ours, -HOUR_MS, -60_000)),
         ("not yet valid", forged(&ours, 60_000, HOUR_MS)),
     ] {
-        let refused = ask(channel(&client, &server.address, manager(1)).expect("an address")).await;
+        let refused = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
         assert!(refused.is_err(), "{why}");
     }
     assert!(server.recorder.peers.lock().expect("peers").is_empty());
 }
 
 #[tokio::test]
-async fn new_credentials_hold_for_new_connections_and_old_ones_go_on() {
+async fn replaced_credentials_apply_only_to_new_connections() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     let client = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
-    let standing = channel(&client, &server.address, manager(1)).expect("an address");
-    ask(standing.clone()).await.expect("an answer");
+    let established = channel(&client, &server.address, manager(1)).expect("an address");
+    get_root(established.clone()).await.expect("an answer");
     let before = client.current().key.key_id();
     let mut changed = client.changed();
 
@@ -279,8 +288,10 @@ async fn new_credentials_hold_for_new_connections_and_old_ones_go_on() {
     assert!(changed.has_changed().expect("alive"));
     changed.mark_unchanged();
 
-    ask(standing).await.expect("an answer on the old connection");
-    ask(channel(&client, &server.address, manager(1)).expect("an address"))
+    get_root(established)
+        .await
+        .expect("an answer on the old connection");
+    get_root(channel(&client, &server.address, manager(1)).expect("an address"))
         .await
         .expect("an answer");
     let peers: Vec<_> = server.recorder.peers.lock().expect("peers").drain(..).collect();
@@ -297,41 +308,42 @@ async fn new_credentials_hold_for_new_connections_and_old_ones_go_on() {
 }
 
 #[tokio::test]
-async fn the_ticket_decides_which_root_is_believed() {
+async fn join_token_selects_trusted_root() {
     let (ours, other) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
-    let ticket = |root: &Authority| Ticket::new(root.root_der(), TicketSecret::new(Zeroizing::new([9; 16])));
-    let fetch = async |ticket: Ticket| {
-        let stream = crate::dial::reach(&server.address).await?;
-        fetch_roots(&server.address, stream, &ticket).await
+    let join_token =
+        |root: &Authority| JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])));
+    let fetch = async |join_token: JoinToken| {
+        let stream = crate::dial::connect_tcp(&server.address).await?;
+        fetch_roots(&server.address, stream, &join_token).await
     };
-    let (found, now) = fetch(ticket(&ours)).await.expect("the root");
+    let (found, now) = fetch(join_token(&ours)).await.expect("the root");
     assert_eq!(
         (found.ders(), found.cluster(), now),
         (vec![ours.root_der().to_vec()], CLUSTER, 12_345)
     );
 
-    let refused = fetch(ticket(&other)).await.expect_err("another root");
+    let refused = fetch(join_token(&other)).await.expect_err("another root");
     assert!(matches!(refused, DialError::WrongRoot { .. }), "{refused}");
     assert!(server.recorder.secrets.lock().expect("secrets").is_empty());
 }
 
-/// The libraries' defaults change with their versions, and what a handshake costs with them.
+/// The library's defaults, and with them the cost of a handshake, change between versions.
 #[test]
-fn both_ends_offer_these_groups_and_suites_whatever_the_library_prefers() {
+fn groups_and_cipher_suites_are_pinned() {
     use rustls::{CipherSuite, NamedGroup};
     let authority = authority();
     let own = credentials(&authority, Role::Manager, 1);
     let server = server_config(&own);
     let callers = [
-        client_config(Some(&own), &own.bundle, Expect::AnyManager),
-        client_config(None, &own.bundle, Expect::AnyManager),
+        client_config(Some(&own), &own.bundle, ExpectedServer::AnyManager),
+        client_config(None, &own.bundle, ExpectedServer::AnyManager),
     ];
     let providers = callers.iter().map(rustls::ClientConfig::crypto_provider);
     for provider in providers.chain([server.crypto_provider()]) {
-        let groups: Vec<_> = provider.kx_groups.iter().map(|it| it.name()).collect();
+        let groups: Vec<_> = provider.kx_groups.iter().map(|group| group.name()).collect();
         assert_eq!(groups, [NamedGroup::X25519, NamedGroup::secp256r1]);
-        let suites: Vec<_> = provider.cipher_suites.iter().map(|it| it.suite()).collect();
+        let suites: Vec<_> = provider.cipher_suites.iter().map(|suite| suite.suite()).collect();
         let wanted = [
             CipherSuite::TLS13_AES_256_GCM_SHA384,
             CipherSuite::TLS13_AES_128_GCM_SHA256,
@@ -342,7 +354,7 @@ fn both_ends_offer_these_groups_and_suites_whatever_the_library_prefers() {
 }
 
 #[tokio::test]
-async fn tls_1_2_is_refused() {
+async fn tls_1_2_is_rejected() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
@@ -360,20 +372,20 @@ async fn tls_1_2_is_refused() {
         .await
         .expect("a connection");
     stream.write_all(&record).await.expect("sent");
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     stream
-        .read_to_end(&mut answer)
+        .read_to_end(&mut response)
         .await
         .expect("an alert, and the end");
-    assert_eq!(answer, [21, 3, 3, 0, 2, 2, 70], "fatal alert: protocol_version");
+    assert_eq!(response, [21, 3, 3, 0, 2, 2, 70], "fatal alert: protocol_version");
 }
 
 #[tokio::test]
-async fn those_who_stall_do_not_keep_others_out() {
+async fn stalled_handshakes_do_not_block_others() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     let mut stalled = Vec::new();
-    for _ in 0..bulkhead_proto::limits::HANDSHAKES + 20 {
+    for _ in 0..bulkhead_proto::limits::MAX_CONCURRENT_HANDSHAKES + 20 {
         stalled.push(
             tokio::net::TcpStream::connect(&server.address)
                 .await
@@ -381,14 +393,14 @@ async fn those_who_stall_do_not_keep_others_out() {
         );
     }
     let client = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
-    let asked = ask(channel(&client, &server.address, manager(1)).expect("an address"));
-    let answer = tokio::time::timeout(bulkhead_proto::limits::HANDSHAKE / 2, asked).await;
-    answer
+    let request = get_root(channel(&client, &server.address, manager(1)).expect("an address"));
+    let response = tokio::time::timeout(bulkhead_proto::limits::HANDSHAKE_TIMEOUT / 2, request).await;
+    response
         .expect("before any stalled handshake times out")
         .expect("an answer");
 }
 
-/// A connection whose handshake is done, and that says nothing more.
+/// Opens a connection that stays idle after the handshake.
 async fn idle(
     address: &str,
     config: rustls::ClientConfig,
@@ -399,62 +411,68 @@ async fn idle(
 }
 
 #[tokio::test]
-async fn idle_strangers_take_the_room_of_strangers_alone() {
+async fn unauthenticated_connections_evict_only_each_other() {
     use futures::StreamExt as _;
     use tokio::io::AsyncReadExt as _;
     let authority = authority();
-    let budgets = Budgets {
+    let budgets = ConnectionLimits {
         handshakes: 4,
-        strangers: 4,
+        unauthenticated: 4,
         nodes: 2,
     };
-    let server = serve_within(budgets, &authority, credentials(&authority, Role::Manager, 1)).await;
+    let server = serve_with_limits(budgets, &authority, credentials(&authority, Role::Manager, 1)).await;
     let node = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
-    let standing = channel(&node, &server.address, manager(1)).expect("an address");
-    ask(standing.clone()).await.expect("an answer");
+    let established = channel(&node, &server.address, manager(1)).expect("an address");
+    get_root(established.clone()).await.expect("an answer");
 
     let bundle = bundle(&authority);
     let removed = credentials(&authority, Role::Worker, 9);
-    let mut strangers = Vec::new();
+    let mut unauthenticated = Vec::new();
     for _ in 0..10 {
-        strangers.push(idle(&server.address, client_config(None, &bundle, Expect::AnyManager)).await);
-        strangers.push(
+        unauthenticated.push(
             idle(
                 &server.address,
-                client_config(Some(&removed), &removed.bundle, Expect::AnyManager),
+                client_config(None, &bundle, ExpectedServer::AnyManager),
+            )
+            .await,
+        );
+        unauthenticated.push(
+            idle(
+                &server.address,
+                client_config(Some(&removed), &removed.bundle, ExpectedServer::AnyManager),
             )
             .await,
         );
     }
-    // All but four had to go, and hear of it. Which ones is for the order in which the server got to them.
-    let ends = strangers.iter_mut().map(|stranger| async {
-        let mut heard = Vec::new();
-        let _cut_off = stranger.read_to_end(&mut heard).await;
+    // All but four are closed. Which ones depends on the order in which the server handled them.
+    let ends = unauthenticated.iter_mut().map(|stream| async {
+        let mut received = Vec::new();
+        let _cut_off = stream.read_to_end(&mut received).await;
     });
     let gone = ends.collect::<futures::stream::FuturesUnordered<_>>().take(16);
     let all = tokio::time::timeout(std::time::Duration::from_secs(20), gone.count());
-    assert_eq!(all.await, Ok(16), "those without room have to go");
+    assert_eq!(all.await, Ok(16), "connections over the limit are closed");
 
-    ask(standing)
+    get_root(established)
         .await
-        .expect("an answer on the connection that stands");
-    ask(channel(&node, &server.address, manager(1)).expect("an address"))
+        .expect("a response on the established connection");
+    get_root(channel(&node, &server.address, manager(1)).expect("an address"))
         .await
-        .expect("room for a node");
-    ask(bundle_channel(&bundle, &server.address, Expect::AnyManager).expect("an address"))
+        .expect("capacity for a node");
+    get_root(bundle_channel(&bundle, &server.address, ExpectedServer::AnyManager).expect("an address"))
         .await
-        .expect("room for who joins");
+        .expect("capacity for a joining node");
 }
 
 #[tokio::test]
-async fn credentials_swap_while_others_shake_hands() {
+async fn credentials_can_be_replaced_during_handshakes() {
     let authority = authority();
     let server = serve(&authority, credentials(&authority, Role::Manager, 1)).await;
     let client = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
     let calls: Vec<_> = (0..40)
         .map(|_| {
             let channel = channel(&client, &server.address, manager(1)).expect("an address");
-            tokio::spawn(ask(channel))
+            tokio::spawn(get_root(channel))
         })
         .collect();
     for _ in 0..10 {
@@ -472,35 +490,35 @@ async fn credentials_swap_while_others_shake_hands() {
     }
 }
 
-/// Where a node stands in a rotation of the root.
+/// A node's progress in a root rotation.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Stand {
+enum RotationStage {
     Away,
     TrustsBoth,
     Renewed,
     After,
 }
 
-/// Two authorities of a cluster, one of which takes over from the other.
-struct Rotating {
+/// The old and new CA of a root rotation.
+struct RotationFixture {
     old: Authority,
     new: Authority,
     cross: Vec<u8>,
 }
 
-impl Rotating {
+impl RotationFixture {
     fn new() -> Self {
         let (old, new) = (authority(), authority());
         let next = crate::bundle::Root::from_der(new.root_der()).expect("a root");
         let cross = old
-            .cross(&next, crate::testing::now_ms() - HOUR_MS)
+            .cross_sign(&next, crate::testing::now_ms() - HOUR_MS)
             .expect("certified");
         Self { old, new, cross }
     }
 
-    /// The credentials of a node that is so far.
-    fn stands(&self, stand: Stand, role: Role, node: u8) -> Credentials {
-        use Stand::{After, Away, Renewed, TrustsBoth};
+    /// Returns the credentials of a node at the given stage.
+    fn credentials_at(&self, stand: RotationStage, role: Role, node: u8) -> Credentials {
+        use RotationStage::{After, Away, Renewed, TrustsBoth};
         let roots: &[&Authority] = match stand {
             Away => &[&self.old],
             TrustsBoth | Renewed => &[&self.old, &self.new],
@@ -523,17 +541,18 @@ impl Rotating {
 }
 
 #[tokio::test]
-async fn in_a_rotation_everyone_meets_everyone_but_an_old_certificate_after_its_end() {
-    use Stand::{After, Away, Renewed, TrustsBoth};
-    let rotating = Rotating::new();
-    let stands = |stand, role, node| rotating.stands(stand, role, node);
-    // Once the old root is gone, what leads from it is shown to those alone who may know nothing newer.
-    for (stand, ordinary, enrol) in [(Away, 1, 1), (TrustsBoth, 1, 1), (Renewed, 2, 2), (After, 1, 2)] {
+async fn all_rotation_stages_connect_until_old_root_is_retired() {
+    use RotationStage::{After, Away, Renewed, TrustsBoth};
+    let rotating = RotationFixture::new();
+    let stands = |stand, role, node| rotating.credentials_at(stand, role, node);
+    // Once the old root is retired, its cross-certificate is presented only to clients that may know nothing
+    // newer.
+    for (stand, ordinary, enroll) in [(Away, 1, 1), (TrustsBoth, 1, 1), (Renewed, 2, 2), (After, 1, 2)] {
         let credentials = stands(stand, Role::Manager, 1);
         let shown = |protocol| presented(&credentials, protocol).cert.len();
         assert_eq!(
             (shown(ALPN_H2), shown(ALPN_ENROL)),
-            (ordinary, enrol),
+            (ordinary, enroll),
             "{stand:?}"
         );
     }
@@ -541,12 +560,13 @@ async fn in_a_rotation_everyone_meets_everyone_but_an_old_certificate_after_its_
         let server = serve(&rotating.new, stands(serving, Role::Manager, 1)).await;
         for calling in [Away, TrustsBoth, Renewed, After] {
             let credentials = stands(calling, Role::Worker, 2);
-            let anonymous =
-                bundle_channel(&credentials.bundle, &server.address, Expect::AnyManager).expect("an address");
+            let anonymous = bundle_channel(&credentials.bundle, &server.address, ExpectedServer::AnyManager)
+                .expect("an address");
             let client = Identity::new(credentials).expect("credentials");
-            let met = ask(channel(&client, &server.address, manager(1)).expect("an address")).await;
+            let met = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
             let ordinarily =
-                ask(channel(&client, &server.address, Expect::AnyManager).expect("an address")).await;
+                get_root(channel(&client, &server.address, ExpectedServer::AnyManager).expect("an address"))
+                    .await;
             assert_eq!(
                 met.is_ok(),
                 ordinarily.is_ok(),
@@ -558,9 +578,9 @@ async fn in_a_rotation_everyone_meets_everyone_but_an_old_certificate_after_its_
                 serving == After && is_old(calling),
             );
             assert_eq!(met.is_ok(), !refuses && !refused, "{calling:?} calls {serving:?}");
-            // Who was away can always ask to be taken back.
+            // A node that was offline can always try to re-enroll.
             assert_eq!(
-                ask(anonymous).await.is_ok(),
+                get_root(anonymous).await.is_ok(),
                 !refuses,
                 "{calling:?} asks {serving:?}"
             );
@@ -569,17 +589,18 @@ async fn in_a_rotation_everyone_meets_everyone_but_an_old_certificate_after_its_
 }
 
 #[tokio::test]
-async fn managers_remember_a_root_a_while_longer_and_nothing_else_leads_there() {
-    use Stand::{After, Away, Renewed};
-    let rotating = Rotating::new();
-    let stands = |stand, role, node| rotating.stands(stand, role, node);
-    // Managers meet a while longer: one that was away must count for the quorum before it can be taken back.
+async fn only_managers_accept_previous_root() {
+    use RotationStage::{After, Away, Renewed};
+    let rotating = RotationFixture::new();
+    let stands = |stand, role, node| rotating.credentials_at(stand, role, node);
+    // Managers accept the previous root for a while: one that was offline must count toward the quorum before
+    // it can re-enroll.
     let remembers = |role, node| {
         let credentials = stands(After, role, node);
         let bundle = credentials
             .bundle
             .clone()
-            .with_former(Some(rotating.old.root_der()));
+            .with_previous_root(Some(rotating.old.root_der()));
         Credentials {
             bundle: bundle.expect("a root of the cluster"),
             ..credentials
@@ -588,16 +609,16 @@ async fn managers_remember_a_root_a_while_longer_and_nothing_else_leads_there() 
     let server = serve(&rotating.new, remembers(Role::Manager, 1)).await;
     for role in Role::ALL {
         let away = Identity::new(stands(Away, role, 2)).expect("credentials");
-        let met = ask(channel(&away, &server.address, manager(1)).expect("an address")).await;
+        let met = get_root(channel(&away, &server.address, manager(1)).expect("an address")).await;
         assert_eq!(met.is_ok(), role == Role::Manager, "{role}");
     }
     let server = serve(&rotating.new, stands(Away, Role::Manager, 1)).await;
-    for (expect, meets) in [(manager(1), true), (Expect::AnyManager, false)] {
+    for (expect, meets) in [(manager(1), true), (ExpectedServer::AnyManager, false)] {
         let back = Identity::new(remembers(Role::Manager, 2)).expect("credentials");
-        let met = ask(channel(&back, &server.address, expect.clone()).expect("an address")).await;
+        let met = get_root(channel(&back, &server.address, expect.clone()).expect("an address")).await;
         assert_eq!(met.is_ok(), meets, "{expect:?}");
     }
-    // Nothing but the cross-certificate leads there.
+    // Without the cross-certificate, the old root does not verify the new certificate.
     let bare = Credentials {
         chain: vec![],
         ..stands(Renewed, Role::Manager, 1)
@@ -605,7 +626,7 @@ async fn managers_remember_a_root_a_while_longer_and_nothing_else_leads_there() 
     let server = serve(&rotating.new, bare).await;
     let away = Identity::new(stands(Away, Role::Worker, 2)).expect("credentials");
     assert!(
-        ask(channel(&away, &server.address, manager(1)).expect("an address"))
+        get_root(channel(&away, &server.address, manager(1)).expect("an address"))
             .await
             .is_err()
     );
@@ -616,14 +637,15 @@ async fn managers_remember_a_root_a_while_longer_and_nothing_else_leads_there() 
     )
     .expect("a root");
     assert!(
-        foreign.cross(&next, crate::testing::now_ms()).is_err(),
+        foreign.cross_sign(&next, crate::testing::now_ms()).is_err(),
         "another cluster's root"
     );
 }
 
-/// Managers that were all off for long must meet to elect a leader, before anyone can renew.
+/// Managers that were all offline for a long time must connect and elect a leader before any of them can
+/// renew.
 #[tokio::test]
-async fn managers_whose_certificates_ended_lately_meet_each_other_and_nobody_else_meets_them() {
+async fn recently_expired_certificates_are_accepted_only_between_managers() {
     const DAY_MS: i64 = 24 * HOUR_MS;
     let authority = authority();
     let ended = |role, node, days: i64| {
@@ -645,7 +667,7 @@ async fn managers_whose_certificates_ended_lately_meet_each_other_and_nobody_els
     let meets = async |serving: Credentials, calling: Credentials, expect| {
         let server = serve(&authority, serving).await;
         let client = Identity::new(calling).expect("credentials");
-        ask(channel(&client, &server.address, expect).expect("an address"))
+        get_root(channel(&client, &server.address, expect).expect("an address"))
             .await
             .is_ok()
     };
@@ -661,7 +683,21 @@ async fn managers_whose_certificates_ended_lately_meet_each_other_and_nobody_els
         );
     }
     for role in [Role::Worker, Role::Operator] {
-        assert!(!meets(ended(Role::Manager, 1, 0), fresh(role, 2), Expect::AnyManager).await);
-        assert!(!meets(fresh(Role::Manager, 1), ended(role, 2, 0), Expect::AnyManager).await);
+        assert!(
+            !meets(
+                ended(Role::Manager, 1, 0),
+                fresh(role, 2),
+                ExpectedServer::AnyManager
+            )
+            .await
+        );
+        assert!(
+            !meets(
+                fresh(Role::Manager, 1),
+                ended(role, 2, 0),
+                ExpectedServer::AnyManager
+            )
+            .await
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Gives rustls a function that judges the other end's certificates. All else is the same for every verifier of ours: TLS 1.3
-//! only, and one signature scheme.
+//! Adapts a certificate check function to rustls. All our verifiers share the rest: TLS 1.3 only, and one
+//! signature scheme.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{client_builder, provider};
 
-/// Judges a leaf and its intermediates at a time.
+/// Verifies a leaf and its intermediates at a given time.
 type Check = dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error> + Send + Sync;
 
-/// As a verifier of clients it also lets in those who show no certificate.
+/// A rustls verifier. As a client verifier, it also accepts clients without a certificate.
 pub(super) struct Verifier(pub(super) Box<Check>);
 
-/// The beginning of a client's configuration that accepts the servers which `check` accepts.
+/// Starts a client configuration that accepts the servers that `check` accepts.
 pub(crate) fn verifying_servers(check: Box<Check>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let builder = client_builder().dangerous();
     builder.with_custom_certificate_verifier(Arc::new(Verifier(check)))
@@ -31,7 +31,7 @@ impl fmt::Debug for Verifier {
     }
 }
 
-/// The methods about a handshake's signatures, which both of rustls's traits have.
+/// Implements the handshake signature methods that both rustls traits have.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -65,7 +65,7 @@ impl ServerCertVerifier for Verifier {
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>, // each check knows whom the certificate has to name
+        _name: &ServerName<'_>, // each check knows the expected name
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
@@ -81,7 +81,7 @@ impl ClientCertVerifier for Verifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[] // who has a certificate of ours knows it; others need not learn our roots' names
+        &[] // our nodes know their certificate; other clients need not learn our roots' names
     }
 
     fn verify_client_cert(

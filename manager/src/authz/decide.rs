@@ -1,61 +1,64 @@
-//! Who may call what, as one pure decision over the caller table and what the replica knows about the caller's key.
+//! The authorization decision: a pure function of the method table and the replica's knowledge of the
+//! caller's key.
 //!
-//! It runs after the TLS handshake proved the key and `identity` read the certificate; it repeats neither.
+//! It runs after the TLS handshake has authenticated the key and `identity` has parsed the certificate, and
+//! repeats neither.
 
-use bulkhead_proto::{Caller, Method, Standing};
+use bulkhead_proto::{Caller, KeyCheck, Method};
 
-/// What the replica knows about the caller's key in the lists of its (node, role).
+/// The status of the caller's key in the key list of its node and role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyState {
-    /// In the committed list.
+    /// The key is in the committed list.
     Listed,
-    /// In no list: never admitted, not yet seen by this replica, or removed.
+    /// The key is not listed: it was never admitted, has not reached this replica yet, or was removed.
     Unknown,
-    /// Its successor was in use before the connection was opened: a clone's, or put back from an old copy.
+    /// A newer key was in use before the connection was opened, so the caller is a clone or was restored from
+    /// an old copy.
     Superseded,
 }
 
-/// Whether the replica may be trusted now.
+/// Whether the replica is recent enough to authorize requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaAge {
     /// See [`crate::Freshness`].
     Fresh,
-    /// It may have missed a removal or an admission.
+    /// The replica may have missed a removal or an admission.
     Stale,
 }
 
-/// The answer to a call.
+/// The result of authorizing an RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// The method may look at the request.
+    /// The request may reach the handler.
     Allowed,
-    /// No replica would allow it, whatever the key.
+    /// This class of caller may not call the method, whatever its key.
     Denied,
-    /// No replica would allow it: the key is in no list, or was removed.
+    /// Denied because the key is not listed or was removed.
     Unlisted,
-    /// No replica would allow it, and the key's node has a clone.
+    /// Denied because the key is superseded, which means that its node has a clone.
     Clone,
-    /// This replica cannot tell; another one may.
+    /// This replica cannot decide; another one may be able to.
     Unavailable,
 }
 
-/// Decides about one call. A caller on the local socket has no key: the kernel vouches for it.
+/// Authorizes one RPC. A caller on the local socket has no key, because the kernel authenticates it.
 pub fn decide(method: Method, caller: Caller, key: KeyState, age: ReplicaAge) -> Decision {
     if !method.callers().contains(caller) {
         return Decision::Denied;
     }
     let keyless = caller == Caller::Local;
-    match (method.standing(), key, age) {
-        (Standing::None | Standing::Member, _, _) => Decision::Allowed,
-        (Standing::Listed, _, ReplicaAge::Stale) => Decision::Unavailable,
-        (Standing::ListedMaybeStale, _, _) | (Standing::Listed, _, _) if keyless => Decision::Allowed,
-        // One that it calls superseded may have been certified anew meanwhile.
-        (Standing::ListedMaybeStale, KeyState::Unknown | KeyState::Superseded, ReplicaAge::Stale) => {
+    match (method.key_check(), key, age) {
+        (KeyCheck::None | KeyCheck::Member, _, _) => Decision::Allowed,
+        (KeyCheck::Listed, _, ReplicaAge::Stale) => Decision::Unavailable,
+        (KeyCheck::ListedMaybeStale, _, _) | (KeyCheck::Listed, _, _) if keyless => Decision::Allowed,
+        // A key that a stale replica considers superseded may have been certified again since.
+        (KeyCheck::ListedMaybeStale, KeyState::Unknown | KeyState::Superseded, ReplicaAge::Stale) => {
             Decision::Unavailable
         }
-        (Standing::ListedMaybeStale | Standing::Listed, KeyState::Superseded, _) => Decision::Clone,
-        (Standing::ListedMaybeStale | Standing::Listed, KeyState::Listed, _) => Decision::Allowed,
-        (Standing::ListedMaybeStale | Standing::Listed, _, _) => Decision::Unlisted,
+        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, KeyState::Superseded, _) => Decision::Clone,
+        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, KeyState::Listed, _) => Decision::Allowed,
+        (KeyCheck::ListedMaybeStale | KeyCheck::Listed, _, _) => Decision::Unlisted,
     }
 }
 
@@ -79,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_outside_the_row_is_denied_whatever_its_key() {
+    fn caller_not_in_method_table_is_denied_with_any_key() {
         each(|method, caller, key, age, got| {
             if !method.callers().contains(caller) {
                 assert_eq!(
@@ -93,9 +96,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_listed_is_never_allowed_where_a_list_decides() {
+    fn unlisted_key_is_never_allowed_if_listing_is_required() {
         each(|method, caller, key, age, got| {
-            let listed = matches!(method.standing(), Standing::Listed | Standing::ListedMaybeStale);
+            let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
             if listed && caller != Caller::Local && key != KeyState::Listed {
                 assert_ne!(
                     got,
@@ -108,24 +111,24 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_replica_never_decides_by_its_list() {
+    fn stale_replica_does_not_authorize_from_its_key_list() {
         each(|method, caller, key, age, got| {
-            let asked = method.callers().contains(caller) && method.standing() == Standing::Listed;
-            if asked && age == ReplicaAge::Stale {
+            let applies = method.callers().contains(caller) && method.key_check() == KeyCheck::Listed;
+            if applies && age == ReplicaAge::Stale {
                 assert_eq!(got, Decision::Unavailable, "{} {caller} {key:?}", method.path());
             }
         });
     }
 
     #[test]
-    fn a_clone_is_told_from_a_stranger_by_a_fresh_replica_alone() {
+    fn only_fresh_replica_reports_clone() {
         each(|method, caller, key, age, got| {
-            let listed = matches!(method.standing(), Standing::Listed | Standing::ListedMaybeStale);
-            let asked = method.callers().contains(caller) && listed && caller != Caller::Local;
+            let listed = matches!(method.key_check(), KeyCheck::Listed | KeyCheck::ListedMaybeStale);
+            let applies = method.callers().contains(caller) && listed && caller != Caller::Local;
             let known = key == KeyState::Superseded && age == ReplicaAge::Fresh;
             assert_eq!(
                 got == Decision::Clone,
-                asked && known,
+                applies && known,
                 "{} {caller} {key:?}",
                 method.path()
             );
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_caller_of_the_row_is_allowed_by_a_fresh_replica() {
+    fn permitted_listed_caller_is_allowed_by_fresh_replica() {
         each(|method, caller, key, age, got| {
             let called_rightly = method.callers().contains(caller);
             let proven = key == KeyState::Listed || caller == Caller::Local;
@@ -144,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn status_answers_from_a_stale_replica() {
+    fn cluster_status_is_served_by_stale_replica() {
         let ask = |caller, key| decide(Method::ControlGetClusterStatus, caller, key, ReplicaAge::Stale);
         assert_eq!(ask(Caller::Operator, KeyState::Listed), Decision::Allowed);
         assert_eq!(ask(Caller::Operator, KeyState::Unknown), Decision::Unavailable);

@@ -1,5 +1,5 @@
-//! Ends a response when its caller is no longer authorised. So every stream closes at the commit that removes the caller's
-//! key, soon after this manager's replica goes stale, and when the manager stops.
+//! Terminates a response when its caller is no longer authorized. Every stream closes at the commit that
+//! removes the caller's key, soon after this manager's replica becomes stale, and when the manager stops.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,61 +16,67 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Gate, KeyState, Principal, lost_touch, rotated, unlisted, withheld};
+use super::{
+    KeyState, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error, root_rotated_error,
+    unlisted_key_error,
+};
 
-/// How often an open stream's certificate is held against the clock, which may be set meanwhile.
-const EXPIRY_CHECK: Duration = Duration::from_secs(10);
+/// Interval between expiry checks of an open stream's certificate. Polling is needed because the wall clock
+/// may be adjusted.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A body under guard.
-pub(super) struct Guarded {
+/// A response body that ends when the caller's authorization does.
+pub(super) struct GuardedBody {
     body: Body,
-    /// `None`: no list decides.
-    right: Option<Arc<Right>>,
-    /// Cancelled when the manager ends.
+    /// `None` if the method does not depend on the key list.
+    authorization: Option<Arc<StreamAuthorization>>,
+    /// Cancelled when the manager stops.
     stop: CancellationToken,
-    /// Resolves with the reason when either ends. Made once the body has to be waited for: most answers never are.
+    /// Resolves with the reason when the authorization ends or the manager stops. Created lazily, because
+    /// most bodies are ready immediately.
     waiting: Option<BoxFuture<'static, Status>>,
-    /// Something of the answer has left.
-    begun: bool,
-    over: bool,
+    /// Whether part of the response has been sent.
+    started: bool,
+    closed: bool,
 }
 
-impl Guarded {
-    pub(super) fn new(body: Body, right: Option<Right>, stop: CancellationToken) -> Self {
+impl GuardedBody {
+    pub(super) fn new(body: Body, right: Option<StreamAuthorization>, stop: CancellationToken) -> Self {
         Self {
             body,
-            right: right.map(Arc::new),
+            authorization: right.map(Arc::new),
             stop,
             waiting: None,
-            begun: false,
-            over: false,
+            started: false,
+            closed: false,
         }
     }
 
     fn waiting(&mut self) -> &mut BoxFuture<'static, Status> {
         self.waiting
-            .get_or_insert_with(|| until_ended(self.right.clone(), self.stop.clone()).boxed())
+            .get_or_insert_with(|| until_ended(self.authorization.clone(), self.stop.clone()).boxed())
     }
 
     fn end(&mut self, reason: &Status) -> Result<Frame<bytes::Bytes>, Status> {
-        self.over = true;
-        self.body = Body::empty(); // what the service still prepares is dropped, and so is its side of the stream
+        self.closed = true;
+        self.body = Body::empty(); // drops the service's pending output and its side of the stream
         let mut trailers = HeaderMap::new();
         reason.add_header(&mut trailers)?;
         Ok(Frame::trailers(trailers))
     }
 }
 
-/// Resolves with the reason once the right is over, or the manager goes: whoever holds a stream asks another one then.
-async fn until_ended(right: Option<Arc<Right>>, stop: CancellationToken) -> Status {
+/// Resolves with the reason when the authorization ends or the manager stops. The client then reconnects to
+/// another manager.
+async fn until_ended(right: Option<Arc<StreamAuthorization>>, stop: CancellationToken) -> Status {
     tokio::select! {
         biased;
-        Some(reason) = OptionFuture::from(right.as_deref().map(Right::until_over)) => reason,
-        () = stop.cancelled() => Code::NoQuorum.refuse("this manager is ending", "ask another manager"),
+        Some(reason) = OptionFuture::from(right.as_deref().map(StreamAuthorization::until_invalid)) => reason,
+        () = stop.cancelled() => Code::NoQuorum.to_status("this manager is shutting down", "try another manager"),
     }
 }
 
-impl HttpBody for Guarded {
+impl HttpBody for GuardedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
@@ -79,26 +85,31 @@ impl HttpBody for Guarded {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
         let this = &mut *self;
-        if this.over {
+        if this.closed {
             return Poll::Ready(None);
         }
-        // The right first: nothing leaves after it ended.
-        if let Some(reason) = this.right.as_ref().and_then(|right| right.over()) {
-            let answered = !this.begun && Pin::new(&mut this.body).poll_frame(cx).is_ready();
-            let reason = if answered { withheld(&reason) } else { reason };
+        // Check the authorization first, so that nothing is sent after it ends.
+        if let Some(reason) = this.authorization.as_ref().and_then(|right| right.end_reason()) {
+            let had_response = !this.started && Pin::new(&mut this.body).poll_frame(cx).is_ready();
+            let reason = if had_response {
+                response_withheld_error(&reason)
+            } else {
+                reason
+            };
             return Poll::Ready(Some(this.end(&reason)));
         }
         if let ready @ Poll::Ready(_) = Pin::new(&mut this.body).poll_frame(cx) {
-            this.begun = true;
+            this.started = true;
             return ready;
         }
-        // The stop last: what was done is answered, and only who waits for more is sent away.
+        // Check for shutdown last, so that completed responses are delivered and only waiting streams are
+        // closed.
         let ended = this.waiting().as_mut().poll(cx);
         ended.map(|reason| Some(this.end(&reason)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.over || self.body.is_end_stream()
+        self.closed || self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -106,58 +117,64 @@ impl HttpBody for Guarded {
     }
 }
 
-/// What a caller's stream needs to stay open: a listed key, a certificate that is not over, a replica that can tell.
-pub(super) struct Right {
-    pub(super) gate: Arc<Gate>,
+/// The conditions for keeping a caller's stream open: a listed key, an unexpired certificate, and a fresh
+/// replica.
+pub(super) struct StreamAuthorization {
+    pub(super) gate: Arc<RpcAuthorizer>,
     pub(super) principal: Principal,
 }
 
-impl Right {
-    /// Why the right is over, if it is.
-    fn over(&self) -> Option<Status> {
-        if let Some(reason) = self.ended() {
+impl StreamAuthorization {
+    /// Returns the reason why the authorization has ended, if it has.
+    fn end_reason(&self) -> Option<Status> {
+        if let Some(reason) = self.revocation_reason() {
             return Some(reason);
         }
         if self.certificate_left() == Some(Duration::ZERO) {
             return Some(self.expired());
         }
-        (self.freshness_left() == Duration::ZERO).then(lost_touch)
+        (self.freshness_left() == Duration::ZERO).then(lost_contact_error)
     }
 
-    /// Resolves with the reason once the right is over.
-    async fn until_over(&self) -> Status {
-        let node = self.principal.certificate.as_ref().map(|it| it.subject().node);
-        let removed = self.gate.listing.until(node, || self.ended());
+    /// Resolves with the reason when the authorization ends.
+    async fn until_invalid(&self) -> Status {
+        let node = self
+            .principal
+            .certificate
+            .as_ref()
+            .map(|certificate| certificate.subject().node);
+        let removed = self.gate.listing.until(node, || self.revocation_reason());
         tokio::select! {
             biased;
             reason = removed => reason,
             () = self.until_expired() => self.expired(),
-            () = self.until_stale() => lost_touch(),
+            () = self.until_stale() => lost_contact_error(),
         }
     }
 
-    /// Why a commit ended the right: the key is no longer listed, or the root of its certificate was rotated away.
-    fn ended(&self) -> Option<Status> {
-        let certificate = self.principal.certificate.as_ref()?; // the kernel vouches for callers on the local socket
+    /// Returns the reason if a commit revoked the authorization: the key is no longer listed, or the
+    /// certificate's root was rotated out.
+    fn revocation_reason(&self) -> Option<Status> {
+        let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
         if self.gate.key(&self.principal) != KeyState::Listed {
             tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its key was removed");
-            return Some(unlisted(self.principal.caller));
+            return Some(unlisted_key_error(self.principal.caller));
         }
-        self.gate.listing.is_dropped(certificate).then(|| {
-            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its root was rotated away");
-            rotated()
+        self.gate.listing.is_root_retired(certificate).then(|| {
+            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its root was rotated out");
+            root_rotated_error()
         })
     }
 
     fn expired(&self) -> Status {
         tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its certificate expired");
-        Code::CertificateTime.refuse(
+        Code::CertificateTime.to_status(
             "the certificate of this connection expired",
-            "connect again with a renewed one",
+            "reconnect with a renewed certificate",
         )
     }
 
-    /// How long the caller's certificate is still valid; `None` where it has none.
+    /// Returns the remaining validity of the caller's certificate, or `None` if it has none.
     fn certificate_left(&self) -> Option<Duration> {
         let certificate = self.principal.certificate.as_ref()?;
         let left = certificate
@@ -171,12 +188,12 @@ impl Right {
             match self.certificate_left() {
                 None => return std::future::pending().await,
                 Some(Duration::ZERO) => return,
-                Some(left) => sleep(left.min(EXPIRY_CHECK)).await,
+                Some(left) => sleep(left.min(EXPIRY_CHECK_INTERVAL)).await,
             }
         }
     }
 
-    /// For how long a replica that is stale may still serve the stream: [`limits::STREAM_GRACE`] in all.
+    /// Returns how much longer a stale replica may serve the stream, out of [`limits::STREAM_GRACE`].
     fn freshness_left(&self) -> Duration {
         limits::STREAM_GRACE.saturating_sub(self.gate.fresh.stale_for())
     }

@@ -1,11 +1,12 @@
-//! The tower layer before every service: it reads who the connection authenticated, asks [`decide`], and puts the [`Principal`] into the request.
+//! The tower layer in front of every service. It reads the connection's authenticated peer, calls [`decide`],
+//! and adds the [`Principal`] to the request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bulkhead_identity::seam::Clock;
 use bulkhead_identity::{ConnectInfo, Peer};
-use bulkhead_proto::{Caller, ClusterId, Code, Method, Standing};
+use bulkhead_proto::{Caller, ClusterId, Code, KeyCheck, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -14,31 +15,35 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::guard::{Guarded, Right};
-use super::{Decision, KeyState, Listing, Principal, ReplicaAge, decide, denied, rotated, stale, unlisted};
-use crate::audit::Notes;
-use crate::ca::clone::{self, Shown};
-use crate::freshness::Fresh;
+use super::guard::{GuardedBody, StreamAuthorization};
+use super::{
+    Decision, KeyRegistry, KeyState, Principal, ReplicaAge, decide, denied, root_rotated_error,
+    stale_replica_error, unlisted_key_error,
+};
+use crate::audit::AuditBuffer;
+use crate::ca::clone::{self, CloneReport};
+use crate::freshness::FreshnessMonitor;
 use crate::peers::Peers;
-use crate::refusal::refuse;
+use crate::refusal::error_status;
 
-/// Health says only whether this manager serves, so whoever has a certificate of the cluster may ask.
-const HEALTH: &str = "/grpc.health.v1.Health/";
+/// Path prefix of the health service. It only reports whether this manager is serving, so any authenticated
+/// client may call it.
+const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
-/// Puts [`Authz`] before every service of a server.
+/// A layer that wraps every service of a server in [`Authz`].
 #[derive(Debug, Clone)]
-pub(crate) struct AuthzLayer(pub(crate) Arc<Gate>);
+pub(crate) struct AuthzLayer(pub(crate) Arc<RpcAuthorizer>);
 
-/// What calls are judged by.
+/// The state needed to authorize RPCs.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct RpcAuthorizer {
     pub(crate) cluster: ClusterId,
-    pub(crate) listing: Listing,
-    pub(crate) fresh: Fresh,
+    pub(crate) listing: KeyRegistry,
+    pub(crate) fresh: FreshnessMonitor,
     pub(crate) peers: Peers,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) notes: Notes,
-    /// Ends every open stream.
+    pub(crate) notes: AuditBuffer,
+    /// Closes all open streams when cancelled.
     pub(crate) stop: CancellationToken,
 }
 
@@ -53,10 +58,10 @@ impl<S> Layer<S> for AuthzLayer {
     }
 }
 
-/// A service behind the layer.
+/// A service wrapped by [`AuthzLayer`].
 #[derive(Debug, Clone)]
 pub(crate) struct Authz<S> {
-    gate: Arc<Gate>,
+    gate: Arc<RpcAuthorizer>,
     inner: S,
 }
 
@@ -79,37 +84,40 @@ where
         let mut ready = std::mem::replace(&mut self.inner, waiting);
         let gate = self.gate.clone();
         async move {
-            // Without what the connection proved nobody is anybody.
+            // Without connection information, the caller is anonymous.
             let principal = match request.extensions().get::<ConnectInfo>() {
-                Some(it) => Principal::new(&it.peer, it.address, it.opened_ms),
+                Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
                 None => Principal::new(&Peer::Anonymous, None, 0),
             };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
-            if let Err(status) = gate.authorise(&path, method, &principal).await {
+            if let Err(status) = gate.authorize(&path, method, &principal).await {
                 return Ok(status.into_http());
             }
             let stop = gate.stop.clone();
-            let right = method.is_some_and(needs_right).then(|| Right {
-                gate,
-                principal: principal.clone(),
-            });
+            let right = method
+                .is_some_and(needs_stream_guard)
+                .then(|| StreamAuthorization {
+                    gate,
+                    principal: principal.clone(),
+                });
             request.extensions_mut().insert(principal);
-            let answer = ready.call(request).await?;
-            Ok(answer.map(|body| Body::new(Guarded::new(body, right, stop))))
+            let response = ready.call(request).await?;
+            Ok(response.map(|body| Body::new(GuardedBody::new(body, right, stop))))
         }
         .boxed()
     }
 }
 
-/// Whether the answer lasts only as long as its caller's right. It does not where no list decides, or the service does so for each message, or where
-/// the call is what ends the right: whoever withdraws is to hear that it did.
-fn needs_right(method: Method) -> bool {
-    method != Method::DispatcherWithdraw && method.standing() == Standing::Listed
+/// Returns whether the response must end when the caller's authorization does. This is not the case if the
+/// method does not depend on the key list, if the service checks each message itself, or if the call itself
+/// removes the key: a leaving node must receive the response.
+fn needs_stream_guard(method: Method) -> bool {
+    method != Method::DispatcherDeregister && method.key_check() == KeyCheck::Listed
 }
 
-impl Gate {
-    async fn authorise(
+impl RpcAuthorizer {
+    async fn authorize(
         &self,
         path: &str,
         method: Option<Method>,
@@ -117,61 +125,59 @@ impl Gate {
     ) -> Result<(), Status> {
         let actor = &principal.actor;
         let address = principal.address;
-        let standing = method.map(Method::standing);
+        let standing = method.map(Method::key_check);
         if let Some(certificate) = &principal.certificate
-            && !matches!(standing, Some(Standing::None | Standing::Member))
-            && self.listing.is_dropped(certificate)
+            && !matches!(standing, Some(KeyCheck::None | KeyCheck::Member))
+            && self.listing.is_root_retired(certificate)
         {
-            return Err(rotated());
+            return Err(root_rotated_error());
         }
-        let refused = match method {
+        let error = match method {
             Some(method) => match self.decide(method, principal).await {
                 Decision::Allowed => {
-                    if standing == Some(Standing::Member) {
+                    if standing == Some(KeyCheck::Member) {
                         self.watch_for_clones(principal);
                     }
                     return Ok(());
                 }
                 Decision::Clone => {
                     self.watch_for_clones(principal);
-                    tracing::warn!(target: "audit", path, actor, ?address, "call with a superseded key refused");
-                    return Err(clone::refused());
+                    tracing::warn!(target: "audit", path, actor, ?address, "request with a superseded key denied");
+                    return Err(clone::superseded_key_error());
                 }
                 Decision::Unavailable => {
-                    tracing::debug!(
-                        path,
-                        actor,
-                        "call deferred: this manager's replica is out of date"
-                    );
-                    return Err(stale());
+                    tracing::debug!(path, actor, "request deferred: this manager's replica is stale");
+                    return Err(stale_replica_error());
                 }
                 Decision::Denied => denied(principal.caller),
-                Decision::Unlisted => unlisted(principal.caller),
+                Decision::Unlisted => unlisted_key_error(principal.caller),
             },
-            None if path.starts_with(HEALTH) && principal.caller != Caller::Anonymous => return Ok(()),
-            None => refuse(
+            None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != Caller::Anonymous => {
+                return Ok(());
+            }
+            None => error_status(
                 Code::Unsupported,
                 tonic::Code::Unimplemented,
                 "this manager has no such method",
-                "use programs of the same version",
+                "use binaries of the same version",
             ),
         };
-        let address = address.map(|it| it.to_string()).unwrap_or_default();
-        // Only a path that is ours: the caller chose the others.
-        let path = method.map_or("no method of ours", Method::path);
+        let address = address.map(|socket| socket.to_string()).unwrap_or_default();
+        // Log only known paths, because the caller controls all others.
+        let path = method.map_or("unknown method", Method::path);
         tracing::warn!(target: "audit", path, actor, address, "call denied");
         self.notes
-            .refused(actor, principal.ip(), format_args!("call: {path}"));
-        Err(refused)
+            .record_denial(actor, principal.ip(), format_args!("call: {path}"));
+        Err(error)
     }
 
-    /// Tells of the caller where its key is superseded.
+    /// Reports the caller as a clone if its key is superseded.
     fn watch_for_clones(&self, principal: &Principal) {
         if let Some(certificate) = &principal.certificate
             && self.fresh.is_fresh()
             && self.key(principal) == KeyState::Superseded
         {
-            self.notes.saw_clone(Shown {
+            self.notes.report_clone(CloneReport {
                 node: certificate.subject().node,
                 key: certificate.key_id(),
                 address: principal.ip(),
@@ -182,8 +188,8 @@ impl Gate {
 
     async fn decide(&self, method: Method, principal: &Principal) -> Decision {
         if let Some(certificate) = &principal.certificate {
-            let listed = !matches!(method.standing(), Standing::None | Standing::Member);
-            // The handshake saw it valid; the connection may be older than the certificate's end.
+            let listed = !matches!(method.key_check(), KeyCheck::None | KeyCheck::Member);
+            // The certificate was valid at the handshake, but the connection may have outlived it.
             let expired = listed && self.clock.now_ms() > certificate.not_after_ms();
             if certificate.subject().cluster != self.cluster || expired {
                 return Decision::Denied;
@@ -191,8 +197,8 @@ impl Gate {
         }
         let first = self.decide_now(method, principal);
         let known = || self.key(principal) == KeyState::Listed;
-        if first == Decision::Allowed && method.sees_latest() {
-            return match self.fresh.see_latest(&self.peers).await {
+        if first == Decision::Allowed && method.is_linearizable_read() {
+            return match self.fresh.catch_up_with_retry(&self.peers).await {
                 true => self.decide_now(method, principal),
                 false => Decision::Unavailable,
             };
@@ -200,7 +206,7 @@ impl Gate {
         if first == Decision::Allowed || !method.callers().contains(principal.caller) || known() {
             return first;
         }
-        // Admitted, or certified anew, a moment ago on another manager, perhaps: learn what is committed, once, and decide again.
+        // The key may have just been admitted or renewed on another manager: catch up once and decide again.
         self.fresh.catch_up(&self.peers).await;
         self.decide_now(method, principal)
     }
@@ -213,10 +219,14 @@ impl Gate {
         decide(method, principal.caller, self.key(principal), age)
     }
 
-    /// What the state says now about the key of a caller.
+    /// Returns the current status of the caller's key.
     pub(super) fn key(&self, principal: &Principal) -> KeyState {
-        principal.certificate.as_ref().map_or(KeyState::Unknown, |it| {
-            self.listing.of(&it.subject(), it.key_id(), principal.opened_ms)
-        })
+        principal
+            .certificate
+            .as_ref()
+            .map_or(KeyState::Unknown, |certificate| {
+                self.listing
+                    .lookup(&certificate.subject(), certificate.key_id(), principal.opened_ms)
+            })
     }
 }

@@ -1,4 +1,5 @@
-//! Who may call what: the decision ([`decide`](decide())), and the layer that asks it before any service sees a request.
+//! Authorization of RPCs: the decision ([`decide`](decide())), and the layer that applies it before any
+//! service sees a request.
 
 mod decide;
 mod guard;
@@ -15,21 +16,21 @@ use bulkhead_proto::{Caller, Code, KeyId, Role};
 use tonic::Status;
 
 pub use decide::{Decision, KeyState, ReplicaAge, decide};
-pub(crate) use layer::{AuthzLayer, Gate};
-pub use listing::Listing;
+pub(crate) use layer::{AuthzLayer, RpcAuthorizer};
+pub use listing::KeyRegistry;
 
-/// Who calls, as a service finds it in the extensions of a request that the layer let through.
+/// The caller's identity, which the layer adds to the extensions of each authorized request.
 #[derive(Debug, Clone)]
 pub struct Principal {
-    /// Its class.
+    /// The class of caller.
     pub caller: Caller,
-    /// The certificate whose key it proved; none for local and anonymous callers.
+    /// The certificate with which it authenticated; `None` for local and anonymous callers.
     pub certificate: Option<Arc<Certificate>>,
-    /// As the log writes it: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>`, `anonymous`.
+    /// The name used in logs: `operator/<id>`, `worker/<id>`, `manager/<id>`, `local/<uid>` or `anonymous`.
     pub actor: String,
-    /// Where it connected from; none on the local socket.
+    /// The source address; `None` on the local socket.
     pub address: Option<SocketAddr>,
-    /// When it connected, milliseconds since 1970 by this manager's clock.
+    /// The time when it connected, in milliseconds since 1970 by this manager's clock.
     pub opened_ms: i64,
 }
 
@@ -58,76 +59,80 @@ impl Principal {
         }
     }
 
-    /// Where it connected from, without the port.
+    /// Returns the source IP address.
     pub fn ip(&self) -> Option<IpAddr> {
-        self.address.map(|it| it.ip())
+        self.address.map(|address| address.ip())
     }
 
-    /// The principal of a request.
+    /// Returns the principal of a request.
     ///
     /// # Errors
-    /// Where no layer put one there: then nobody decided about this call, and it must not be served.
+    /// Fails if the request has none. It then bypassed authorization and must not be served.
     pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
         let found = request.extensions().get::<Self>().cloned();
         found.ok_or_else(|| {
-            tracing::error!("a request came past the authorisation layer");
-            Code::Internal.refuse("this call was not authorised", "see this manager's log")
+            tracing::error!("a request bypassed the authorization layer");
+            Code::Internal.to_status("this request was not authorized", "see this manager's log")
         })
     }
 
-    /// The node that calls and the key that it proved.
+    /// Returns the calling node and the key with which it authenticated.
     ///
     /// # Errors
-    /// Where the caller has no certificate.
+    /// Fails if the caller has no certificate.
     pub fn node_and_key(&self) -> Result<(Subject, KeyId), Status> {
         let certificate = self.certificate.as_ref().ok_or_else(|| denied(self.caller))?;
         Ok((certificate.subject(), certificate.key_id()))
     }
 }
 
-/// The caller's certificate is of a root that was rotated away: its holder has a newer one, or gets it.
-pub(crate) fn rotated() -> Status {
-    Code::NotReady.refuse(
-        "the root of this connection's certificate was rotated away",
-        "connect again with the newest certificate",
+/// Returns the error for a certificate whose root was rotated out. The caller has a newer certificate or can
+/// get one.
+pub(crate) fn root_rotated_error() -> Status {
+    Code::NotReady.to_status(
+        "the root of this connection's certificate was rotated out",
+        "reconnect with the latest certificate",
     )
 }
 
-/// This replica could decide when the call began and cannot now: what it changed is not known to its caller.
-pub(crate) fn lost_touch() -> Status {
-    Code::OutcomeUnknown.refuse(
-        "this manager lost touch with the cluster while it served this call",
+/// Returns the error for a replica that became stale during the call, so that the caller cannot know the
+/// outcome.
+pub(crate) fn lost_contact_error() -> Status {
+    Code::OutcomeUnknown.to_status(
+        "this manager lost contact with the cluster while handling this request",
         "try another manager; `bulkhead cluster status` shows who is up",
     )
 }
 
-/// The caller's right ended while it was served, and what it is told no more may have been done.
-pub(crate) fn withheld(reason: &Status) -> Status {
-    Code::OutcomeUnknown.refuse(
+/// Returns the error for a response that is withheld because the caller's authorization ended. The request
+/// may have taken effect.
+pub(crate) fn response_withheld_error(reason: &Status) -> Status {
+    Code::OutcomeUnknown.to_status(
         reason.message(),
-        "connect again, and ask with the same request id or check whether the change was made",
+        "reconnect, then retry with the same request id or check whether the change was made",
     )
 }
 
-/// This replica cannot decide now; nothing was done. Another may, and callers try again.
-pub(crate) fn stale() -> Status {
-    Code::NoQuorum.refuse(
-        "this manager cannot tell now what the cluster has decided: it hears no leader with a quorum",
+/// Returns the error for a stale replica. The request had no effect, and clients retry it on another manager.
+pub(crate) fn stale_replica_error() -> Status {
+    Code::NoQuorum.to_status(
+        "this manager's state may be out of date: it has no contact with a leader that has a quorum",
         "try another manager, or `bulkhead cluster status`",
     )
 }
 
 pub(crate) fn denied(caller: Caller) -> Status {
-    Code::Denied.refuse(
+    Code::Denied.to_status(
         format!("{caller} callers may not call this method"),
-        "use a context of an operator; see `bulkhead context ls`",
+        "use an operator's context; see `bulkhead context ls`",
     )
 }
 
-/// No list of the cluster has the caller's key: it was removed or put into quarantine, or is of a cluster before a restore.
-pub(crate) fn unlisted(caller: Caller) -> Status {
-    Code::UnknownCaller.refuse(
+/// Returns the error for an unlisted key: its node was removed or quarantined, or the key predates a restore.
+pub(crate) fn unlisted_key_error(caller: Caller) -> Status {
+    Code::UnknownCaller.to_status(
         format!("the cluster does not list this {caller}'s key: it was removed, or has never joined"),
-        "use a context whose certificate the cluster lists (`bulkhead context ls`); a node joins again with a ticket",
+        "use a context whose certificate the cluster lists (`bulkhead context ls`); a node must rejoin \
+         with a join token",
     )
 }

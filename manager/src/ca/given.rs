@@ -1,148 +1,153 @@
-//! Checks a root certificate that an operator supplies, before the cluster keeps any of it.
+//! Validates a root certificate that an operator supplies, before the cluster stores any part of it.
 
 use bulkhead_identity::authority::{Authority, IssueError};
 use bulkhead_identity::bundle::{Root, RootError};
 use bulkhead_identity::certificate::ProfileError;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Cluster, FormerRoot};
+use bulkhead_proto::wire::{Cluster, PreviousRoot};
 
 use super::{backdated, millis, trust};
 
-/// Why a given root is refused.
+/// The reason why an imported root is rejected.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum GivenError {
-    /// It does not fit the profile.
+pub(crate) enum ImportRootError {
+    /// The certificate does not match the root profile.
     #[error(transparent)]
     Root(#[from] RootError),
-    /// It names another cluster.
-    #[error("its O= names cluster {given}, and this is cluster {own}")]
+    /// The certificate is for another cluster.
+    #[error("the certificate's O= names cluster {given}, but this is cluster {own}")]
     Cluster {
-        /// Whom it names.
+        /// The cluster id in the certificate.
         given: String,
-        /// Who this is.
+        /// This cluster's id.
         own: String,
     },
-    /// Its time has not come.
-    #[error("it is not valid yet")]
-    NotYet,
-    /// Its time is over, or soon will be.
-    #[error("it is valid for {days} more days, but it has to outlast certificates that are valid for a year")]
-    Ends {
-        /// What is left.
+    /// The certificate is not valid yet.
+    #[error("the certificate is not valid yet")]
+    NotYetValid,
+    /// The certificate has expired or expires too soon.
+    #[error(
+        "the certificate is valid for {days} more days, but it has to outlast certificates that are valid for \
+     a year"
+    )]
+    ExpiresTooSoon {
+        /// The remaining validity.
         days: i64,
     },
-    /// It signs already.
-    #[error("it is the cluster's root already")]
-    Present,
-    /// Another root has its name.
-    #[error("another root of this cluster has its name and another key")]
+    /// The certificate is already the current root.
+    #[error("the certificate is already the cluster's root")]
+    AlreadyCurrent,
+    /// Another root has the same subject.
+    #[error("the cluster already has a root certificate with this subject but a different key")]
     Name,
-    /// It was rotated away since others know its key.
-    #[error("it was rotated away as compromised")]
+    /// The root was rotated out because its key was compromised.
+    #[error("this root was rotated out as compromised")]
     Compromised,
-    /// Who knows the present root's key could show by its certificate that it leads to that one.
-    #[error("it cross-certified the present root, which is compromised, or a root that led to it")]
+    /// An attacker with the current root's key could use its cross-certificate to build a chain to this root.
+    #[error("this root cross-certified the current root, which is compromised, or one of its predecessors")]
     Certified,
-    /// The key is none, or another certificate's.
-    #[error("the key is not a P-256 key in PKCS#8, or not the certificate's")]
+    /// The private key is invalid or does not match the certificate.
+    #[error("the key is not a P-256 key in PKCS#8 format, or does not match the certificate")]
     Key,
-    /// It cannot sign as the cluster needs it.
-    #[error("it cannot sign the cluster's certificates")]
+    /// The root cannot issue the certificates that the cluster needs.
+    #[error("this root cannot sign the cluster's certificates")]
     Sign(#[source] IssueError),
 }
 
-impl GivenError {
-    /// What to do next.
+impl ImportRootError {
+    /// Returns a hint on what to do next.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            GivenError::Root(RootError::Profile(ProfileError::Signature | ProfileError::Key)) => {
-                "make it with a P-256 key and SHA-256: no other kind is supported"
+            ImportRootError::Root(RootError::Profile(ProfileError::Signature | ProfileError::Key)) => {
+                "create it with a P-256 key and SHA-256: no other algorithm is supported"
             }
-            GivenError::Root(_) => {
-                "make it as 'A root of your own' in docs/operations/rotate-the-root.md shows"
+            ImportRootError::Root(_) => "create it as described in docs/operations/rotate-the-root.md",
+            ImportRootError::Cluster { .. } => "create it with the subject '/O=<cluster id>/CN=<name>'",
+            ImportRootError::NotYetValid => "check the certificate's start date and the managers' clocks",
+            ImportRootError::ExpiresTooSoon { .. } => {
+                "create one that is valid for at least 366 days; ten years is typical"
             }
-            GivenError::Cluster { .. } => "make it with '/O=<cluster id>/CN=<name>' as its subject",
-            GivenError::NotYet => "check the certificate's start date and the managers' clocks",
-            GivenError::Ends { .. } => "make one that is valid for at least 366 days; ten years are usual",
-            GivenError::Present => "there is nothing to rotate: give another one",
-            GivenError::Name => "make it with another CN=",
-            GivenError::Compromised | GivenError::Certified => "make a new one, with a new key",
-            GivenError::Key => "give the file with the private key of this very certificate",
-            GivenError::Sign(_) => {
-                "write its O= and CN= as UTF-8 strings, which is what openssl does by itself"
-            }
+            ImportRootError::AlreadyCurrent => "there is nothing to rotate: supply a different root",
+            ImportRootError::Name => "create it with a different CN=",
+            ImportRootError::Compromised | ImportRootError::Certified => "create a new root with a new key",
+            ImportRootError::Key => "supply the private key that belongs to this certificate",
+            ImportRootError::Sign(_) => "encode its O= and CN= as UTF-8 strings, as openssl does by default",
         }
     }
 }
 
-/// Takes up a given root with its key.
+/// Validates an imported root and its private key, and returns the authority.
 ///
 /// # Errors
-/// [`GivenError`], with the first difference.
-pub(crate) fn given(
+/// Returns an [`ImportRootError`] for the first failed check.
+pub(crate) fn import_root(
     cluster: &Cluster,
     root: &[u8],
     pkcs8: &[u8],
     now_ms: i64,
-) -> Result<Authority, GivenError> {
-    let given = fits(cluster, root, now_ms)?;
+) -> Result<Authority, ImportRootError> {
+    let given = validate_root(cluster, root, now_ms)?;
     let authority = Authority::from_parts(root, pkcs8).map_err(|error| match error {
-        IssueError::Key => GivenError::Key,
-        other => GivenError::Sign(other),
+        IssueError::Key => ImportRootError::Key,
+        other => ImportRootError::Sign(other),
     })?;
-    // Names are compared byte by byte: it must be able to write its own.
+    // Names are compared byte by byte, so the authority must be able to reproduce its own subject.
     authority
-        .cross(&given, backdated(now_ms))
-        .map_err(GivenError::Sign)?;
+        .cross_sign(&given, backdated(now_ms))
+        .map_err(ImportRootError::Sign)?;
     Ok(authority)
 }
 
-/// Refuses to leave a compromised root for one that led to it: what that one certified is valid for as long as it is.
+/// Rejects replacing a compromised root with one of its predecessors, whose cross-certificate stays valid as
+/// long as that predecessor does.
 ///
 /// # Errors
-/// [`GivenError::Certified`].
-pub(crate) fn leaves_compromised(cluster: &Cluster, root: &[u8]) -> Result<(), GivenError> {
+/// Returns [`ImportRootError::Certified`] for such a root.
+pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<(), ImportRootError> {
     let given = Root::from_der(root)?.key_id();
-    let led = |former: &FormerRoot| trust::key_id(&former.root) == Ok(given) && !former.cross.is_empty();
-    match cluster.former.iter().any(led) {
-        true => Err(GivenError::Certified),
+    let led = |former: &PreviousRoot| trust::key_id(&former.root) == Ok(given) && !former.cross.is_empty();
+    match cluster.previous_roots.iter().any(led) {
+        true => Err(ImportRootError::Certified),
         false => Ok(()),
     }
 }
 
-/// Judges a given root without its key.
+/// Validates an imported root without its private key.
 ///
 /// # Errors
-/// [`GivenError`], with the first difference.
-pub(crate) fn fits(cluster: &Cluster, root: &[u8], now_ms: i64) -> Result<Root, GivenError> {
+/// Returns an [`ImportRootError`] for the first failed check.
+pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Result<Root, ImportRootError> {
     let given = Root::from_der(root)?;
     let present = Root::from_der(&cluster.root_certificate)?;
     if given.cluster() != present.cluster() {
-        return Err(GivenError::Cluster {
+        return Err(ImportRootError::Cluster {
             given: given.cluster().to_string(),
             own: present.cluster().to_string(),
         });
     }
     if given.not_before_ms() > now_ms {
-        return Err(GivenError::NotYet);
+        return Err(ImportRootError::NotYetValid);
     }
     let left = given.not_after_ms().saturating_sub(now_ms);
-    if left < millis(limits::GIVEN_ROOT_LEFT) {
-        return Err(GivenError::Ends {
+    if left < millis(limits::MIN_IMPORTED_ROOT_VALIDITY) {
+        return Err(ImportRootError::ExpiresTooSoon {
             days: left.max(0) / 86_400_000,
         });
     }
     if given.key_id() == present.key_id() {
-        return Err(GivenError::Present);
+        return Err(ImportRootError::AlreadyCurrent);
     }
-    let root_of = |former: &FormerRoot| Root::from_der(&former.root).ok();
-    let mut compromised = cluster.former.iter().filter(|it| it.cross.is_empty());
-    if compromised.any(|it| root_of(it).is_some_and(|it| it.key_id() == given.key_id())) {
-        return Err(GivenError::Compromised);
+    let root_of = |former: &PreviousRoot| Root::from_der(&former.root).ok();
+    let mut compromised = cluster
+        .previous_roots
+        .iter()
+        .filter(|previous| previous.cross.is_empty());
+    if compromised.any(|previous| root_of(previous).is_some_and(|old| old.key_id() == given.key_id())) {
+        return Err(ImportRootError::Compromised);
     }
-    let mut known = cluster.former.iter().filter_map(root_of).chain([present]);
-    if known.any(|it| it.is_namesake_of(&given) && it.key_id() != given.key_id()) {
-        return Err(GivenError::Name);
+    let mut known = cluster.previous_roots.iter().filter_map(root_of).chain([present]);
+    if known.any(|other| other.has_same_subject(&given) && other.key_id() != given.key_id()) {
+        return Err(ImportRootError::Name);
     }
     Ok(given)
 }
@@ -171,7 +176,7 @@ mod tests {
         }
     }
 
-    /// What openssl makes by the line in docs/operations/rotate-the-root.md.
+    /// Returns the parameters of the openssl command in docs/operations/rotate-the-root.md.
     fn good() -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -187,58 +192,58 @@ mod tests {
         params
     }
 
-    fn made(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, Vec<u8>) {
+    fn generate_root(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, Vec<u8>) {
         let (key, mut params) = (Key::generate().expect("a key"), good());
         change(&mut params);
         let root = params.self_signed(&key).expect("signed").der().to_vec();
         (root, key.pkcs8().to_vec())
     }
 
-    fn refused(cluster: &Cluster, (root, key): &(Vec<u8>, Vec<u8>)) -> GivenError {
-        let error = given(cluster, root, key, NOW).expect_err("refused");
+    fn import_error(cluster: &Cluster, (root, key): &(Vec<u8>, Vec<u8>)) -> ImportRootError {
+        let error = import_root(cluster, root, key, NOW).expect_err("refused");
         assert!(!error.hint().is_empty());
         error
     }
 
     #[test]
-    fn a_good_root_signs_and_is_followed_from_the_present_one() {
+    fn valid_root_is_accepted() {
         for levels in [BasicConstraints::Constrained(1), BasicConstraints::Unconstrained] {
-            let (root, key) = made(|params| params.is_ca = IsCa::Ca(levels));
-            let authority = given(&cluster(), &root, &key, NOW).expect("good");
+            let (root, key) = generate_root(|params| params.is_ca = IsCa::Ca(levels));
+            let authority = import_root(&cluster(), &root, &key, NOW).expect("good");
             assert_eq!(authority.root_der(), root);
         }
     }
 
     #[test]
-    fn each_bad_root_is_refused_for_its_own_reason() {
-        use GivenError as E;
+    fn invalid_roots_are_rejected_with_specific_errors() {
+        use ImportRootError as E;
         let cluster = cluster();
-        let of = |change: fn(&mut CertificateParams)| refused(&cluster, &made(change));
+        let of = |change: fn(&mut CertificateParams)| import_error(&cluster, &generate_root(change));
         let root = |error| E::Root(error).to_string();
-        let says = |error: E| error.to_string();
+        let message = |error: E| error.to_string();
 
         let expired = of(|params| params.not_after = date_time_ymd(2026, 2, 1));
-        assert!(matches!(expired, E::Ends { days: 0 }), "{expired}");
+        assert!(matches!(expired, E::ExpiresTooSoon { days: 0 }), "{expired}");
         let soon = of(|params| params.not_after = date_time_ymd(2027, 1, 1));
-        assert!(matches!(soon, E::Ends { days: 1.. }), "{soon}");
+        assert!(matches!(soon, E::ExpiresTooSoon { days: 1.. }), "{soon}");
         let early = of(|params| params.not_before = date_time_ymd(2030, 1, 1));
-        assert!(matches!(early, E::NotYet), "{early}");
+        assert!(matches!(early, E::NotYetValid), "{early}");
         let no_ca = of(|params| params.is_ca = IsCa::ExplicitNoCa);
-        assert_eq!(says(no_ca), root(RootError::Authority));
+        assert_eq!(message(no_ca), root(RootError::Authority));
         let silent = of(|params| params.is_ca = IsCa::NoCa);
-        assert_eq!(says(silent), root(RootError::Authority));
+        assert_eq!(message(silent), root(RootError::Authority));
         let short = of(|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
-        assert_eq!(says(short), root(RootError::PathLength));
+        assert_eq!(message(short), root(RootError::PathLength));
         let more = of(|params| params.key_usages.push(KeyUsagePurpose::DigitalSignature));
-        assert_eq!(says(more), root(RootError::KeyUsage));
+        assert_eq!(message(more), root(RootError::KeyUsage));
         let none = of(|params| params.key_usages.clear());
-        assert_eq!(says(none), root(RootError::KeyUsage));
+        assert_eq!(message(none), root(RootError::KeyUsage));
         let name = of(|params| {
             params
                 .distinguished_name
                 .push(DnType::OrganizationalUnitName, "more");
         });
-        assert_eq!(says(name), root(RootError::Name));
+        assert_eq!(message(name), root(RootError::Name));
         let foreign = of(|params| {
             let other = ClusterId::from_bytes([8; 16]);
             params.distinguished_name = rcgen::DistinguishedName::new();
@@ -249,33 +254,36 @@ mod tests {
         });
         assert!(matches!(foreign, E::Cluster { .. }), "{foreign}");
 
-        let (mut forged, key) = made(|_| {});
+        let (mut forged, key) = generate_root(|_| {});
         *forged.last_mut().expect("bytes") ^= 1;
         assert_eq!(
-            says(refused(&cluster, &(forged, key))),
+            message(import_error(&cluster, &(forged, key))),
             root(RootError::Signature)
         );
-        let (good_root, _) = made(|_| {});
-        let (_, others) = made(|_| {});
-        assert!(matches!(refused(&cluster, &(good_root.clone(), others)), E::Key));
+        let (good_root, _) = generate_root(|_| {});
+        let (_, others) = generate_root(|_| {});
         assert!(matches!(
-            refused(&cluster, &(good_root.clone(), b"no key".to_vec())),
+            import_error(&cluster, &(good_root.clone(), others)),
+            E::Key
+        ));
+        assert!(matches!(
+            import_error(&cluster, &(good_root.clone(), b"no key".to_vec())),
             E::Key
         ));
         let long = vec![0x30; 1 << 20];
         assert_eq!(
-            says(refused(&cluster, &(long, Vec::new()))),
-            root(ProfileError::Long.into())
+            message(import_error(&cluster, &(long, Vec::new()))),
+            root(ProfileError::TooLarge.into())
         );
         let two = [good_root.clone(), good_root].concat();
         assert_eq!(
-            says(refused(&cluster, &(two, Vec::new()))),
+            message(import_error(&cluster, &(two, Vec::new()))),
             root(ProfileError::Encoding.into())
         );
     }
 
     #[test]
-    fn other_kinds_of_keys_and_weak_signatures_are_refused() {
+    fn other_key_types_and_weak_signatures_are_rejected() {
         let cluster = cluster();
         for (algorithm, want) in [
             (&PKCS_ECDSA_P384_SHA384, ProfileError::Signature),
@@ -283,30 +291,30 @@ mod tests {
         ] {
             let key = KeyPair::generate_for(algorithm).expect("a key");
             let root = good().self_signed(&key).expect("signed").der().to_vec();
-            let error = refused(&cluster, &(root, key.serialize_der()));
+            let error = import_error(&cluster, &(root, key.serialize_der()));
             assert_eq!(error.to_string(), want.to_string());
             assert!(error.hint().contains("P-256"), "{}", error.hint());
         }
-        // As `openssl req -x509 -sha1` writes: ecdsa-with-SHA256, and ecdsa-with-SHA1 in its place.
-        let (strong, key) = made(|_| {});
+        // Replace ecdsa-with-SHA256 with ecdsa-with-SHA1, as `openssl req -x509 -sha1` would write.
+        let (strong, key) = generate_root(|_| {});
         let sha256 = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
         let sha1 = [0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01];
-        let error = refused(&cluster, &(with_algorithm(&strong, &sha256, &sha1), key));
+        let error = import_error(&cluster, &(with_algorithm(&strong, &sha256, &sha1), key));
         assert_eq!(error.to_string(), ProfileError::Signature.to_string());
     }
 
-    /// The certificate with another algorithm in both places, and lengths that fit.
+    /// Replaces both algorithm identifiers of a certificate and adjusts the lengths.
     fn with_algorithm(der: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
         let mut new = Vec::new();
         let mut rest = der;
         while let Some(at) = rest.windows(from.len()).position(|window| window == from) {
             new.extend_from_slice(&rest[..at - 1]);
-            new.push(u8::try_from(to.len()).expect("short")); // of the SEQUENCE around it
+            new.push(u8::try_from(to.len()).expect("short")); // length of the enclosing SEQUENCE
             new.extend_from_slice(to);
             rest = &rest[at + from.len()..];
         }
         new.extend_from_slice(rest);
-        // The lengths of the certificate and of what is signed: two bytes each.
+        // The lengths of the certificate and of the TBSCertificate, two bytes each.
         let less = u16::try_from(from.len() - to.len()).expect("short");
         for (at, times) in [(2, 2), (6, 1)] {
             let length = u16::from_be_bytes([new[at], new[at + 1]]) - times * less;
@@ -316,15 +324,18 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_the_cluster_knows_comes_back_only_where_its_key_is_not_others() {
+    fn previous_root_can_be_reused_only_if_not_compromised() {
         let mut cluster = cluster();
         let present = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
         cluster.root_certificate = present.root_der().to_vec();
         let again = (present.root_der().to_vec(), present.key_pkcs8().to_vec());
-        assert!(matches!(refused(&cluster, &again), GivenError::Present));
+        assert!(matches!(
+            import_error(&cluster, &again),
+            ImportRootError::AlreadyCurrent
+        ));
 
-        let (former, key) = made(|_| {});
-        let other = FormerRoot {
+        let (former, key) = generate_root(|_| {});
+        let other = PreviousRoot {
             root: Authority::generate(CLUSTER, NOW - 1_000)
                 .expect("a root")
                 .root_der()
@@ -332,20 +343,26 @@ mod tests {
             cross: b"cross".to_vec(),
             until: NOW + 1_000,
         };
-        let wanted = FormerRoot {
+        let wanted = PreviousRoot {
             root: former.clone(),
             ..other.clone()
         };
-        cluster.former = vec![other, wanted];
-        given(&cluster, &former, &key, NOW).expect("back again");
-        assert!(matches!(refused(&cluster, &made(|_| {})), GivenError::Name));
+        cluster.previous_roots = vec![other, wanted];
+        import_root(&cluster, &former, &key, NOW).expect("a previous root can be reused");
         assert!(matches!(
-            leaves_compromised(&cluster, &former),
-            Err(GivenError::Certified)
+            import_error(&cluster, &generate_root(|_| {})),
+            ImportRootError::Name
         ));
-        leaves_compromised(&cluster, &made(|_| {}).0).expect("another one");
-        cluster.former[1].cross.clear();
+        assert!(matches!(
+            check_not_predecessor(&cluster, &former),
+            Err(ImportRootError::Certified)
+        ));
+        check_not_predecessor(&cluster, &generate_root(|_| {}).0).expect("another one");
+        cluster.previous_roots[1].cross.clear();
         let back = (former, key);
-        assert!(matches!(refused(&cluster, &back), GivenError::Compromised));
+        assert!(matches!(
+            import_error(&cluster, &back),
+            ImportRootError::Compromised
+        ));
     }
 }

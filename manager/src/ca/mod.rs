@@ -1,7 +1,8 @@
-//! The cluster's certificate authority: the first root, admission by ticket, renewal, and rotation of the root.
+//! The cluster's certificate authority: the first root, admission with join tokens, renewal, and root
+//! rotation.
 //!
-//! The root's key is in the clear only in this module, while one certificate is signed. Or it is not in the cluster at all, but with
-//! an external signer, which is asked for each certificate ([`signer`]).
+//! The root key is decrypted only in this module, for the duration of one signature. Alternatively, an
+//! external signer holds the key and is called for each certificate ([`signer`]).
 
 pub mod admission;
 pub mod clone;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use bulkhead_identity::authority::{Authority, IssueError};
 use bulkhead_identity::bundle::Root;
 use bulkhead_identity::csr::PublicKey;
-use bulkhead_identity::order::{Difference, Order};
+use bulkhead_identity::order::{CertificateTemplate, TemplateMismatchError};
 use bulkhead_identity::seam::{SystemEntropy, millis, random};
 use bulkhead_identity::{Certificate, Key, Subject};
 use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
@@ -30,62 +31,63 @@ use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use self::signer::{SignerError, Signers};
-use self::trust::Signatory;
-use crate::key_ring::{KeyRing, KeyRingError, cluster_place};
-use crate::refusal::{chain, internal, refuse};
+use self::signer::{SignerClient, SignerError};
+use self::trust::SigningRoot;
+use crate::key_ring::{KeyRing, KeyRingError, cluster_object_key};
+use crate::refusal::{error_status, format_error_chain, internal};
 use crate::view;
 
 pub(crate) use limiter::Limiter;
-pub(crate) use service::{EnrolmentService, hand_out, request_id};
+pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
 pub use trust::roots;
 
-/// How long the certificate is valid that a signer outside proves its key with: nobody gets it.
+/// Validity of the throwaway certificate with which an external signer proves that it holds the key.
 const PROBE_VALIDITY: Duration = Duration::from_secs(60);
 
-/// Why a certificate was not signed. Each is this manager's or the cluster's fault, none the asker's.
+/// An error from issuing a certificate. It is always a fault of this manager or the cluster, never of the
+/// client.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// There is no cluster object yet, or it has no root key.
     #[error("the cluster has no root key")]
     NoRoot,
-    /// The root's key does not open here.
-    #[error("the root's key cannot be decrypted")]
+    /// This manager cannot decrypt the root key.
+    #[error("the root key cannot be decrypted")]
     KeyRing(#[from] KeyRingError),
     /// Signing failed.
     #[error("the certificate could not be signed")]
     Issue(#[from] IssueError),
-    /// The signer outside did not sign.
-    #[error("the external signer at {url} does not sign")]
+    /// The external signer failed.
+    #[error("the external signer at {url} failed to sign")]
     Signer {
-        /// Where it is.
+        /// The signer's URL.
         url: String,
-        /// Why.
+        /// The cause.
         source: Box<SignerError>,
     },
-    /// The root's key is with an external signer, and only a key in the cluster can be used here.
-    #[error("the root's key is with an external signer")]
-    Outside,
+    /// An external signer holds the root key, but this operation needs a key stored in the cluster.
+    #[error("the root key is held by an external signer")]
+    ExternalKey,
 }
 
-/// Signs certificates with the root's key, which it takes from the replicated state each time.
+/// The certificate authority. It reads the root key from the replicated state for each signature.
 #[derive(Debug, Clone)]
 pub struct Ca {
     ring: KeyRing,
-    signers: Signers,
+    signers: SignerClient,
 }
 
-/// From when to when a certificate is valid; milliseconds since 1970.
+/// The validity period of a certificate, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first moment.
+    /// The start of the period.
     pub not_before: i64,
-    /// Its last moment.
+    /// The end of the period.
     pub not_after: i64,
 }
 
 impl Validity {
-    /// A validity that begins a little before now, for clocks that lag.
+    /// Returns a validity period that starts slightly before now, to tolerate clock skew.
     pub fn from_now(now_ms: i64, validity: Duration) -> Self {
         Self {
             not_before: backdated(now_ms),
@@ -93,10 +95,13 @@ impl Validity {
         }
     }
 
-    /// The validity of a new certificate for this role, as the cluster is set.
+    /// Returns the validity of a new certificate for this role, according to the cluster's settings.
     pub fn of_role(role: Role, cluster: &Cluster, now_ms: i64) -> Self {
         let settings = cluster.settings.as_ref();
-        let validity = match (role, settings.map_or(0, |it| it.node_certificate_validity_ms)) {
+        let validity = match (
+            role,
+            settings.map_or(0, |settings| settings.node_certificate_validity_ms),
+        ) {
             (Role::Operator, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
             (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
             (_, set) => Duration::from_millis(set),
@@ -106,25 +111,26 @@ impl Validity {
 }
 
 impl Ca {
-    /// An authority whose key this ring opens, or one of these signers holds.
-    pub(crate) fn new(ring: KeyRing, signers: Signers) -> Self {
+    /// Creates a CA whose root key is decrypted with `ring` or held by one of `signers`.
+    pub(crate) fn new(ring: KeyRing, signers: SignerClient) -> Self {
         Self { ring, signers }
     }
 
-    /// The external signers, and how they fare.
-    pub(crate) fn signers(&self) -> &Signers {
+    /// Returns the client for external signers, which also tracks their health.
+    pub(crate) fn signers(&self) -> &SignerClient {
         &self.signers
     }
 
-    /// The ring that opens the key.
+    /// Returns the key ring that decrypts the root key.
     pub(crate) fn ring(&self) -> &KeyRing {
         &self.ring
     }
 
-    /// Signs a certificate with the key of the root that signs now. Hand it out only from the committed record of its node.
+    /// Signs a certificate with the current issuing root. Only return it to a client after it is committed to
+    /// its node's record.
     ///
     /// # Errors
-    /// [`CaError`]; where the key is outside, within [`limits::SIGNER_EXCHANGE`].
+    /// See [`CaError`]. An external signer fails within [`limits::SIGNER_REQUEST_TIMEOUT`].
     pub async fn issue(
         &self,
         cluster: &Cluster,
@@ -133,26 +139,26 @@ impl Ca {
         key: &PublicKey,
         validity: Validity,
     ) -> Result<NodeKey, CaError> {
-        let order = order(cluster, node, role, key, validity)?;
+        let order = node_template(cluster, node, role, key, validity)?;
         let der = self.sign(cluster, trust::issuer(cluster), &order).await?;
-        signed(&order, der)
+        to_node_key(&order, der)
     }
 
-    /// The certificate, DER, that leads from the present root to the root `next`, signed with the present root's key.
+    /// Returns the DER cross-certificate for the root `next`, signed with the current root's key.
     ///
     /// # Errors
-    /// [`CaError`].
+    /// See [`CaError`].
     pub async fn cross(&self, cluster: &Cluster, next: &[u8], now_ms: i64) -> Result<Vec<u8>, CaError> {
-        let by = trust::present(cluster);
-        let order = crossing(by.root, next, now_ms)?;
+        let by = trust::current_root(cluster);
+        let order = cross_template(by.root, next, now_ms)?;
         self.sign(cluster, by, &order).await
     }
 
-    /// Has a signer outside prove that it holds the key of `root`: it signs a certificate for a key that is forgotten at
-    /// once, and for a node that does not exist.
+    /// Verifies that an external signer holds the key of `root`, by having it sign a certificate for a
+    /// throwaway key and a nonexistent node.
     ///
     /// # Errors
-    /// [`CaError`].
+    /// See [`CaError`].
     pub async fn probe(&self, root: &[u8], signer: &ExternalSigner) -> Result<(), CaError> {
         let node = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
         let key = Key::generate().map_err(|_| IssueError::Entropy)?;
@@ -163,18 +169,28 @@ impl Ca {
             role: Role::Worker,
         };
         let validity = Validity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
-        let order = Order::leaf(subject, &key, validity.not_before, validity.not_after)?;
-        self.ask(root, signer, &order).await.map(drop)
+        let order = CertificateTemplate::leaf(subject, &key, validity.not_before, validity.not_after)?;
+        self.sign_externally(root, signer, &order).await.map(drop)
     }
 
-    async fn sign(&self, cluster: &Cluster, by: Signatory<'_>, order: &Order) -> Result<Vec<u8>, CaError> {
-        match by.outside {
-            Some(signer) => self.ask(by.root, signer, order).await,
-            None => sign_here(&self.ring, cluster, by, order),
+    async fn sign(
+        &self,
+        cluster: &Cluster,
+        by: SigningRoot<'_>,
+        order: &CertificateTemplate,
+    ) -> Result<Vec<u8>, CaError> {
+        match by.external_signer {
+            Some(signer) => self.sign_externally(by.root, signer, order).await,
+            None => sign_locally(&self.ring, cluster, by, order),
         }
     }
 
-    async fn ask(&self, root: &[u8], signer: &ExternalSigner, order: &Order) -> Result<Vec<u8>, CaError> {
+    async fn sign_externally(
+        &self,
+        root: &[u8],
+        signer: &ExternalSigner,
+        order: &CertificateTemplate,
+    ) -> Result<Vec<u8>, CaError> {
         let signed = self.signers.sign(signer, root, order).await;
         signed.map_err(|source| CaError::Signer {
             url: signer.url.clone(),
@@ -183,60 +199,69 @@ impl Ca {
     }
 }
 
-/// What is ordered for a node's certificate.
-pub(crate) fn order(
+/// Returns the template of a node's certificate.
+pub(crate) fn node_template(
     cluster: &Cluster,
     node: NodeId,
     role: Role,
     key: &PublicKey,
     validity: Validity,
-) -> Result<Order, CaError> {
+) -> Result<CertificateTemplate, CaError> {
     let cluster = cluster_id(cluster)?;
     let subject = Subject { cluster, node, role };
-    Order::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
+    CertificateTemplate::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
 }
 
 fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
     ClusterId::try_from(cluster.id.as_slice()).map_err(|_| CaError::NoRoot)
 }
 
-/// When a certificate that is made now begins: a little earlier, for clocks that lag.
+/// Returns the start time of a certificate issued now, backdated to tolerate clock skew.
 fn backdated(now_ms: i64) -> i64 {
     now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE))
 }
 
-/// Makes another root for this cluster.
+/// Generates a new root for this cluster.
 fn new_root(cluster: &Cluster, now_ms: i64) -> Result<Authority, CaError> {
     Ok(Authority::generate(cluster_id(cluster)?, backdated(now_ms))?)
 }
 
-/// What is ordered of the key of `root`, so that who knows only that one follows to the root `next`.
-fn crossing(root: &[u8], next: &[u8], now_ms: i64) -> Result<Order, IssueError> {
-    Order::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
+/// Returns the template of the cross-certificate with which nodes that only trust `root` can verify `next`.
+fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTemplate, IssueError> {
+    CertificateTemplate::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
 }
 
-/// [`Ca::issue`] by a key that is in the cluster, and by no other: for a manager that does not run yet.
-pub(crate) fn issue_here(ring: &KeyRing, cluster: &Cluster, order: &Order) -> Result<NodeKey, CaError> {
-    signed(order, sign_here(ring, cluster, trust::issuer(cluster), order)?)
-}
-
-/// Signs with a key that is sealed in the cluster.
-fn sign_here(
+/// Like [`Ca::issue`], but only with a root key stored in the cluster. For a manager that is not running yet.
+pub(crate) fn issue_locally(
     ring: &KeyRing,
     cluster: &Cluster,
-    by: Signatory<'_>,
-    order: &Order,
+    order: &CertificateTemplate,
+) -> Result<NodeKey, CaError> {
+    to_node_key(order, sign_locally(ring, cluster, trust::issuer(cluster), order)?)
+}
+
+/// Signs with a root key that is stored, encrypted, in the cluster.
+fn sign_locally(
+    ring: &KeyRing,
+    cluster: &Cluster,
+    by: SigningRoot<'_>,
+    order: &CertificateTemplate,
 ) -> Result<Vec<u8>, CaError> {
-    if by.outside.is_some() {
-        return Err(CaError::Outside);
+    if by.external_signer.is_some() {
+        return Err(CaError::ExternalKey);
     }
-    let pkcs8 = ring.open(cluster, cluster_place(cluster)?, by.key.ok_or(CaError::NoRoot)?)?;
+    let pkcs8 = ring.open(
+        cluster,
+        cluster_object_key(cluster)?,
+        by.key.ok_or(CaError::NoRoot)?,
+    )?;
     Ok(Authority::from_parts(by.root, &pkcs8)?.sign(order)?)
 }
 
-/// The record of a certificate that was signed as ordered.
-fn signed(order: &Order, der: Vec<u8>) -> Result<NodeKey, CaError> {
-    let certificate = Certificate::from_der(&der).map_err(|it| IssueError::from(Difference::from(it)))?;
+/// Logs a signed certificate and returns its entry for the node's key list.
+fn to_node_key(order: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
+    let certificate =
+        Certificate::from_der(&der).map_err(|error| IssueError::from(TemplateMismatchError::from(error)))?;
     let subject = certificate.subject();
     tracing::info!(
         target: "audit",
@@ -254,20 +279,21 @@ fn signed(order: &Order, der: Vec<u8>) -> Result<NodeKey, CaError> {
     })
 }
 
-/// How a manager says that nothing was signed. What a signer outside says is told: the caller may be who runs it.
-pub(crate) fn signing_refused(what: &'static str, error: &CaError) -> Status {
+/// Converts a signing error to a gRPC status. An external signer's error is included, because the caller may
+/// operate that signer.
+pub(crate) fn signing_error_status(what: &'static str, error: &CaError) -> Status {
     match error {
-        CaError::Signer { source, .. } => refuse(
+        CaError::Signer { source, .. } => error_status(
             Code::SignerFails,
             tonic::Code::Unavailable,
-            chain(error),
+            format_error_chain(error),
             source.hint(),
         ),
         other => internal(what, other),
     }
 }
 
-/// Where the managers are reached, and which keys they prove there.
+/// Returns the managers' addresses and the keys with which they authenticate.
 pub fn manager_addresses(state: &State) -> Vec<ManagerAddress> {
     view::managers(state)
         .filter(|node| !node.address.is_empty())
@@ -280,19 +306,19 @@ pub fn manager_addresses(state: &State) -> Vec<ManagerAddress> {
         .collect()
 }
 
-/// The ids of the keys that open something: the one in use, and those whose certificates are on their way.
+/// Returns the ids of a node's valid keys: the one in use, and those from renewals in progress.
 fn current_keys(node: &Node) -> Vec<Vec<u8>> {
-    let superseded = |id: &Vec<u8>| node.superseded.iter().any(|it| it.key_id == *id);
-    let keys = node.keys.iter().map(|it| &it.key_id);
+    let superseded = |id: &Vec<u8>| node.superseded.iter().any(|key| key.key_id == *id);
+    let keys = node.keys.iter().map(|key| &key.key_id);
     keys.filter(|id| !superseded(id)).cloned().collect()
 }
 
-/// The key with this id, if the node's record lists it.
+/// Returns the key with this id, if the node's record lists it.
 pub(crate) fn listed_key(node: &Node, id: KeyId) -> Option<&NodeKey> {
-    node.keys.iter().find(|it| it.key_id == id.as_bytes())
+    node.keys.iter().find(|key| key.key_id == id.as_bytes())
 }
 
-/// The role in a listed key's certificate.
+/// Returns the role in a listed key's certificate.
 pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
     Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
 }

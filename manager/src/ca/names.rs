@@ -1,18 +1,19 @@
-//! Names of nodes: each is a unique DNS label, as close as possible to the name that the node asked for.
+//! Node names: each is a unique DNS label, as close as possible to the requested name.
 
 use bulkhead_proto::Role;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::limits::NAME_CHARS;
+use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::selector::{SHORT_ID_CHARS, is_id};
 use bulkhead_proto::wire::{Kind, NodeDescription};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 
-/// A free name as close as possible to the wish: `db`, then `db-2`. What would be read as an id is no wish: whoever joins could
-/// else take what operators do to another node upon itself.
-pub(crate) fn free(state: &State, wish: &str, role: Role) -> String {
-    let base = match label(wish) {
-        label if label.is_empty() || reads_as_id(state, &label) => role.to_string(),
+/// Returns an unused name as close as possible to the requested one: `db`, then `db-2`. A name that looks
+/// like an id is ignored, because a joining node could otherwise capture operators' commands for another
+/// node.
+pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String {
+    let base = match label(requested) {
+        label if label.is_empty() || looks_like_id(state, &label) => role.to_string(),
         label => label,
     };
     let taken = |name: &str| state.by_name(Kind::Node, name).is_some();
@@ -22,39 +23,48 @@ pub(crate) fn free(state: &State, wish: &str, role: Role) -> String {
     (2u64..)
         .map(|number| {
             let suffix = format!("-{number}");
-            let stem: String = base.chars().take(NAME_CHARS - suffix.len()).collect();
+            let stem: String = base.chars().take(MAX_NAME_CHARS - suffix.len()).collect();
             format!("{}{suffix}", stem.trim_end_matches('-'))
         })
         .find(|name| !taken(name))
         .expect("fewer nodes than numbers")
 }
 
-/// Returns whether a node has the name that `wish` is normalized to.
-pub(super) fn is_taken(state: &State, wish: &str) -> bool {
-    state.by_name(Kind::Node, &label(wish)).is_some()
+/// Returns whether a node has the name that `requested` is normalized to.
+pub(super) fn is_taken(state: &State, requested: &str) -> bool {
+    state.by_name(Kind::Node, &label(requested)).is_some()
 }
 
-/// A free name for a machine: the one that it wishes for, or else its host's.
-pub(super) fn wished(state: &State, wish: &str, machine: &NodeDescription, role: Role) -> String {
-    free(
+/// Returns an unused name for a machine, based on the requested name or else its hostname.
+pub(super) fn name_for_machine(
+    state: &State,
+    requested: &str,
+    machine: &NodeDescription,
+    role: Role,
+) -> String {
+    unique_name(
         state,
-        if wish.is_empty() { &machine.hostname } else { wish },
+        if requested.is_empty() {
+            &machine.hostname
+        } else {
+            requested
+        },
         role,
     )
 }
 
-/// A free name for the operator that a cluster begins with, beside a manager of this name.
-pub(crate) fn beside(state: &State, wish: &str, manager: &str) -> String {
-    let name = free(state, wish, Role::Operator);
+/// Returns an unused name for a cluster's first operator that differs from the name `manager`.
+pub(crate) fn name_for_first_operator(state: &State, requested: &str, manager: &str) -> String {
+    let name = unique_name(state, requested, Role::Operator);
     match name == manager {
-        true => free(state, &format!("operator-{name}"), Role::Operator),
+        true => unique_name(state, &format!("operator-{name}"), Role::Operator),
         false => name,
     }
 }
 
-/// Whether a name has the shape of an id, or a part of it begins like an id or a key that operators may have seen: of a node, or of
-/// who waits for approval or was rejected.
-fn reads_as_id(state: &State, name: &str) -> bool {
+/// Returns whether a name has the format of an id, or a part of it starts like an id or key that operators
+/// may have seen: that of a node, a pending join or a rejected join.
+fn looks_like_id(state: &State, name: &str) -> bool {
     if is_id(name) {
         return true;
     }
@@ -67,16 +77,16 @@ fn reads_as_id(state: &State, name: &str) -> bool {
     let is_node = |id: &[u8]| begins(base32_lower().encode(id));
     let is_key = |id: &[u8]| begins(HEXLOWER.encode(id));
     let mut nodes = state.nodes();
-    let mut tickets = state.tickets();
-    let mut waiting = state.tickets().flat_map(|it| &it.waiting);
-    nodes.any(|it| is_node(&it.id) || it.keys.iter().any(|it| is_key(&it.key_id)))
-        || waiting.any(|it| is_node(&it.node_id) || is_key(&it.key_id))
-        || tickets.any(|it| it.rejected.iter().any(|key| is_key(key)))
+    let mut join_tokens = state.join_tokens();
+    let mut waiting = state.join_tokens().flat_map(|token| &token.waiting);
+    nodes.any(|node| is_node(&node.id) || node.keys.iter().any(|key| is_key(&key.key_id)))
+        || waiting.any(|pending| is_node(&pending.node_id) || is_key(&pending.key_id))
+        || join_tokens.any(|token| token.rejected.iter().any(|key| is_key(key)))
 }
 
-/// The wish as a DNS label (RFC 1035 §2.3.1); empty where nothing of it is left. A host's domain is dropped.
-fn label(wish: &str) -> String {
-    let host = wish.split('.').next().unwrap_or_default();
+/// Normalizes a name to a DNS label (RFC 1035 §2.3.1), without any domain part. The result may be empty.
+fn label(requested: &str) -> String {
+    let host = requested.split('.').next().unwrap_or_default();
     let label: String = host
         .chars()
         .map(|c| match c.to_ascii_lowercase() {
@@ -84,7 +94,7 @@ fn label(wish: &str) -> String {
             _ => '-',
         })
         .skip_while(|&c| c == '-')
-        .take(NAME_CHARS)
+        .take(MAX_NAME_CHARS)
         .collect();
     label.trim_end_matches('-').to_owned()
 }
@@ -92,67 +102,75 @@ fn label(wish: &str) -> String {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::NodeId;
-    use bulkhead_proto::wire::{Ticket, Waiting};
+    use bulkhead_proto::wire::{JoinToken, PendingJoin};
     use bulkhead_raft::state::create;
 
     use super::*;
-    use crate::testing::{Founded, apply};
+    use crate::testing::{InitialCluster, apply};
 
     #[test]
-    fn a_wish_becomes_a_label() {
+    fn requested_name_is_normalized_to_dns_label() {
         let long = "x".repeat(100);
-        for (wish, name) in [
+        for (requested, name) in [
             ("web-1", "web-1"),
             ("Web_1.example.org", "web-1"),
             ("--a--", "a"),
             ("", "worker"),
             ("…", "worker"),
             ("\u{0}\n", "worker"),
-            (long.as_str(), &long[..NAME_CHARS]),
+            (long.as_str(), &long[..MAX_NAME_CHARS]),
         ] {
-            assert_eq!(free(&State::default(), wish, Role::Worker), name, "{wish:?}");
+            assert_eq!(
+                unique_name(&State::default(), requested, Role::Worker),
+                name,
+                "{requested:?}"
+            );
         }
     }
 
     #[test]
-    fn who_joins_is_not_called_like_another_node() {
-        let Founded { mut state, node, .. } = Founded::new(1_700_000_000_000);
-        let waits = Waiting {
+    fn name_that_looks_like_an_id_is_ignored() {
+        let InitialCluster { mut state, node, .. } = InitialCluster::new(1_700_000_000_000);
+        let waits = PendingJoin {
             key_id: vec![0xC3; 32],
             node_id: vec![0xE7; 16],
             ..Default::default()
         };
-        let ticket = Ticket {
+        let join_token = JoinToken {
             id: vec![3; 16],
             waiting: vec![waits],
             ..Default::default()
         };
-        apply(&mut state, 4, vec![create(ticket)]);
+        apply(&mut state, 4, vec![create(join_token)]);
         let waiting = NodeId::from_bytes([0xE7; 16]);
         for id in [node, waiting, NodeId::from_bytes([0x11; 16])] {
             assert_eq!(
-                free(&state, &id.to_string(), Role::Worker),
+                unique_name(&state, &id.to_string(), Role::Worker),
                 "worker",
                 "a whole id"
             );
         }
-        for wish in [
+        for requested in [
             node.short(),
             waiting.to_string()[..20].to_owned(),
             format!("{node}-2"),
             format!("x-{node}"),
             "c3".repeat(6),
         ] {
-            assert_eq!(free(&state, &wish, Role::Worker), "worker", "{wish}");
+            assert_eq!(
+                unique_name(&state, &requested, Role::Worker),
+                "worker",
+                "{requested}"
+            );
         }
-        for wish in [
+        for requested in [
             "elasticsearch",
             "loadbalancer",
             "deadbeefcafe",
             "ip-10-0-0-1",
             &node.short()[..8],
         ] {
-            assert_eq!(free(&state, wish, Role::Worker), wish);
+            assert_eq!(unique_name(&state, requested, Role::Worker), requested);
         }
     }
 }

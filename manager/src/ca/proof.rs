@@ -1,6 +1,7 @@
-//! How a node without a usable certificate proves who it is: it signs a challenge with a key that the cluster lists for it.
+//! Authenticates a node that has no usable certificate: it signs a challenge with a key that the cluster
+//! lists for it.
 //!
-//! Nodes do that to come back, and to be told who the managers are.
+//! Nodes use this to re-enroll and to discover the managers.
 
 use bulkhead_identity::Certificate;
 use bulkhead_identity::comeback::{self, Purpose};
@@ -10,12 +11,13 @@ use bulkhead_raft::state::State;
 
 use super::{clone, listed_key, renewal};
 
-/// Who a caller says that it is, and its evidence. Nothing in it is checked yet, except that this manager drew the challenge.
+/// A caller's claimed identity and its evidence. Nothing is verified yet, except that this manager issued the
+/// challenge.
 #[derive(Debug)]
 pub(super) struct Claim<'a> {
     pub(super) node_id: &'a [u8],
     pub(super) key_id: &'a [u8],
-    /// The caller's own certificate for that key, and the chain that leads to it.
+    /// The caller's certificate for that key, and its chain.
     pub(super) certificate: &'a [u8],
     pub(super) chain: &'a [Vec<u8>],
     pub(super) challenge: &'a [u8],
@@ -23,58 +25,65 @@ pub(super) struct Claim<'a> {
     pub(super) signature: &'a [u8],
 }
 
-/// A node that proved a current key.
+/// A node that proved possession of a current key.
 #[derive(Debug)]
-pub(super) struct Proved<'a> {
+pub(super) struct VerifiedClaim<'a> {
     pub(super) node: NodeId,
     pub(super) record: &'a Node,
     /// The certificate of that key.
     pub(super) certificate: Certificate,
-    /// The key, where the state is too old to list it: see [`renewal::reprieve`].
+    /// The key, if the state is too old to list it; see [`renewal::accept_unlisted_key`].
     pub(super) unlisted: Option<NodeKey>,
 }
 
-/// Why a claim is not believed.
+/// The reason why a claim is rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stranger {
+pub(super) enum ProofError {
     /// The cluster does not list this node with this key.
     Unknown,
-    /// The signature does not fit; with the words that a returning node hears.
+    /// The signature is invalid. Holds the message for a re-enrolling node.
     Forged(&'static str),
-    /// It proves a key that a newer one of the node has taken the place of.
+    /// The caller holds a key that a newer key of the node has superseded.
     Superseded(NodeId, KeyId),
 }
 
 impl Claim<'_> {
-    /// Checks the claim against this state, whatever its age.
-    pub(super) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<Proved<'a>, Stranger> {
-        let node = NodeId::try_from(self.node_id).map_err(|_| Stranger::Unknown)?;
-        let key = KeyId::try_from(self.key_id).map_err(|_| Stranger::Unknown)?;
-        let record = state.node(node).ok_or(Stranger::Unknown)?;
-        let of_key = |der: &[u8]| Certificate::from_der(der).ok().filter(|it| it.key_id() == key);
-        let signed = |it: &Certificate| comeback::proves(it, self.challenge, self.purpose, self.signature);
+    /// Verifies the claim against `state`, which may be stale.
+    pub(super) fn check<'a>(&self, state: &'a State, now_ms: i64) -> Result<VerifiedClaim<'a>, ProofError> {
+        let node = NodeId::try_from(self.node_id).map_err(|_| ProofError::Unknown)?;
+        let key = KeyId::try_from(self.key_id).map_err(|_| ProofError::Unknown)?;
+        let record = state.node(node).ok_or(ProofError::Unknown)?;
+        let of_key = |der: &[u8]| {
+            Certificate::from_der(der)
+                .ok()
+                .filter(|certificate| certificate.key_id() == key)
+        };
+        let signed = |certificate: &Certificate| {
+            comeback::verify_proof(certificate, self.challenge, self.purpose, self.signature)
+        };
         if clone::superseded(record, key).is_some() {
-            // Whatever certificate it has for it: a superseded one need not be of a root that is still known.
+            // Accept any certificate for the key, because a superseded one may be from a root that is no
+            // longer known.
             return Err(match of_key(self.certificate).filter(signed) {
-                Some(_) => Stranger::Superseded(node, key),
-                None => Stranger::Forged("the signature was not made with the key that it names"),
+                Some(_) => ProofError::Superseded(node, key),
+                None => ProofError::Forged("the signature was not made with the key that it names"),
             });
         }
         let listed = listed_key(record, key);
         let unlisted = match listed {
             Some(_) => None,
-            None => renewal::reprieve(state, record, self.certificate, self.chain, now_ms),
+            None => renewal::accept_unlisted_key(state, record, self.certificate, self.chain, now_ms),
         };
         let held = listed.or(unlisted.as_ref());
         let certificate = held
-            .and_then(|it| of_key(&it.certificate))
-            .ok_or(Stranger::Unknown)?;
+            .and_then(|node_key| of_key(&node_key.certificate))
+            .ok_or(ProofError::Unknown)?;
         if !signed(&certificate) {
-            return Err(Stranger::Forged(
+            return Err(ProofError::Forged(
                 "the signature was not made with the node's committed key",
             ));
         }
-        Ok(Proved {
+        Ok(VerifiedClaim {
             node,
             record,
             certificate,

@@ -1,16 +1,17 @@
-//! The audit log, page by page.
+//! Paginated listing of the audit log.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, ListAuditResponse};
 use bulkhead_raft::state::State;
 
-/// The kept records after this one, as many as one answer holds: with every text at its limit still half a message.
+/// Returns one page of the retained records after `after`. Even with all texts at their limit, a page is only
+/// half a message.
 pub(super) fn list(state: &State, after: u64) -> ListAuditResponse {
     let log = state.audit();
-    let records = log.since(after).take(limits::LIST_ENTRIES);
+    let records = log.since(after).take(limits::MAX_LIST_ENTRIES);
     ListAuditResponse {
         index: state.index(),
-        records: records.map(|it| AuditRecord::clone(it)).collect(),
+        records: records.map(|record| AuditRecord::clone(record)).collect(),
         anchor: Some(log.anchor().to_wire()),
         head: Some(log.head().to_wire()),
     }
@@ -22,14 +23,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_begins_after_the_record_asked_for_and_names_both_ends() {
+    fn page_starts_after_requested_record_and_has_anchor_and_head() {
         let state = state((1..=9).map(|n| secret(n, &format!("s{n}"))));
-        let answer = list(&state, 8);
-        let numbers: Vec<u64> = answer.records.iter().map(|it| it.sequence).collect();
+        let response = list(&state, 8);
+        let numbers: Vec<u64> = response.records.iter().map(|record| record.sequence).collect();
         assert_eq!(numbers, [9, 10]);
-        assert_eq!(answer.index, state.index());
-        assert_eq!(answer.head, Some(state.audit().head().to_wire()));
-        assert_eq!(answer.anchor, Some(state.audit().anchor().to_wire()));
+        assert_eq!(response.index, state.index());
+        assert_eq!(response.head, Some(state.audit().head().to_wire()));
+        assert_eq!(response.anchor, Some(state.audit().anchor().to_wire()));
         assert_eq!(list(&state, 10).records, []);
     }
 }

@@ -1,4 +1,4 @@
-//! The recovery key, and the backups that are sealed to it.
+//! The recovery key, and the backups that are encrypted to it.
 
 use bulkhead_identity::recovery;
 use bulkhead_proto::Code;
@@ -8,32 +8,29 @@ use futures::stream::{self, BoxStream};
 use tonic::Status;
 
 use super::{check, cluster};
-use crate::backup::{MakeError, make};
+use crate::backup::{CreateBackupError, create_backup};
 use crate::context::Context;
-use crate::refusal::{internal, unmet};
+use crate::refusal::{failed_precondition, internal};
 
-/// The cluster whose backups are sealed to this key from now on.
+/// Returns the cluster with the requested recovery key for future backups.
 pub(super) fn set_key(
     cluster: &Cluster,
     request: &SetRecoveryKeyRequest,
     now_ms: i64,
 ) -> Result<Cluster, Status> {
-    if !recovery::is_public(&request.public_key) {
-        return Err(check::invalid(
-            "public_key",
-            "it is not a valid X25519 public key",
-        ));
+    if !recovery::is_valid_public_key(&request.public_key) {
+        return Err(check::invalid("public_key", "not a valid X25519 public key"));
     }
     match &cluster.recovery_key {
         Some(key) if key.public == request.public_key => return Ok(cluster.clone()),
         Some(key) if !request.replace => {
-            return Err(unmet(
+            return Err(failed_precondition(
                 Code::Conflict,
                 format!(
-                    "the cluster has the recovery key {}",
+                    "the cluster already has the recovery key {}",
                     recovery::fingerprint(&key.public)
                 ),
-                "keep using it, or repeat with --replace; backups that were made before open with the old one alone",
+                "keep using it, or repeat with --replace; earlier backups can only be decrypted with the old key",
             ));
         }
         Some(_) | None => {}
@@ -47,34 +44,37 @@ pub(super) fn set_key(
     })
 }
 
-/// The backup of the newest state, part by part.
+/// Streams a backup of the latest state.
 pub(super) fn create(
     context: &Context,
     actor: &str,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
     let state = context.replica.state();
     let cluster = cluster(&state)?;
-    let made = make(
+    let parts = create_backup(
         &state,
         cluster,
         &context.key_ring,
         &*context.entropy,
         context.now_ms(),
     );
-    let made = made.map_err(|error| match error {
-        MakeError::NoRecoveryKey => Code::NoRecoveryKey.refuse("the cluster has no recovery key, so nobody could open a backup",
-            "on a manager's machine: `bulkhead --socket DIR/manager.sock cluster recovery-key create -o FILE`; keep that file elsewhere",
+    let parts = parts.map_err(|error| match error {
+        CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
+            "the cluster has no recovery key, so a backup could not be decrypted",
+            "on a manager's machine, run `bulkhead --socket DIR/manager.sock cluster recovery-key create \
+             -o FILE`; store that file elsewhere",
         ),
-        error => internal("cannot make a backup", &error),
+        error => internal("cannot create a backup", &error),
     })?;
-    tracing::info!(target: "audit", actor, index = state.index(), "a backup is made");
+    tracing::info!(target: "audit", actor, index = state.index(), "creating a backup");
     let fresh = context.fresh.clone();
-    // Sealed or not, all of the cluster is in it: who asks must be listed until its last part has left.
+    // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
+    // chunk is sent.
     let sent = move |data| match fresh.is_fresh() {
         true => Ok(BackupChunk { data }),
-        false => Err(crate::authz::stale()),
+        false => Err(crate::authz::stale_replica_error()),
     };
-    Ok(stream::iter(made).map(sent).boxed())
+    Ok(stream::iter(parts).map(sent).boxed())
 }
 
 #[cfg(test)]
@@ -82,11 +82,11 @@ mod tests {
     use bulkhead_identity::recovery::RecoveryKey as Key;
     use bulkhead_identity::seam::SystemEntropy;
 
-    use super::super::testing::refused;
+    use super::super::testing::assert_error;
     use super::*;
 
     #[test]
-    fn a_recovery_key_is_replaced_only_when_that_is_said() {
+    fn recovery_key_is_replaced_only_with_replace_flag() {
         let public = || {
             let key = Key::generate(&SystemEntropy).expect("random");
             key.public().to_vec()
@@ -114,12 +114,12 @@ mod tests {
         let again = set_key(&cluster(Some(&one)), &request(&one, false), 5);
         assert_eq!(public(again), (one.clone(), 3), "it stays as it is");
         let status = set_key(&cluster(Some(&one)), &request(&two, false), 5).expect_err("another");
-        refused(&status, Code::Conflict, &recovery::fingerprint(&one), "--replace");
+        assert_error(&status, Code::Conflict, &recovery::fingerprint(&one), "--replace");
         let replaced = set_key(&cluster(Some(&one)), &request(&two, true), 5);
         assert_eq!(public(replaced), (two, 5));
         for bad in [vec![0; 32], vec![7; 5]] {
             let status = set_key(&cluster(None), &request(&bad, false), 5).expect_err("no key");
-            refused(&status, Code::BadField, "X25519", "");
+            assert_error(&status, Code::BadField, "X25519", "");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Lists the calls between services: asks every worker for its counts, and adds them up.
+//! Reports the traffic between services: queries every worker for its counters and sums them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{ListCallsResponse, LogRequest, SeenCall, Service, ServiceSpec};
+use bulkhead_proto::wire::{GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TrafficStats};
 use bulkhead_proto::{limits, policy};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -12,97 +12,101 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::Control;
-use super::logs::{OUT_OF_REACH, Question, Workers as _};
+use super::logs::{LogQuery, WORKER_UNREACHABLE, Workers as _};
 use super::object::{Stored, find_if_named};
 use crate::view;
 
-/// Workers that are asked at the same time.
-const AT_ONCE: usize = 64;
-/// A worker answers within this time.
-const ANSWER: Duration = Duration::from_secs(5);
+/// Number of workers that are queried concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 64;
+/// Time limit for a worker's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether something about its calls can be counted.
-fn calls(spec: &ServiceSpec) -> bool {
-    let declared = !spec.calls.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
+/// Returns whether a service has any traffic that is counted.
+fn has_counted_traffic(spec: &ServiceSpec) -> bool {
+    let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
     declared || policy::callers(spec).next().is_some()
 }
 
-/// A question to each node that carries calls, by way of one of its tasks.
-fn questions(state: &State) -> Vec<Question> {
+/// Returns one query for each node that proxies traffic, addressed through one of its tasks.
+fn queries(state: &State) -> Vec<LogQuery> {
     let carried = state.tasks().filter(|task| {
         let is_known = task.is_live() && view::spec_of(state, task).is_some();
-        is_known && view::newest_of(state, task).is_some_and(calls)
+        is_known && view::newest_spec_of(state, task).is_some_and(has_counted_traffic)
     });
     let by_node: BTreeMap<_, _> = carried.map(|task| (&task.node_id, task)).collect();
     let request = LogRequest {
-        calls: true,
+        traffic_stats: true,
         ..Default::default()
     };
-    let question = |task| Question::about(state, task, request.clone());
-    by_node.into_values().filter_map(question).collect()
+    let query = |task| LogQuery::for_task(state, task, request.clone());
+    by_node.into_values().filter_map(query).collect()
 }
 
-/// What a node has counted, or why that is not known.
-async fn ask(question: Question, workers: &Control) -> Result<Vec<SeenCall>, String> {
-    let answer = async {
-        let parts = workers.open(question.node, &question.request).await;
-        match parts.ok_or(OUT_OF_REACH)?.next().await {
-            Some(Ok(part)) if part.error.is_empty() => Ok(part.calls),
+/// Returns a node's counters, or the reason why they are unavailable.
+async fn query_node(query: LogQuery, workers: &Control) -> Result<Vec<TrafficStats>, String> {
+    let response = async {
+        let parts = workers.open(query.node, &query.request).await;
+        match parts.ok_or(WORKER_UNREACHABLE)?.next().await {
+            Some(Ok(part)) if part.error.is_empty() => Ok(part.stats),
             Some(Ok(part)) => Err(part.error),
-            Some(Err(_)) | None => Err("the connection with its worker ended".to_owned()),
+            Some(Err(_)) | None => Err("the connection to its worker was closed".to_owned()),
         }
     };
-    let answer = timeout(ANSWER, answer).await;
-    let answer = answer.unwrap_or_else(|_| Err("its worker did not answer in time".into()));
-    answer.map_err(|why| format!("node {}: {why}", question.node_name))
+    let response = timeout(RESPONSE_TIMEOUT, response).await;
+    let response = response.unwrap_or_else(|_| Err("its worker did not respond in time".into()));
+    response.map_err(|why| format!("node {}: {why}", query.node_name))
 }
 
-/// All that was counted, of one service if one is named.
+/// Returns the traffic statistics, limited to `service` unless that is empty.
 pub(super) async fn list(
     state: &State,
     service: &str,
     workers: &Control,
-) -> Result<ListCallsResponse, Status> {
+) -> Result<GetTrafficStatsResponse, Status> {
     let only = find_if_named::<Service>(state, service)?.and_then(Stored::name);
-    let answers = questions(state).into_iter().map(|it| ask(it, workers).boxed());
-    let mut answers = stream::iter(answers).buffer_unordered(AT_ONCE);
+    let responses = queries(state)
+        .into_iter()
+        .map(|query| query_node(query, workers).boxed());
+    let mut responses = stream::iter(responses).buffer_unordered(MAX_CONCURRENT_QUERIES);
     let (mut all, mut missing) = (Counts::new(), Vec::new());
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(response) = responses.next().await {
+        match response {
             Ok(calls) => calls.into_iter().for_each(|call| add(&mut all, call, only)),
             Err(why) => missing.push(why),
         }
     }
     let mut calls: Vec<_> = all.into_values().collect();
-    let left_out = calls.len().saturating_sub(limits::LISTED_CALLS);
+    let left_out = calls
+        .len()
+        .saturating_sub(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
     if left_out > 0 {
-        // What was refused comes first, then what is called most.
-        calls.sort_by_key(|it| std::cmp::Reverse((it.refused > 0, it.passed)));
-        calls.truncate(limits::LISTED_CALLS);
+        // Keep denied traffic first, then the busiest.
+        calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
+        calls.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
     }
-    Ok(ListCallsResponse {
+    Ok(GetTrafficStatsResponse {
         index: state.index(),
-        calls,
+        stats: calls,
         missing,
-        left_out: u32::try_from(left_out).unwrap_or(u32::MAX),
+        omitted: u32::try_from(left_out).unwrap_or(u32::MAX),
     })
 }
 
-type Counts = BTreeMap<(String, String, u32, String), SeenCall>;
+type Counts = BTreeMap<(String, String, u32, String), TrafficStats>;
 
-/// Adds what one worker counted to what others did.
-fn add(all: &mut Counts, call: SeenCall, only: Option<&str>) {
-    if only.is_some_and(|only| only != call.caller && only != call.called) {
+/// Adds one worker's counters to the totals.
+fn add(all: &mut Counts, call: TrafficStats, only: Option<&str>) {
+    if only.is_some_and(|only| only != call.source && only != call.destination) {
         return;
     }
-    let caller = call.caller.clone();
-    let called = call.called.clone();
+    let caller = call.source.clone();
+    let called = call.destination.clone();
     match all.entry((caller, called, call.port, call.request.clone())) {
         Entry::Vacant(free) => drop(free.insert(call)),
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
-            known.passed = known.passed.saturating_add(call.passed);
-            known.refused = known.refused.saturating_add(call.refused);
+            known.allowed = known.allowed.saturating_add(call.allowed);
+            known.denied = known.denied.saturating_add(call.denied);
             known.unlisted = known.unlisted.saturating_add(call.unlisted);
             known.open = known.open.saturating_add(call.open);
             known.lasted_ms = known.lasted_ms.saturating_add(call.lasted_ms);
@@ -119,12 +123,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_workers_counted_is_one_number() {
-        let call = |caller: &str, passed, last_ms_ago, reference: &str| SeenCall {
-            caller: caller.into(),
-            called: "api".into(),
+    fn counters_of_several_workers_are_summed() {
+        let call = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
+            source: caller.into(),
+            destination: "api".into(),
             port: 80,
-            passed,
+            allowed: passed,
             last_ms_ago,
             reference: reference.into(),
             ..Default::default()

@@ -1,71 +1,73 @@
-//! Checks of the fields that many requests have, and the refusals of a field that fails one.
+//! Validation of the fields that many requests share, and the errors for invalid fields.
 
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::wire::{Label, ServiceSpec};
 use bulkhead_proto::{Code, limits};
 use tonic::Status;
 
-use crate::validate::{self, Mistake};
+use crate::validate::{self, FieldError};
 
-/// A field that says what it must not.
+/// Returns the error for a field with an invalid value.
 pub(super) fn invalid(field: &str, why: &str) -> Status {
-    Code::BadField.refuse(
+    Code::BadField.to_status(
         format!("{field}: {why}"),
         "correct the field and send the request again",
     )
 }
 
-/// More than a limit allows.
-pub(super) fn over(field: &str, why: &str) -> Status {
-    Code::OverLimit.refuse(format!("{field}: {why}"), "stay within the limit")
+/// Returns the error for a field that exceeds a limit.
+pub(super) fn over_limit(field: &str, why: &str) -> Status {
+    Code::OverLimit.to_status(format!("{field}: {why}"), "stay within the limit")
 }
 
-/// All mistakes of a request in one refusal.
-fn mistaken(mistakes: &[Mistake]) -> Status {
-    let each = mistakes.iter().map(|it| format!("{}: {}", it.field, it.what));
+/// Combines all validation errors of a request into one status.
+fn validation_error(errors: &[FieldError]) -> Status {
+    let each = errors
+        .iter()
+        .map(|error| format!("{}: {}", error.field, error.problem));
     let each: Vec<String> = each.collect();
-    let mut hints: Vec<&str> = mistakes.iter().map(|it| it.hint).collect();
+    let mut hints: Vec<&str> = errors.iter().map(|error| error.hint).collect();
     hints.dedup();
-    Code::BadField.refuse(each.join("; "), hints.join("; "))
+    Code::BadField.to_status(each.join("; "), hints.join("; "))
 }
 
-/// The name that an object is to get.
+/// Validates the name of a new object.
 pub(super) fn name(text: &str) -> Result<(), Status> {
-    selector::new_name(text).map_err(|error| bad_name(&error))
+    selector::validate_new_name(text).map_err(|error| bad_name(&error))
 }
 
-/// The name of a new object that becomes no host's name.
+/// Validates the name of a new object that is never used as a hostname.
 pub(super) fn file_name(text: &str) -> Result<(), Status> {
-    selector::new_file_name(text).map_err(|error| bad_name(&error))
+    selector::validate_new_file_name(text).map_err(|error| bad_name(&error))
 }
 
-/// A text that no object is called.
+/// Returns the error for an invalid name.
 pub(super) fn bad_name(error: &NameError) -> Status {
-    mistaken(&[validate::misnamed("name", error)])
+    validation_error(&[validate::invalid_name("name", error)])
 }
 
-/// The labels of one object.
+/// Validates the labels of an object.
 pub(super) fn labels(labels: &[Label]) -> Result<(), Status> {
-    match &validate::labels("labels", labels)[..] {
+    match &validate::validate_labels("labels", labels)[..] {
         [] => Ok(()),
-        mistakes => Err(mistaken(mistakes)),
+        errors => Err(validation_error(errors)),
     }
 }
 
-/// A service's spec, as far as it can be judged without the state.
+/// Validates a service spec, as far as that is possible without the state.
 pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
-    validate::spec(spec).map_err(|mistakes| mistaken(&mistakes))
+    validate::validate_spec(spec).map_err(|errors| validation_error(&errors))
 }
 
-/// An image's name as `repository:tag`; without a tag it is `latest`.
+/// Validates an image name and returns it as `repository:tag`. The default tag is `latest`.
 pub(super) fn image_name(text: &str) -> Result<String, Status> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     let ends = |c: char| c.is_ascii_alphanumeric();
-    let most = limits::IMAGE_REFERENCE_CHARS - ":latest".len();
+    let most = limits::MAX_IMAGE_REFERENCE_CHARS - ":latest".len();
     let is_plain = text.chars().all(plain) && !text.contains("//");
     if text.len() > most || !is_plain || !text.starts_with(ends) || !text.ends_with(ends) {
         let why =
-            format!("'{text:.80}' is not an image's name: write REPOSITORY:TAG, at most {most} characters");
+            format!("'{text:.80}' is not a valid image name: use REPOSITORY:TAG, at most {most} characters");
         return Err(invalid("name", &why));
     }
     let last = text.rsplit('/').next().unwrap_or(text);
@@ -92,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once() {
+    fn all_validation_errors_are_reported_together() {
         let wrong = ServiceSpec {
             name: "Not A Name".into(),
-            replicas: limits::REPLICAS + 1,
+            replicas: limits::MAX_REPLICAS + 1,
             ..Default::default()
         };
-        let status = spec(&wrong).expect_err("two mistakes");
-        super::super::testing::refused(&status, Code::BadField, "name: ", "a-z");
-        super::super::testing::refused(&status, Code::BadField, "replicas: ", "");
+        let status = spec(&wrong).expect_err("two validation errors");
+        super::super::testing::assert_error(&status, Code::BadField, "name: ", "a-z");
+        super::super::testing::assert_error(&status, Code::BadField, "replicas: ", "");
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster object: its settings, its lock, and the rotation of its root.
+//! Changes to the cluster object: settings, autolock, and root rotation.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use tonic::Status;
 use super::change::{Plan, cluster};
 use super::check;
 use crate::ca::CaError;
-use crate::ca::given::{self, GivenError};
-use crate::ca::rotation::{self, Next, NoWayBack, Order};
-use crate::ca::{signer, signing_refused};
+use crate::ca::given::{self, ImportRootError};
+use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
+use crate::ca::{signer, signing_error_status};
 use crate::key_ring::{KeyRing, KeyRingError};
-use crate::lock::{self, LockError};
-use crate::refusal::{chain, internal, unmet};
+use crate::lock::{self, AutolockError};
+use crate::refusal::{failed_precondition, format_error_chain, internal};
 
-/// Whether this request changed the cluster object lately: whatever leaders and managers did to it since, it is done.
+/// Returns whether this request was recently applied to the cluster object, whatever has changed it since.
 pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
-    cluster.requests.iter().any(|it| it == request)
+    cluster.requests.iter().any(|id| id == request)
 }
 
-/// What a request comes to that makes this of the cluster object.
+/// Plans to replace the cluster object with the result of `new`, unless the request is a retry.
 pub(super) fn change(
     state: &State,
     request: &[u8],
@@ -39,23 +39,23 @@ pub(super) fn change(
     }
 }
 
-/// Changes settings; `renewed` makes a lock with a new key.
+/// Updates the settings. `renewed` returns the autolock state with a new key.
 pub(super) fn update(
     cluster: &Cluster,
     request: &UpdateClusterRequest,
-    renewed: impl Fn() -> Result<Autolock, LockError>,
+    renewed: impl Fn() -> Result<Autolock, AutolockError>,
 ) -> Result<Cluster, Status> {
     let mut new = cluster.clone();
     if let validity @ 1.. = request.node_certificate_validity_ms {
-        if !limits::CERTIFICATE_VALIDITIES.contains(&Duration::from_millis(validity)) {
-            let why = "a node's certificate is valid for 5 minutes to 365 days";
+        if !limits::CERTIFICATE_VALIDITY_RANGE.contains(&Duration::from_millis(validity)) {
+            let why = "the validity of node certificates must be 5 minutes to 365 days";
             return Err(check::invalid("node_certificate_validity_ms", why));
         }
         new.settings.get_or_insert_default().node_certificate_validity_ms = validity;
     }
     if let rotation @ 1.. = request.key_rotation_ms {
-        if !limits::KEY_ROTATIONS.contains(&Duration::from_millis(rotation)) {
-            let why = "an epoch of the key ring lives for 1 hour to 10 years";
+        if !limits::KEY_ROTATION_INTERVAL_RANGE.contains(&Duration::from_millis(rotation)) {
+            let why = "the key ring rotation interval must be 1 hour to 10 years";
             return Err(check::invalid("key_rotation_ms", why));
         }
         new.settings.get_or_insert_default().key_rotation_ms = rotation;
@@ -68,229 +68,235 @@ pub(super) fn update(
     }
     match request.autolock {
         Some(true) if lock::generation(cluster) == 0 && lock::pending(cluster) == 0 => {
-            new.autolock = Some(renewed().map_err(|error| not_locked(&error))?);
+            new.autolock = Some(renewed().map_err(|error| autolock_error(&error))?);
         }
-        Some(false) => new.autolock = lock::off(cluster).or(new.autolock),
+        Some(false) => new.autolock = lock::disable(cluster).or(new.autolock),
         Some(true) | None => {}
     }
     Ok(new)
 }
 
-/// Makes the next unlock key; `renewed` makes a lock with it.
+/// Generates the next unlock key. `renewed` returns the autolock state with that key.
 pub(super) fn rotate_unlock_key(
     cluster: &Cluster,
-    renewed: impl Fn() -> Result<Autolock, LockError>,
+    renewed: impl Fn() -> Result<Autolock, AutolockError>,
 ) -> Result<Cluster, Status> {
     if lock::generation(cluster) == 0 && lock::pending(cluster) == 0 {
-        return Err(not_locked(&LockError::Off));
+        return Err(autolock_error(&AutolockError::Off));
     }
     Ok(Cluster {
-        autolock: Some(renewed().map_err(|error| not_locked(&error))?),
+        autolock: Some(renewed().map_err(|error| autolock_error(&error))?),
         ..cluster.clone()
     })
 }
 
-/// Has managers use the newest unlock key, which an operator has now.
+/// Activates the newest unlock key, after an operator has confirmed having it.
 pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<Cluster, Status> {
     if lock::generation(cluster) == generation {
         return Ok(cluster.clone());
     }
-    let lock = lock::confirmed(cluster, generation).ok_or_else(|| {
-        unmet(
+    let lock = lock::confirm(cluster, generation).ok_or_else(|| {
+        failed_precondition(
             Code::Conflict,
             format!("unlock key {generation} is not the newest"),
-            "look at the newest: `bulkhead cluster unlock-key show`",
+            "show the newest with `bulkhead cluster unlock-key show`",
         )
     })?;
     Ok(Cluster {
         autolock: Some(lock),
-        // What stood on disk under the key of before, or in the clear, is to be of no use to who finds it.
+        // Re-encrypt the stores, so that data written under the previous key, or without one, is useless to
+        // an attacker.
         reseal: cluster.reseal + 1,
         ..cluster.clone()
     })
 }
 
-/// Begins an epoch of the key ring; `begun` is the ring with it. The leader moves everything to it and forgets the others.
+/// Starts a key ring epoch. `begun` returns the ring with the new epoch. The leader then re-encrypts
+/// everything and removes the old epochs.
 pub(super) fn rotate_key_ring(
     cluster: &Cluster,
     begun: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
 ) -> Result<Cluster, Status> {
     if cluster.key_ring.len() > 1 {
-        return Err(unmet(
+        return Err(failed_precondition(
             Code::Conflict,
-            "the key ring is being renewed already",
-            "`bulkhead cluster status` shows how far it is; begin the next one when it ended",
+            "a key ring rotation is already in progress",
+            "`bulkhead cluster status` shows its progress; start the next one after it finishes",
         ));
     }
     Ok(Cluster {
-        key_ring: begun().map_err(|error| internal("cannot begin an epoch of the key ring", &error))?,
+        key_ring: begun().map_err(|error| internal("cannot start a new key ring epoch", &error))?,
         ..cluster.clone()
     })
 }
 
-/// An unlock key, for a person; the newest, in use or not, where no generation is named.
+/// Returns an unlock key for an operator. Generation 0 selects the newest key, whether or not it is active.
 pub(super) fn unlock_key(
     state: &State,
     ring: &KeyRing,
     generation: u32,
 ) -> Result<GetUnlockKeyResponse, Status> {
     let cluster = cluster(state)?;
-    let asked = match generation {
+    let requested = match generation {
         0 => lock::generation(cluster).max(lock::pending(cluster)),
-        asked => asked,
+        requested => requested,
     };
-    if asked == 0 {
-        return Err(not_locked(&LockError::Off));
+    if requested == 0 {
+        return Err(autolock_error(&AutolockError::Off));
     }
-    let key =
-        lock::key(cluster, ring, asked).map_err(|error| internal("cannot open the unlock key", &error))?;
+    let key = lock::key(cluster, ring, requested)
+        .map_err(|error| internal("cannot decrypt the unlock key", &error))?;
     let key = key.ok_or_else(|| {
-        Code::NotFound.refuse(
-            format!("unlock key {asked} is not kept: no manager of the cluster needs it"),
-            "a manager that is locked with it was removed: empty its data folder and join it again",
+        Code::NotFound.to_status(
+            format!("unlock key {requested} is no longer stored: no manager of the cluster needs it"),
+            "a manager that is locked with this key has been removed: empty its data directory and rejoin it",
         )
     })?;
     Ok(GetUnlockKeyResponse {
         index: state.index(),
-        generation: asked,
+        generation: requested,
         unlock_key: key.to_text().to_string(),
     })
 }
 
-fn not_locked(error: &LockError) -> Status {
+fn autolock_error(error: &AutolockError) -> Status {
     let (code, hint) = match error {
-        LockError::Off => (
+        AutolockError::Off => (
             Code::Invalid,
             "turn it on first: `bulkhead cluster update --autolock on`",
         ),
-        LockError::Behind(_) => (
+        AutolockError::Behind(_) => (
             Code::Unsafe,
             "start the manager that `bulkhead cluster status` shows with that key, or remove it",
         ),
-        LockError::KeyRing(error) => return internal("cannot use the key ring", error),
+        AutolockError::KeyRing(error) => return internal("cannot use the key ring", error),
     };
-    unmet(code, error.to_string(), hint)
+    failed_precondition(code, error.to_string(), hint)
 }
 
-/// Whether a rotation of the root may begin. A manager that missed the last one is in `behind`: after another one
-/// the others would not meet it over Raft, and it could be needed for the quorum.
-pub(super) fn may_rotate(
+/// Checks that a root rotation may start, and returns its options. `behind` names a manager that missed the
+/// last rotation. After another one, the other managers could not authenticate it for Raft, and it may be
+/// needed for the quorum.
+pub(super) fn validate_rotation(
     cluster: &Cluster,
     request: &RotateRootRequest,
     behind: Option<&str>,
-) -> Result<Order, Status> {
+) -> Result<RotationOptions, Status> {
     let deadline = match request.deadline_ms {
         0 => limits::ROTATION_DEADLINE,
-        asked => Duration::from_millis(asked),
+        millis => Duration::from_millis(millis),
     };
-    if !limits::ROTATION_DEADLINES.contains(&deadline) {
+    if !limits::ROTATION_DEADLINE_RANGE.contains(&deadline) {
         return Err(check::invalid(
             "deadline_ms",
-            "a rotation waits for 10 seconds to 30 days",
+            "the rotation deadline must be 10 seconds to 30 days",
         ));
     }
     if cluster.rotation.is_some() {
-        return Err(unmet(
+        return Err(failed_precondition(
             Code::Conflict,
-            "a rotation of the root is under way",
-            "`bulkhead cluster ca status` shows how far it is; begin the next one when it ended, or take this one back with \
-             `bulkhead cluster ca cancel` while the old root still signs",
+            "a root rotation is already in progress",
+            "`bulkhead cluster ca status` shows its progress; start the next one after it finishes, or \
+             cancel this one with `bulkhead cluster ca cancel` while the old root still signs",
         ));
     }
     if let (Some(manager), false) = (behind, request.compromised) {
-        return Err(Code::Unsafe.refuse(
+        return Err(Code::Unsafe.to_status(
             format!(
-                "manager {manager} has no certificate of the present root yet, and could not rejoin after another rotation"
+                "manager {manager} has no certificate from the current root yet, and could not rejoin \
+                 after another rotation"
             ),
-            "start it and wait until it is back, or remove it: `bulkhead node rm --force`",
+            "start it and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
         ));
     }
-    Ok(Order {
+    Ok(RotationOptions {
         deadline,
         compromised: request.compromised,
     })
 }
 
-/// The root that a rotation is to lead to: a new one, one that was brought with its key, or one whose key is outside.
+/// Returns the new root of a rotation: a generated one, an imported one with its key, or one with an external
+/// signer.
 pub(super) fn next_root(
     cluster: &Cluster,
     request: &RotateRootRequest,
     key: &[u8],
     now_ms: i64,
-) -> Result<Next, Status> {
-    let refused = |error: GivenError| {
-        Code::BadRoot.refuse(
-            format!("the given root is refused: {}", chain(&error)),
+) -> Result<NextRoot, Status> {
+    let rejected = |error: ImportRootError| {
+        Code::BadRoot.to_status(
+            format!("the supplied root is rejected: {}", format_error_chain(&error)),
             error.hint(),
         )
     };
     if request.compromised && !request.root.is_empty() {
-        given::leaves_compromised(cluster, &request.root).map_err(refused)?;
+        given::check_not_predecessor(cluster, &request.root).map_err(rejected)?;
     }
     let Some(signer) = &request.external_signer else {
         if request.root.is_empty() && key.is_empty() {
-            return Next::generate(cluster, now_ms).map_err(|error| no_root(&error));
+            return NextRoot::generate(cluster, now_ms).map_err(|error| root_creation_error(&error));
         }
-        let given = given::given(cluster, &request.root, key, now_ms).map_err(refused)?;
-        return Ok(Next::Here(Box::new(given)));
+        let given = given::import_root(cluster, &request.root, key, now_ms).map_err(rejected)?;
+        return Ok(NextRoot::Local(Box::new(given)));
     };
     if !key.is_empty() {
         return Err(check::invalid(
             "root_key",
-            "the key of a root that an external signer signs for stays with the signer",
+            "must not be set with an external signer: the key stays with the signer",
         ));
     }
-    given::fits(cluster, &request.root, now_ms).map_err(refused)?;
+    given::validate_root(cluster, &request.root, now_ms).map_err(rejected)?;
     check_signer(signer)?;
-    Ok(Next::Outside {
+    Ok(NextRoot::External {
         root: request.root.clone(),
         signer: signer.clone(),
     })
 }
 
 fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
-    signer::check(signer).map_err(|error| Code::BadField.refuse(chain(&error), error.hint()))
+    signer::check(signer).map_err(|error| Code::BadField.to_status(format_error_chain(&error), error.hint()))
 }
 
-/// Why there is no root to rotate to, or no way to it from the present one.
-pub(super) fn no_root(error: &CaError) -> Status {
-    signing_refused("cannot make a root", error)
+/// Returns the error for a failure to generate or cross-certify the new root.
+pub(super) fn root_creation_error(error: &CaError) -> Status {
+    signing_error_status("cannot create a root", error)
 }
 
-/// What it means that the signer of the present root does not certify the next one.
-pub(super) fn no_way(cluster: &Cluster, error: &CaError) -> Status {
+/// Returns the error for a failure to cross-certify the new root, with a specific hint if the current root's
+/// signer failed.
+pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status {
     match (error, &cluster.external_signer) {
-        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFails.refuse(
+        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFails.to_status(
             format!(
-                "the present root's signer does not certify the next root: {}",
-                chain(&**source)
+                "the current root's signer failed to cross-certify the new root: {}",
+                format_error_chain(&**source)
             ),
-            "let it sign a cross-certificate (docs/reference/external-signer.md); if it is gone for good, rotate with \
-             --compromised: nodes that are down then must join again",
+            "allow it to sign a cross-certificate (docs/reference/external-signer.md); if it is \
+             permanently lost, rotate with --compromised: nodes that are down at that time must rejoin",
         ),
-        _ => no_root(error),
+        _ => root_creation_error(error),
     }
 }
 
-/// Where a root's signer is to be looked for from now on, if it may be elsewhere.
-pub(super) fn may_move_signer(
+/// Validates a new address for an existing external signer, and returns it.
+pub(super) fn validate_signer_update(
     cluster: &Cluster,
     signer: Option<&ExternalSigner>,
 ) -> Result<ExternalSigner, Status> {
     let signer = signer.cloned().unwrap_or_default();
     check_signer(&signer)?;
-    if signer::outside(cluster).is_empty() {
-        return Err(unmet(
+    if signer::external_signers(cluster).is_empty() {
+        return Err(failed_precondition(
             Code::Conflict,
-            "no external signer signs for a root of this cluster",
+            "this cluster has no external signer",
             "`bulkhead cluster ca rotate --ca-cert FILE --external-signer URL --external-signer-ca FILE` rotates to one",
         ));
     }
     Ok(signer)
 }
 
-/// The signer of this root, the present one or the one that a rotation leads to, is there from now on.
-pub(super) fn moved_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
+/// Returns the cluster with `signer` for `root`, which is the current root or a rotation's new root.
+pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
     let mut new = cluster.clone();
     match &mut new.rotation {
         Some(rotation) if rotation.root == root => rotation.external_signer = Some(signer),
@@ -299,20 +305,20 @@ pub(super) fn moved_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigne
     new
 }
 
-/// Takes a rotation back, while the old root signs.
+/// Cancels a root rotation while the old root still signs.
 pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> Result<Cluster, Status> {
-    rotation::cancelled(cluster, most_renewed).map_err(|error| {
+    rotation::cancel_rotation(cluster, most_renewed).map_err(|error| {
         let (message, hint) = match error {
-            NoWayBack::NoRotation => (
-                "no rotation of the root is under way",
+            CancelRotationError::NoRotation => (
+                "no root rotation is in progress",
                 "there is nothing to cancel; `bulkhead cluster ca status` shows the root",
             ),
-            NoWayBack::Issuing => (
-                "the new root signs already: nodes that have a certificate of it would be cut off",
-                "let it end, as `bulkhead cluster ca status` shows; then rotate again if the new root is not to stay",
+            CancelRotationError::Issuing => (
+                "the new root is already signing: nodes with a certificate from it would be cut off",
+                "let it finish (see `bulkhead cluster ca status`), then rotate again to replace the new root",
             ),
         };
-        unmet(Code::Conflict, message, hint)
+        failed_precondition(Code::Conflict, message, hint)
     })
 }
 
@@ -322,7 +328,7 @@ mod tests {
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::{Rotation, RotationPhase};
 
-    use super::super::testing::{applied, plan, refused, state};
+    use super::super::testing::{apply_plan, assert_error, plan, state};
     use super::*;
 
     /// In 2026.
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_is_done_whatever_became_of_the_cluster_since() {
+    fn retry_is_noop_after_later_cluster_changes() {
         let mut state = state([]);
         let raise = |old: &Cluster| {
             Ok(Cluster {
@@ -346,26 +352,26 @@ mod tests {
         };
         for request in [1, 2] {
             let plan = plan(change(&state, &[request; 16], raise).expect("planned"));
-            applied(&mut state, &[request; 16], plan);
+            apply_plan(&mut state, &[request; 16], plan);
         }
-        assert!(change(&state, &[1; 16], raise).is_ok_and(|it| it.changes.is_empty()));
+        assert!(change(&state, &[1; 16], raise).is_ok_and(|plan| plan.changes.is_empty()));
         let same = change(&state, &[3; 16], |old| Ok(old.clone()));
-        assert!(same.is_ok_and(|it| it.changes.is_empty()));
+        assert!(same.is_ok_and(|plan| plan.changes.is_empty()));
     }
 
     #[test]
-    fn the_validity_of_certificates_has_bounds() {
+    fn certificate_validity_is_bounded() {
         let update = |validity: Duration| {
             let request = UpdateClusterRequest {
                 node_certificate_validity_ms: u64::try_from(validity.as_millis()).expect("small"),
                 ..Default::default()
             };
-            super::update(&cluster(), &request, || Err(LockError::Off))
+            super::update(&cluster(), &request, || Err(AutolockError::Off))
         };
         let minutes = |count: u64| Duration::from_secs(60 * count);
         for validity in [minutes(4), minutes(366 * 24 * 60)] {
             let status = update(validity).expect_err("out of bounds");
-            refused(&status, Code::BadField, "5 minutes to 365 days", "");
+            assert_error(&status, Code::BadField, "5 minutes to 365 days", "");
         }
         let set = update(minutes(5)).expect("within them").settings;
         assert_eq!(set.expect("set").node_certificate_validity_ms, 300_000);
@@ -373,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn autolock_goes_on_and_off_and_its_key_rotates_only_while_it_is_on() {
+    fn autolock_toggles_and_key_rotates_only_while_enabled() {
         let locked = |generation| Autolock {
             on: true,
             generation,
@@ -384,7 +390,7 @@ mod tests {
             autolock: Some(autolock),
             ..cluster()
         };
-        let set = |cluster: &Cluster, autolock, renewed: fn() -> Result<Autolock, LockError>| {
+        let set = |cluster: &Cluster, autolock, renewed: fn() -> Result<Autolock, AutolockError>| {
             let request = UpdateClusterRequest {
                 autolock,
                 ..Default::default()
@@ -408,7 +414,7 @@ mod tests {
         assert_eq!(set(&cluster(), Some(false), || panic!("no new key")), cluster());
 
         let status = rotate_unlock_key(&cluster(), || Ok(locked(1))).expect_err("it is off");
-        refused(&status, Code::Invalid, "autolock is off", "--autolock on");
+        assert_error(&status, Code::Invalid, "autolock is off", "--autolock on");
         let next = rotate_unlock_key(&on, || Ok(locked(2)));
         assert_eq!(next.expect("it is on"), with(locked(2)));
         let seen_by_none = with(Autolock {
@@ -419,36 +425,36 @@ mod tests {
         assert_eq!(confirmed.autolock, Some(locked(2)));
         assert_eq!(confirm_unlock_key(&on, 1).expect("it is so"), on);
         let status = confirm_unlock_key(&seen_by_none, 3).expect_err("there is none");
-        refused(&status, Code::Conflict, "unlock key 3", "unlock-key show");
-        let behind = rotate_unlock_key(&on, || Err(LockError::Behind(1))).expect_err("behind");
-        refused(&behind, Code::Unsafe, "unlock key 1", "cluster status");
+        assert_error(&status, Code::Conflict, "unlock key 3", "unlock-key show");
+        let behind = rotate_unlock_key(&on, || Err(AutolockError::Behind(1))).expect_err("behind");
+        assert_error(&behind, Code::Unsafe, "unlock key 1", "cluster status");
     }
 
     #[test]
-    fn one_rotation_at_a_time_within_its_bounds() {
+    fn rotation_requires_valid_deadline_and_no_other_rotation() {
         let request = |deadline_ms| RotateRootRequest {
             deadline_ms,
             ..Default::default()
         };
-        let status = may_rotate(&cluster(), &request(9_999), None).expect_err("too short");
-        refused(&status, Code::BadField, "10 seconds", "");
-        let usual = may_rotate(&cluster(), &request(0), None).expect("allowed");
+        let status = validate_rotation(&cluster(), &request(9_999), None).expect_err("too short");
+        assert_error(&status, Code::BadField, "10 seconds", "");
+        let usual = validate_rotation(&cluster(), &request(0), None).expect("allowed");
         assert_eq!(usual.deadline, limits::ROTATION_DEADLINE);
         let under_way = Cluster {
             rotation: Some(Rotation::default()),
             ..cluster()
         };
-        let status = may_rotate(&under_way, &request(0), None).expect_err("the second");
-        refused(&status, Code::Conflict, "under way", "cluster ca status");
-        let status = may_rotate(&cluster(), &request(0), Some("m2")).expect_err("it would be lost");
-        refused(&status, Code::Unsafe, "manager m2", "node rm --force");
+        let status = validate_rotation(&under_way, &request(0), None).expect_err("the second");
+        assert_error(&status, Code::Conflict, "in progress", "cluster ca status");
+        let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("it would be lost");
+        assert_error(&status, Code::Unsafe, "manager m2", "node rm --force");
         let compromised = RotateRootRequest {
             compromised: true,
             ..request(0)
         };
-        let order = may_rotate(&cluster(), &compromised, Some("m2"));
+        let order = validate_rotation(&cluster(), &compromised, Some("m2"));
         assert!(order.expect("allowed").compromised);
-        refused(&no_root(&CaError::NoRoot), Code::Internal, "", "");
+        assert_error(&root_creation_error(&CaError::NoRoot), Code::Internal, "", "");
     }
 
     fn rooted() -> (Cluster, Authority) {
@@ -461,22 +467,22 @@ mod tests {
     }
 
     #[test]
-    fn a_given_root_that_does_not_fit_is_refused_with_what_to_do() {
+    fn invalid_imported_root_is_rejected_with_hint() {
         let (cluster, present) = rooted();
         let mut request = RotateRootRequest {
             root: present.root_der().to_vec(),
             ..Default::default()
         };
         let status = next_root(&cluster, &request, present.key_pkcs8(), NOW).expect_err("the same again");
-        refused(
+        assert_error(
             &status,
             Code::BadRoot,
-            "the cluster's root already",
-            "give another one",
+            "already the cluster's root",
+            "supply a different root",
         );
         request.external_signer = Some(signer("https://signer.example:8443"));
         let status = next_root(&cluster, &request, &[], NOW).expect_err("the same again");
-        refused(&status, Code::BadRoot, "the cluster's root already", "");
+        assert_error(&status, Code::BadRoot, "already the cluster's root", "");
     }
 
     fn signer(url: &str) -> ExternalSigner {
@@ -487,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn an_external_signer_is_given_without_the_key_and_with_an_address_of_its_own() {
+    fn external_signer_requires_valid_address_and_no_key() {
         let (cluster, _) = rooted();
         let outside = rooted().1;
         let request = |signer| RotateRootRequest {
@@ -497,63 +503,63 @@ mod tests {
         };
         let good = request(signer("https://signer.example:8443/sign"));
         let next = next_root(&cluster, &good, &[], NOW).expect("good");
-        assert!(matches!(next, Next::Outside { .. }) && next.root() == outside.root_der());
+        assert!(matches!(next, NextRoot::External { .. }) && next.root() == outside.root_der());
         let status = next_root(&cluster, &good, outside.key_pkcs8(), NOW).expect_err("its key");
-        refused(&status, Code::BadField, "stays with the signer", "");
+        assert_error(&status, Code::BadField, "stays with the signer", "");
         for url in ["http://signer.example:8443", "https://a:b@signer.example:1", ""] {
             let status = next_root(&cluster, &request(signer(url)), &[], NOW).expect_err("no address");
-            refused(
+            assert_error(
                 &status,
                 Code::BadField,
-                "address is refused",
+                "invalid signer address",
                 "https://signer.example",
             );
         }
         let mut no_ca = signer("https://signer.example:8443");
         no_ca.ca = b"none".to_vec();
         let status = next_root(&cluster, &request(no_ca), &[], NOW).expect_err("no certificate");
-        refused(&status, Code::BadField, "authority is refused", "PEM");
+        assert_error(&status, Code::BadField, "invalid CA certificate", "PEM");
     }
 
     #[test]
-    fn a_signer_that_does_not_certify_the_next_root_can_be_gone_without() {
+    fn cross_signing_failure_suggests_compromised_rotation() {
         let (mut cluster, _) = rooted();
         let error = CaError::Signer {
             url: String::new(),
-            source: Box::new(signer::SignerError::Late),
+            source: Box::new(signer::SignerError::Timeout),
         };
-        let status = no_way(&cluster, &error);
-        refused(&status, Code::SignerFails, "did not answer", "start the signer");
+        let status = cross_signing_error(&cluster, &error);
+        assert_error(&status, Code::SignerFails, "did not respond", "start the signer");
         cluster.external_signer = Some(signer("https://signer.example:8443"));
-        refused(
-            &no_way(&cluster, &error),
+        assert_error(
+            &cross_signing_error(&cluster, &error),
             Code::SignerFails,
-            "did not answer",
+            "did not respond",
             "--compromised",
         );
     }
 
     #[test]
-    fn a_signer_moves_where_there_is_one() {
+    fn signer_address_can_change_only_if_signer_exists() {
         let here = signer("https://signer.example:8443");
-        let status = may_move_signer(&cluster(), Some(&here)).expect_err("there is none");
-        refused(&status, Code::Conflict, "no external signer", "ca rotate");
+        let status = validate_signer_update(&cluster(), Some(&here)).expect_err("there is none");
+        assert_error(&status, Code::Conflict, "no external signer", "ca rotate");
         let outside = Cluster {
             external_signer: Some(here.clone()),
             ..rooted().0
         };
-        let status = may_move_signer(&outside, Some(&signer("ftp://a:1"))).expect_err("no address");
-        refused(&status, Code::BadField, "https://", "");
+        let status = validate_signer_update(&outside, Some(&signer("ftp://a:1"))).expect_err("no address");
+        assert_error(&status, Code::BadField, "https://", "");
         let there = signer("https://other.example:8443");
-        let moved = may_move_signer(&outside, Some(&there)).expect("it moves");
-        let new = moved_signer(&outside, &outside.root_certificate, moved);
+        let moved = validate_signer_update(&outside, Some(&there)).expect("it moves");
+        let new = with_signer(&outside, &outside.root_certificate, moved);
         assert_eq!(new.external_signer, Some(there));
     }
 
     #[test]
-    fn a_rotation_is_taken_back_while_the_old_root_signs_and_no_later() {
+    fn rotation_can_be_cancelled_only_while_old_root_signs() {
         let status = cancel(&cluster(), || false).expect_err("none is under way");
-        refused(&status, Code::Conflict, "no rotation", "nothing to cancel");
+        assert_error(&status, Code::Conflict, "no root rotation", "nothing to cancel");
         let under_way = |phase: RotationPhase, exposed| Cluster {
             rotation: Some(Rotation {
                 phase: phase.into(),
@@ -572,6 +578,6 @@ mod tests {
             assert_eq!(back.expect("the old root signs"), want);
         }
         let status = cancel(&under_way(RotationPhase::Issue, false), || false).expect_err("too late");
-        refused(&status, Code::Conflict, "signs already", "let it end");
+        assert_error(&status, Code::Conflict, "already signing", "let it finish");
     }
 }

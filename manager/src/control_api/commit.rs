@@ -10,21 +10,21 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::State;
 use tonic::{Request, Response, Status};
 
-use super::change::{ATTEMPTS, Plan, meta, overtaken, rejected, request_id, retried};
+use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, meta, plan_if_retry, rejected, request_id};
 use super::object::id_text;
-use super::{Answer, Control, cluster, split};
+use super::{Control, ControlResult, cluster, split};
 use crate::orchestrator::Step;
-use crate::refusal::{internal, not_proposed};
+use crate::refusal::{internal, propose_error_status};
 
 /// A request that changes the state.
-pub(super) trait Write {
-    /// Its id, which is the same in each retry.
+pub(super) trait WriteRequest {
+    /// Returns the request id, which is the same in each retry.
     fn request_id(&self) -> &[u8];
 }
 
 macro_rules! writes {
     ($($request:ident),*) => {$(
-        impl Write for wire::$request {
+        impl WriteRequest for wire::$request {
             fn request_id(&self) -> &[u8] { &self.request_id }
         }
     )*};
@@ -38,48 +38,51 @@ writes! {
 }
 
 impl Control {
-    /// Answers a request with the commit of what `decide` makes of it and of the newest state.
-    pub(super) async fn change<R: Write>(
+    /// Handles a request by committing the plan that `decide` computes from it and the latest state.
+    pub(super) async fn change<R: WriteRequest>(
         &self,
         request: Request<R>,
         kind: Kind,
         decide: impl Fn(&State, &R) -> Result<Plan, Status>,
-    ) -> Answer<ChangeResponse> {
+    ) -> ControlResult<ChangeResponse> {
         let (actor, request) = split(request)?;
         let decide = |state| ready(decide(&state, &request));
-        let changed = self.settle(&actor, request.request_id(), kind, decide).await;
+        let changed = self
+            .plan_and_commit(&actor, request.request_id(), kind, decide)
+            .await;
         changed.map(Response::new)
     }
 
-    /// The same for a request that makes an object under the `id` that its client chose. A retry finds that object, and is done.
-    pub(super) async fn create<R: Write>(
+    /// Like `change`, for a request that creates an object with a client-chosen `id`. A retry finds that
+    /// object and changes nothing.
+    pub(super) async fn create<R: WriteRequest>(
         &self,
         request: Request<R>,
         kind: Kind,
         id: impl Fn(&R) -> &[u8],
         make: impl Fn(&State, &R) -> Result<Plan, Status>,
-    ) -> Answer<ChangeResponse> {
+    ) -> ControlResult<ChangeResponse> {
         let decide = |state: &State, request: &R| {
-            let retry = retried(state, kind, id(request), request.request_id())?;
+            let retry = plan_if_retry(state, kind, id(request), request.request_id())?;
             retry.map_or_else(|| make(state, request), Ok)
         };
         self.change(request, kind, decide).await
     }
 
-    /// The same for a request that turns the cluster object into another one.
-    pub(super) async fn change_cluster<R: Write>(
+    /// Like `change`, for a request that replaces the cluster object.
+    pub(super) async fn change_cluster<R: WriteRequest>(
         &self,
         request: Request<R>,
         new: impl Fn(&State, &Cluster, &R) -> Result<Cluster, Status>,
-    ) -> Answer<ChangeResponse> {
+    ) -> ControlResult<ChangeResponse> {
         let decide = |state: &State, request: &R| {
             cluster::change(state, request.request_id(), |old| new(state, old, request))
         };
         self.change(request, Kind::Cluster, decide).await
     }
 
-    /// Decides and commits until the plan is not overtaken. Deciding may have to wait, as for a signer outside of the cluster.
-    pub(super) async fn settle<F: Future<Output = Result<Plan, Status>>>(
+    /// Plans and commits, retrying on conflicts. Planning is async because it may call an external signer.
+    pub(super) async fn plan_and_commit<F: Future<Output = Result<Plan, Status>>>(
         &self,
         actor: &str,
         request: &[u8],
@@ -87,7 +90,7 @@ impl Control {
         decide: impl Fn(State) -> F,
     ) -> Result<ChangeResponse, Status> {
         let request = request_id(request)?;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.state();
             let plan = decide(state.clone()).await?;
             let id = plan.id.clone();
@@ -100,10 +103,11 @@ impl Control {
                 return Ok(ChangeResponse { index, id, version });
             }
         }
-        Err(overtaken("the object"))
+        Err(conflict_error("the object"))
     }
 
-    /// The index of the commit, or of the state where there is nothing to commit; nothing where the plan was overtaken.
+    /// Commits a plan and returns its index, or the state's index if the plan is empty. Returns `None` on a
+    /// conflict.
     pub(super) async fn commit(
         &self,
         actor: &str,
@@ -118,8 +122,12 @@ impl Control {
             preconditions: plan.preconditions,
             changes: plan.changes,
         };
-        let outcome = self.context.proposer.client(actor, request, step).await;
-        let outcome = outcome.map_err(|error| not_proposed(&error))?;
+        let outcome = self
+            .context
+            .proposer
+            .propose_for_client(actor, request, step)
+            .await;
+        let outcome = outcome.map_err(|error| propose_error_status(&error))?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
             Some(rejection) => Err(rejected(&self.state(), rejection)),
@@ -132,7 +140,7 @@ impl Control {
         }
     }
 
-    /// Commits a note for the audit log, before what it tells of.
+    /// Commits an audit note. Call it before performing the action.
     pub(super) async fn record(
         &self,
         actor: &str,
@@ -151,7 +159,7 @@ impl Control {
         Ok(())
     }
 
-    /// An id for a change that no client's request stands for.
+    /// Generates a request id for a change that has no client request.
     pub(super) fn own_request(&self) -> Result<RequestId, Status> {
         let bytes =
             random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;

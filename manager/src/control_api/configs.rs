@@ -1,4 +1,4 @@
-//! Configs: files that services have in common, and that every operator may read.
+//! Configs: non-secret files for services, which every operator may read.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::template;
@@ -9,16 +9,19 @@ use tonic::Status;
 use super::change::Plan;
 use super::{check, values};
 
-/// A new config, or a new value of one that is there.
+/// Plans a new config, or a new value for an existing one.
 pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Plan, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
-    values::check_size("config", request.value.len(), limits::CONFIG_BYTES)?;
+    values::check_size("config", request.value.len(), limits::MAX_CONFIG_BYTES)?;
     if request.template {
         let text = std::str::from_utf8(&request.value);
-        let text = text.map_err(|_| check::invalid("value", "a template is a text in UTF-8"))?;
-        if let Some(unknown) = template::unknown(text) {
-            let why = format!("there is no {unknown}; there are {}", template::NAMES.join(", "));
+        let text = text.map_err(|_| check::invalid("value", "a template must be valid UTF-8"))?;
+        if let Some(unknown) = template::find_unknown(text) {
+            let why = format!(
+                "unknown placeholder {unknown}; the valid ones are {}",
+                template::NAMES.join(", ")
+            );
             return Err(check::invalid("value", &why));
         }
     }
@@ -33,10 +36,10 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
     };
     let old = state.named::<Config>(&request.name).filter(|_| request.replace);
     if let Some(old) = old.filter(|old| (&old.value, old.template) == (&new.value, new.template)) {
-        return Ok(Plan::edit(old, |it| it.labels = new.labels));
+        return Ok(Plan::edit(old, |config| config.labels = new.labels));
     }
-    values::check_both(old.map_or(0, |it| it.value.len()), new.value.len())?;
-    values::store(state, old, new, |it| &mut it.successor)
+    values::check_combined_size(old.map_or(0, |config| config.value.len()), new.value.len())?;
+    values::store(state, old, new, |config| &mut config.successor)
 }
 
 #[cfg(test)]
@@ -44,7 +47,7 @@ mod tests {
     use bulkhead_proto::Code;
 
     use super::super::object::{Stored as _, find};
-    use super::super::testing::{applied, plan, refused, state};
+    use super::super::testing::{apply_plan, assert_error, plan, state};
     use super::*;
 
     fn request(id: u8, value: &str) -> CreateConfigRequest {
@@ -58,13 +61,17 @@ mod tests {
     }
 
     #[test]
-    fn a_new_value_takes_the_name_and_the_old_one_stays_for_its_tasks() {
+    fn new_value_takes_name_and_old_value_is_kept() {
         let mut state = state([]);
         let first = request(1, "a");
-        let made = plan(create(&state, &first).expect("good"));
-        applied(&mut state, &first.request_id, made);
+        let planned = plan(create(&state, &first).expect("good"));
+        apply_plan(&mut state, &first.request_id, planned);
         let taken = plan(create(&state, &request(2, "b")).expect("a plan"));
-        assert_eq!(taken.changes.len(), 1, "the name is taken, which the commit says");
+        assert_eq!(
+            taken.changes.len(),
+            1,
+            "the name conflict is only detected at commit"
+        );
         let again = CreateConfigRequest {
             replace: true,
             ..request(2, "a")
@@ -77,8 +84,8 @@ mod tests {
             replace: true,
             ..request(2, "b")
         };
-        let made = plan(create(&state, &second).expect("good"));
-        applied(&mut state, &second.request_id, made);
+        let planned = plan(create(&state, &second).expect("good"));
+        apply_plan(&mut state, &second.request_id, planned);
         let found = find::<Config>(&state, "site.conf").expect("the new one");
         assert_eq!((&found.id[..], &found.value[..]), (&[2; 16][..], &b"b"[..]));
         let old = state.by_id::<Config>(&[1; 16]).expect("still there");
@@ -86,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_names_what_there_is() {
+    fn template_with_unknown_placeholder_is_rejected() {
         let state = state([]);
         let template = |value: &str| {
             create(
@@ -98,7 +105,7 @@ mod tests {
             )
         };
         assert!(template("n = {{ .Task.Slot }} {{env \"A\"}}").is_ok());
-        refused(
+        assert_error(
             &template("{{.Task.Colour}}").expect_err("none such"),
             Code::BadField,
             "{{.Task.Colour}}",

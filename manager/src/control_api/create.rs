@@ -1,5 +1,5 @@
-//! Creates objects that are checked and then stored as they were sent. A kind that needs more, like a secret that is sealed, has a
-//! method of its own.
+//! Creates objects that are validated and then stored as they were sent. A kind that needs more, such as a
+//! secret that is encrypted, has its own method.
 
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::object::Object as Any;
@@ -9,13 +9,13 @@ use tonic::Status;
 use super::change::{Plan, malformed};
 use super::networks;
 
-/// A new object, of which `apply` sees to it that its name is free and that what it refers to is there.
+/// Plans a new object. `apply` checks that its name is free and that its references exist.
 pub(super) fn create(object: &Any) -> Result<Plan, Status> {
     match object {
-        Any::Network(it) => networks::check(it)?,
+        Any::Network(network) => networks::check(network)?,
         other => {
             return Err(malformed(&format!(
-                "a {} is made in another way",
+                "a {} cannot be created with this method",
                 noun(other.kind())
             )));
         }
@@ -29,27 +29,27 @@ mod tests {
     use bulkhead_proto::object::Stored as _;
     use bulkhead_proto::wire::{Cluster, Network, Node, Secret};
 
-    use super::super::testing::refused;
+    use super::super::testing::assert_error;
     use super::*;
 
     #[test]
-    fn only_what_has_rules_here_is_made_so() {
+    fn generic_create_accepts_only_supported_kinds() {
         let network = |name: &str| Network {
             name: name.into(),
             ..Default::default()
         };
         assert!(create(&network("front").into_any()).is_ok());
         let status = create(&network("Front").into_any()).expect_err("no name");
-        refused(&status, Code::BadField, "'Front'", "a-z");
+        assert_error(&status, Code::BadField, "'Front'", "a-z");
         for other in [
             Cluster::default().into_any(),
             Node::default().into_any(),
             Secret::default().into_any(),
         ] {
-            refused(
-                &create(&other).expect_err("made otherwise"),
+            assert_error(
+                &create(&other).expect_err("an unsupported kind"),
                 Code::Invalid,
-                "another way",
+                "cannot be created with this method",
                 "",
             );
         }

@@ -1,6 +1,7 @@
-//! Grants: each lets a stack or a service use a folder, a device or the network of a host, and records who allowed it, why and until when.
+//! Grants: each lets a stack or a service use a host path, a device or the host network, and records who
+//! allowed it, why and until when.
 
-use bulkhead_proto::grant::{OfHost, command, covers, missing};
+use bulkhead_proto::grant::{HostAccess, command, covers, missing};
 use bulkhead_proto::text::is_printable;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Role, Service, ServiceSpec};
 use bulkhead_proto::{Code, limits};
@@ -9,87 +10,98 @@ use tonic::Status;
 
 use super::change::Plan;
 use super::check;
-use super::object::{find_if_named, newest};
+use super::object::{current_spec, find_if_named};
 use crate::validate::is_host_path;
 
-/// The id that the client chose.
+/// Returns the grant id that the client chose.
 pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
-    request.grant.as_ref().map_or(&[], |it| &it.id)
+    request.grant.as_ref().map_or(&[], |grant| &grant.id)
 }
 
-/// A new grant. Who asks for it is its owner, as of every object.
+/// Plans a new grant. As with every object, the caller becomes its owner.
 pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
-    let asked = request.grant.clone().unwrap_or_default();
-    let is_network = asked.host_network && asked.host_folder.is_empty() && !asked.read_only;
-    if !is_network && (asked.host_network || !is_host_path(&asked.host_folder)) {
-        let why = "this is no plain path of a host, like /srv/media; a grant is either for one such path or for the host's network";
-        return Err(check::invalid("host folder", why));
+    let requested = request.grant.clone().unwrap_or_default();
+    let is_network = requested.host_network && requested.host_path.is_empty() && !requested.read_only;
+    if !is_network && (requested.host_network || !is_host_path(&requested.host_path)) {
+        let why = "not a normalized absolute path such as /srv/media; a grant is either for one host path or for \
+         the host network";
+        return Err(check::invalid("host path", why));
     }
-    match (&*asked.stack, &*asked.service) {
-        ("", "") => return Err(check::invalid("stack", "a grant is for a stack or a service")),
+    match (&*requested.stack, &*requested.service) {
+        ("", "") => {
+            return Err(check::invalid(
+                "stack",
+                "a grant must be for a stack or a service",
+            ));
+        }
         (stack, "") => check::name(stack)?,
         ("", service) => super::networks::check_name(service)?,
         _ => {
             return Err(check::invalid(
                 "stack",
-                "a grant is for a stack or for a service, not for both",
+                "a grant must be for a stack or for a service, not for both",
             ));
         }
     }
-    if asked.reason.chars().count() > limits::REASON_CHARS || !is_printable(&asked.reason) {
+    if requested.reason.chars().count() > limits::MAX_REASON_CHARS || !is_printable(&requested.reason) {
         let why = format!(
-            "it must be one line of at most {} characters",
-            limits::REASON_CHARS
+            "must be one line of at most {} characters",
+            limits::MAX_REASON_CHARS
         );
         return Err(check::invalid("reason", &why));
     }
     let node = find_if_named::<Node>(state, &request.node)?;
-    if node.is_some_and(|it| it.role() != Role::Worker) {
+    if node.is_some_and(|node| node.role() != Role::Worker) {
         return Err(check::invalid("node", "tasks run on workers only"));
     }
     let ttl = i64::try_from(request.ttl_ms).unwrap_or(i64::MAX);
     let grant = Grant {
-        node_id: node.map_or_else(Vec::new, |it| it.id.clone()),
-        ends_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
-        ..asked
+        node_id: node.map_or_else(Vec::new, |node| node.id.clone()),
+        expires_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
+        ..requested
     };
     Ok(Plan::about(&grant.id).create(grant.clone()))
 }
 
-/// The services that make use of a grant.
+/// Returns the services that use a grant.
 pub(super) fn services<'a>(state: &'a State, grant: &'a Grant) -> impl Iterator<Item = &'a Service> {
-    let uses = |spec: &ServiceSpec| OfHost::of(spec).any(|it| covers(grant, spec, it));
-    state.services().filter(move |it| newest(it).is_some_and(uses))
+    let uses = |spec: &ServiceSpec| HostAccess::of(spec).any(|resource| covers(grant, spec, resource));
+    state
+        .services()
+        .filter(move |service| current_spec(service).is_some_and(uses))
 }
 
-/// Whether a service is granted all that it asks for of its host.
+/// Checks that a service has grants for all host resources that it requests.
 pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
-    if OfHost::of(spec).next().is_none() {
+    if HostAccess::of(spec).next().is_none() {
         return Ok(());
     }
     let grants: Vec<&Grant> = state.all().collect();
     let Some(missing) = missing(&grants, spec) else {
         return Ok(());
     };
-    Err(Code::Denied.refuse(
+    Err(Code::Denied.to_status(
         format!("{} is not granted {missing}", spec.name),
-        format!("leave it out, or grant it: `{}`", command(spec, missing)),
+        format!(
+            "remove it from the service, or grant it: `{}`",
+            command(spec, missing)
+        ),
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::HostFolder;
+    use bulkhead_proto::wire::BindMount;
 
-    use super::super::list::listed;
+    use super::super::list::to_list_item;
     use super::super::object::Stored as _;
-    use super::super::testing::{applied, node, plan, refused, service, state};
+    use super::super::testing::{apply_plan, assert_error, node, plan, service, state};
     use super::*;
 
     fn request(edit: impl FnOnce(&mut CreateGrantRequest, &mut Grant)) -> CreateGrantRequest {
         let mut grant = Grant {
             id: vec![3; 16],
-            host_folder: "/srv/media".into(),
+            host_path: "/srv/media".into(),
             read_only: true,
             service: "web".into(),
             ..Default::default()
@@ -107,28 +119,28 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_of_its_host_what_it_is_granted() {
-        let folder = HostFolder {
+    fn host_access_requires_grant() {
+        let directory = BindMount {
             source: "/srv/media/films".into(),
             path: "/films".into(),
             read_only: true,
         };
-        let web = service(9, "web", 1, |spec| spec.host_folders = vec![folder]);
+        let web = service(9, "web", 1, |spec| spec.bind_mounts = vec![directory]);
         let mut state = state([web, node(1, "nas", Role::Worker)]);
-        let spec = newest(state.services().next().expect("web"))
+        let spec = current_spec(state.services().next().expect("web"))
             .expect("a spec")
             .clone();
-        let status = check(&state, &spec).expect_err("nobody granted it");
-        let command = "`bulkhead grant create host-folder /srv/media/films --service web --read-only`";
-        refused(&status, Code::Denied, "films of the host", command);
+        let status = check(&state, &spec).expect_err("there is no grant");
+        let command = "`bulkhead grant create bind-mount /srv/media/films --service web --read-only`";
+        assert_error(&status, Code::Denied, "host path /srv/media/films", command);
 
         let request = request(|request, _| request.node = "nas".into());
-        let made = plan(create(&state, &request, 7).expect("planned"));
-        applied(&mut state, &request.request_id, made);
+        let planned = plan(create(&state, &request, 7).expect("planned"));
+        apply_plan(&mut state, &request.request_id, planned);
         check(&state, &spec).expect("granted");
         let grant = state.all::<Grant>().next().expect("made");
-        assert_eq!((grant.ends_at, &grant.node_id[..]), (1_007, &[1; 16][..]));
-        let shown = listed(&state, &grant.clone().into_any(), 0);
+        assert_eq!((grant.expires_at, &grant.node_id[..]), (1_007, &[1; 16][..]));
+        let shown = to_list_item(&state, &grant.clone().into_any(), 0);
         assert_eq!(
             (&*shown.node_name, &shown.services[..]),
             ("nas", &["web".to_owned()][..])
@@ -136,17 +148,23 @@ mod tests {
     }
 
     #[test]
-    fn what_no_grant_can_say_is_refused() {
+    fn invalid_grants_are_rejected() {
         let state = state([node(1, "m1", Role::Manager)]);
-        let refuses = |edit: fn(&mut CreateGrantRequest, &mut Grant), message: &str| {
+        let assert_rejected = |edit: fn(&mut CreateGrantRequest, &mut Grant), message: &str| {
             let status = create(&state, &request(edit), 7).expect_err(message);
-            refused(&status, Code::BadField, message, "");
+            assert_error(&status, Code::BadField, message, "");
         };
-        refuses(|_, it| it.host_folder = "srv".into(), "no plain path");
-        refuses(|_, it| it.host_folder = "/srv/../etc".into(), "no plain path");
-        refuses(|_, it| it.service.clear(), "for a stack or a service");
-        refuses(|_, it| it.stack = "media".into(), "not for both");
-        refuses(|_, it| it.reason = "a\nb".into(), "one line");
-        refuses(|it, _| it.node = "m1".into(), "workers only");
+        assert_rejected(
+            |_, grant| grant.host_path = "srv".into(),
+            "not a normalized absolute path",
+        );
+        assert_rejected(
+            |_, grant| grant.host_path = "/srv/../etc".into(),
+            "not a normalized absolute path",
+        );
+        assert_rejected(|_, grant| grant.service.clear(), "for a stack or a service");
+        assert_rejected(|_, grant| grant.stack = "media".into(), "not for both");
+        assert_rejected(|_, grant| grant.reason = "a\nb".into(), "one line");
+        assert_rejected(|request, _| request.node = "m1".into(), "workers only");
     }
 }

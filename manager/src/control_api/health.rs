@@ -7,45 +7,45 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::freshness::Fresh;
-use crate::looks::Looks;
+use crate::freshness::FreshnessMonitor;
+use crate::looks::Ticker;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The services of a manager, and the program as a whole under the empty name.
+/// The gRPC services of a manager. The empty name stands for the whole server.
 const SERVICES: [&str; 6] = [
     "",
     "bulkhead.v1.Control",
     "bulkhead.v1.Dispatcher",
-    "bulkhead.v1.Enrolment",
+    "bulkhead.v1.Enrollment",
     "bulkhead.v1.Peer",
     "bulkhead.v1.Raft",
 ];
 
-/// The health service, and what keeps it true until it is stopped.
+/// Returns the health service, and a future that keeps its status up to date until `stop` is cancelled.
 pub(crate) fn health(
-    fresh: Fresh,
+    fresh: FreshnessMonitor,
     stop: CancellationToken,
 ) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
     let (reporter, service) = health_reporter();
     let follow = async move {
-        let mut looks = Looks::each(CHECK_INTERVAL, &stop);
-        let mut said = None;
-        while looks.next().await {
+        let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
+        let mut reported = None;
+        while ticker.next().await {
             let status = match fresh.is_fresh() {
                 true => ServingStatus::Serving,
                 false => ServingStatus::NotServing,
             };
-            if said.replace(status) != Some(status) {
-                say(&reporter, status).await;
+            if reported.replace(status) != Some(status) {
+                set_status(&reporter, status).await;
             }
         }
-        say(&reporter, ServingStatus::NotServing).await;
+        set_status(&reporter, ServingStatus::NotServing).await;
     };
     (service, follow)
 }
 
-async fn say(reporter: &HealthReporter, status: ServingStatus) {
+async fn set_status(reporter: &HealthReporter, status: ServingStatus) {
     for service in SERVICES {
         reporter.set_service_status(service, status).await;
     }

@@ -1,28 +1,28 @@
-//! Lists of objects: one way for all kinds, page by page.
+//! Paginated listing of objects of any kind.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Kind, ListRequest, ListResponse, Listed, Service, object::Object as Any};
+use bulkhead_proto::wire::{Kind, ListItem, ListRequest, ListResponse, Service, object::Object as Any};
 use bulkhead_raft::state::{IntoObject as _, State};
 use prost::Message as _;
 use tonic::Status;
 
-use super::object::{all_from, asked, find_any, newest, node_name};
+use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
 use super::{grants, services, tasks, volumes};
 
-/// Bytes of one page: half of a message, so that one large object more still fits.
-const PAGE_BYTES: usize = limits::MESSAGE_BYTES / 2;
+/// Maximum size of a page: half a message, so that one more large object still fits.
+const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
 
-/// One page of the objects that a request asks for, or the one that it selects.
+/// Returns one page of the requested objects, or the single object that the selector names.
 pub(super) fn list(state: &State, request: &ListRequest, now_ms: i64) -> Result<ListResponse, Status> {
-    let what = asked(request.kind(), request.operators)?;
-    let show = |object: &Any| listed(state, object, now_ms);
+    let what = resolve_kind(request.kind(), request.operators)?;
+    let show = |object: &Any| to_list_item(state, object, now_ms);
     let (objects, next) = match (what.kind, &*request.selector) {
-        (Kind::Task, "") => page(tasks::wanted(state, request)?, &request.after, show),
+        (Kind::Task, "") => page(tasks::matching_tasks(state, request)?, &request.after, show),
         (_, "") => page(all_from(state, what, &request.after), &request.after, show),
         (_, selector) => {
             let object = find_any(state, what, selector)?;
             let mut one = show(object);
-            // A config that is asked for by itself comes with its value, which is too long for lists.
+            // A config that is requested individually includes its value, which is too large for lists.
             if let Any::Config(_) = object {
                 one.object = Some(object.clone().into_object());
             }
@@ -36,18 +36,19 @@ pub(super) fn list(state: &State, request: &ListRequest, now_ms: i64) -> Result<
     })
 }
 
-/// The objects after an id, as many as fit one answer. Objects come by id.
+/// Returns as many objects after the id `after` as fit into one response, and the cursor for the next page.
+/// `objects` must be ordered by id.
 pub(super) fn page<'a>(
     objects: impl Iterator<Item = &'a Any>,
     after: &[u8],
-    show: impl Fn(&Any) -> Listed,
-) -> (Vec<Listed>, Vec<u8>) {
+    show: impl Fn(&Any) -> ListItem,
+) -> (Vec<ListItem>, Vec<u8>) {
     let mut shown = Vec::new();
     let (mut bytes, mut last) = (0, Vec::new());
-    for object in objects.filter(|it| it.id() > after) {
+    for object in objects.filter(|object| object.id() > after) {
         let message = show(object);
         bytes += message.encoded_len();
-        if !shown.is_empty() && (shown.len() >= limits::LIST_ENTRIES || bytes > PAGE_BYTES) {
+        if !shown.is_empty() && (shown.len() >= limits::MAX_LIST_ENTRIES || bytes > MAX_PAGE_BYTES) {
             return (shown, last);
         }
         last = object.id().to_vec();
@@ -56,25 +57,26 @@ pub(super) fn page<'a>(
     (shown, Vec::new())
 }
 
-/// An object as lists show it: with the names of its node and of the services that use it, which follow from what refers to what.
-/// Only where they follow from something else, or where there is more to say, has a kind a line here.
-pub(super) fn listed(state: &State, object: &Any, now_ms: i64) -> Listed {
+/// Builds an object's list item, with the names of its node and of the services that use it. Both normally
+/// follow from the references between objects; only kinds that differ, or have extra fields, are handled
+/// here.
+pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem {
     let more = match object {
-        Any::Service(it) => services::figures(state, it, now_ms),
-        Any::Task(it) => tasks::context(state, it),
-        _ => Listed::default(),
+        Any::Service(service) => services::summarize(state, service, now_ms),
+        Any::Task(task) => tasks::list_details(state, task),
+        _ => ListItem::default(),
     };
     let mut services: Vec<String> = match object {
-        Any::Volume(it) => names(volumes::services(state, it)),
-        Any::Grant(it) => names(grants::services(state, it)),
-        it => names(it.key().into_iter().flat_map(|key| state.users(key))),
+        Any::Volume(volume) => names(volumes::mounting_services(state, volume)),
+        Any::Grant(grant) => names(grants::services(state, grant)),
+        other => names(other.key().into_iter().flat_map(|key| state.users(key))),
     };
     services.sort_unstable();
     let references = object.references();
-    let node = references.iter().find(|it| it.kind == Kind::Node);
-    Listed {
+    let node = references.iter().find(|reference| reference.kind == Kind::Node);
+    ListItem {
         object: Some(object.shown().into_object()),
-        node_name: node.map_or_else(String::new, |it| node_name(state, it.id)),
+        node_name: node.map_or_else(String::new, |reference| node_name(state, reference.id)),
         services,
         ..more
     }
@@ -82,7 +84,7 @@ pub(super) fn listed(state: &State, object: &Any, now_ms: i64) -> Listed {
 
 fn names<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<String> {
     services
-        .filter_map(newest)
+        .filter_map(current_spec)
         .map(|spec| spec.name.clone())
         .collect()
 }
@@ -95,15 +97,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_ends_before_the_message_is_too_large_and_the_next_goes_on() {
+    fn page_respects_size_limit_and_resumes_at_cursor() {
         let large = |n| Secret {
             id: vec![n; 16],
-            name: "x".repeat(PAGE_BYTES / 2 - 100),
+            name: "x".repeat(MAX_PAGE_BYTES / 2 - 100),
             ..Default::default()
         };
         let large: Vec<Any> = (1..=9).map(|n| Any::Secret(Box::new(large(n)))).collect();
-        let show = |it: &Any| Listed {
-            object: Some(it.clone().into_object()),
+        let show = |object: &Any| ListItem {
+            object: Some(object.clone().into_object()),
             ..Default::default()
         };
         let (shown, next) = page(large.iter(), &[], show);
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_shows_all_or_the_one_selected() {
+    fn list_returns_all_objects_or_selected_one() {
         let config = Config {
             id: vec![7; 16],
             name: "site".into(),

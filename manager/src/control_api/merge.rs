@@ -9,99 +9,104 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
-/// How long a log is waited for that says nothing, while others may have lines. What it has later comes when it does.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// How long lines are held back for others that may be older, while a log is followed and otherwise: an old one may be long. A worker could say very
-/// old times for ever.
-const HELD: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
-/// Bytes of lines after which an answer is sent.
-const ANSWER_BYTES: usize = 64 << 10;
+/// Time to wait for an idle log while others may have lines. Its later lines are passed on when they arrive.
+const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum time that lines are held back for older ones, when following and otherwise (a backlog may be
+/// long). Without a limit, a worker could starve the others by sending very old timestamps.
+const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
+/// Size of the lines after which a response is sent.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// One of the logs.
-struct Log {
-    /// Nothing once it is at its end.
+/// One input of the merge.
+struct LogSource {
+    /// `None` once the stream has ended.
     parts: Option<BoxStream<'static, LogsResponse>>,
-    /// What was read of it and not passed on.
+    /// Lines that were received but not passed on yet.
     lines: VecDeque<LogLine>,
-    /// It said nothing for a while, and is not waited for.
+    /// Whether the log has been idle too long to be waited for.
     is_late: bool,
-    /// When its newest lines came.
-    heard: Instant,
+    /// The time when its latest lines arrived.
+    last_received: Instant,
 }
 
-impl Log {
+impl LogSource {
     fn is_awaited(&self) -> bool {
         self.lines.is_empty() && self.parts.is_some() && !self.is_late
     }
 
     fn is_overdue(&self, held: Duration) -> bool {
-        !self.lines.is_empty() && self.heard.elapsed() > held
+        !self.lines.is_empty() && self.last_received.elapsed() > held
     }
 
-    /// Takes in what came, and answers what could not be reached.
-    fn hear(&mut self, part: Option<LogsResponse>) -> Vec<String> {
+    /// Buffers a received part, and returns its reports of unavailable logs.
+    fn receive(&mut self, part: Option<LogsResponse>) -> Vec<String> {
         self.is_late = false;
         let Some(part) = part else {
             self.parts = None;
             return Vec::new();
         };
-        self.heard = Instant::now();
+        self.last_received = Instant::now();
         self.lines.extend(part.lines);
         part.missing
     }
 
-    /// Has lines, if there are any by now or soon.
+    /// Refills an empty buffer, waiting briefly unless the log is already late.
     async fn fill(&mut self) -> Vec<String> {
         let Some(parts) = self.parts.as_mut().filter(|_| self.lines.is_empty()) else {
             return Vec::new();
         };
         let part = match self.is_late {
             true => parts.next().now_or_never(),
-            false => timeout(PATIENCE, next_said(parts)).await.ok(),
+            false => timeout(IDLE_LOG_TIMEOUT, next_nonempty(parts)).await.ok(),
         };
         self.is_late = part.is_none();
-        part.map_or_else(Vec::new, |part| self.hear(part))
+        part.map_or_else(Vec::new, |part| self.receive(part))
     }
 }
 
-/// The next part in which there is something.
-async fn next_said(parts: &mut BoxStream<'static, LogsResponse>) -> Option<LogsResponse> {
+/// Returns the next part that is not empty.
+async fn next_nonempty(parts: &mut BoxStream<'static, LogsResponse>) -> Option<LogsResponse> {
     loop {
         let part = parts.next().await;
-        let is_empty = |it: &LogsResponse| it.lines.is_empty() && it.missing.is_empty();
+        let is_empty = |part: &LogsResponse| part.lines.is_empty() && part.missing.is_empty();
         if !part.as_ref().is_some_and(is_empty) {
             return part;
         }
     }
 }
 
-/// All of them, until the last one is at its end.
+/// Merges the logs into one stream, which ends when all of them have.
 pub(super) fn merged(
     logs: Vec<BoxStream<'static, LogsResponse>>,
     follow: bool,
 ) -> BoxStream<'static, LogsResponse> {
-    let held = if follow { HELD[0] } else { HELD[1] };
-    let log = |parts| Log {
+    let held = if follow {
+        MAX_HOLD_TIMES[0]
+    } else {
+        MAX_HOLD_TIMES[1]
+    };
+    let log = |parts| LogSource {
         parts: Some(parts),
         lines: VecDeque::new(),
         is_late: false,
-        heard: Instant::now(),
+        last_received: Instant::now(),
     };
-    let logs: Vec<Log> = logs.into_iter().map(log).collect();
-    let next = move |(mut logs, answered): (Vec<Log>, Instant)| async move {
-        // While nobody reads, nobody waits.
-        logs.iter_mut().for_each(|log| log.heard += answered.elapsed());
-        Some((answer(&mut logs, held).await?, (logs, Instant::now())))
+    let logs: Vec<LogSource> = logs.into_iter().map(log).collect();
+    let next = move |(mut logs, last_response): (Vec<LogSource>, Instant)| async move {
+        // Time during which the client was not reading does not count as hold time.
+        logs.iter_mut()
+            .for_each(|log| log.last_received += last_response.elapsed());
+        Some((next_response(&mut logs, held).await?, (logs, Instant::now())))
     };
     stream::unfold((logs, Instant::now()), next).boxed()
 }
 
-/// The next lines, and what could not be reached; nothing once all logs are at their end.
-async fn answer(logs: &mut Vec<Log>, held: Duration) -> Option<LogsResponse> {
+/// Returns the next lines and reports of unavailable logs, or `None` once all logs have ended.
+async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<LogsResponse> {
     let mut missing = Vec::new();
     loop {
-        missing.extend(join_all(logs.iter_mut().map(Log::fill)).await.concat());
-        let lines = oldest(logs, held);
+        missing.extend(join_all(logs.iter_mut().map(LogSource::fill)).await.concat());
+        let lines = take_oldest_lines(logs, held);
         if !lines.is_empty() || !missing.is_empty() {
             return Some(LogsResponse { lines, missing });
         }
@@ -109,20 +114,20 @@ async fn answer(logs: &mut Vec<Log>, held: Duration) -> Option<LogsResponse> {
         if logs.is_empty() {
             return None;
         }
-        if !logs.iter().any(Log::is_awaited) {
+        if !logs.iter().any(LogSource::is_awaited) {
             let parts = logs.iter_mut().filter_map(|log| log.parts.as_mut());
             let next: Vec<_> = parts.map(|parts| parts.next()).collect();
             let (part, number, _) = select_all(next).await;
-            missing.extend(logs[number].hear(part));
+            missing.extend(logs[number].receive(part));
         }
     }
 }
 
-/// The oldest lines, for as long as it is known that no log has older ones.
-fn oldest(logs: &mut [Log], held: Duration) -> Vec<LogLine> {
+/// Takes the oldest lines, as long as no awaited log could still have older ones.
+fn take_oldest_lines(logs: &mut [LogSource], held: Duration) -> Vec<LogLine> {
     let (mut lines, mut bytes) = (Vec::new(), 0);
-    while bytes < ANSWER_BYTES
-        && (logs.iter().any(|log| log.is_overdue(held)) || !logs.iter().any(Log::is_awaited))
+    while bytes < MAX_RESPONSE_BYTES
+        && (logs.iter().any(|log| log.is_overdue(held)) || !logs.iter().any(LogSource::is_awaited))
     {
         let logs = logs.iter_mut().filter(|log| !log.lines.is_empty());
         let next = logs.min_by_key(|log| (!log.is_overdue(held), log.lines[0].at));
@@ -151,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_log_that_never_says_anything_or_only_old_things_silences_nobody() {
+    async fn idle_or_backdated_log_does_not_starve_others() {
         let every = |ms, times: &'static [i64]| {
             stream::unfold((), move |()| async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -164,8 +169,8 @@ mod tests {
             stream::iter([part(&[7]), part(&[8])]).boxed(),
         ];
         let lines = merged(logs, true)
-            .flat_map(|it| stream::iter(it.lines))
-            .map(|it| it.at);
+            .flat_map(|part| stream::iter(part.lines))
+            .map(|line| line.at);
         let others: Vec<i64> = lines
             .filter(|at| std::future::ready(*at > 0))
             .take(2)
@@ -175,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lines_come_in_the_order_of_time_and_nobody_is_waited_for() {
+    async fn lines_are_ordered_by_time_without_waiting_for_slow_logs() {
         let slow = stream::once(async {
             tokio::time::sleep(Duration::from_secs(9)).await;
             part(&[2])
@@ -190,10 +195,14 @@ mod tests {
             slow.boxed(),
             stream::iter([gone]).boxed(),
         ];
-        let answers: Vec<LogsResponse> = merged(logs, false).collect().await;
-        let times: Vec<i64> = answers.iter().flat_map(|it| &it.lines).map(|it| it.at).collect();
+        let responses: Vec<LogsResponse> = merged(logs, false).collect().await;
+        let times: Vec<i64> = responses
+            .iter()
+            .flat_map(|part| &part.lines)
+            .map(|line| line.at)
+            .collect();
         assert_eq!(times, [1, 3, 4, 5, 6, 7, 9, 2]);
-        let missing: Vec<&String> = answers.iter().flat_map(|it| &it.missing).collect();
+        let missing: Vec<&String> = responses.iter().flat_map(|part| &part.missing).collect();
         assert_eq!(missing, ["gone"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Networks. Services in the same network may call each other.
+//! Networks. Services in the same network may connect to each other.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::check;
 
-/// Whether a network can be as somebody wants it.
+/// Validates a new network.
 pub(super) fn check(network: &Network) -> Result<(), Status> {
     match network.stack.is_empty() {
         true => check::name(&network.name)?,
@@ -16,37 +16,37 @@ pub(super) fn check(network: &Network) -> Result<(), Status> {
         false => {
             return Err(check::invalid(
                 "name",
-                "the name of a stack's network begins with the stack's name, like shop_front",
+                "the name of a stack's network must start with the stack's name, as in shop_front",
             ));
         }
     }
     check::labels(&network.labels)
 }
 
-/// Whether a network can have this name with an application.
+/// Validates a name that may have a stack prefix.
 pub(super) fn check_name(name: &str) -> Result<(), Status> {
-    selector::member_name(name).map_err(|error| check::bad_name(&error))
+    selector::validate_member_name(name).map_err(|error| check::bad_name(&error))
 }
 
-/// Whether each network has room for those that are to be in it.
-pub(super) fn check_rooms<'a>(
+/// Checks that no network that `specs` join would exceed its service limit.
+pub(super) fn check_capacity<'a>(
     others: impl Iterator<Item = &'a ServiceSpec>,
     specs: &'a [ServiceSpec],
 ) -> Result<(), Status> {
     let mut services: BTreeMap<&[u8], usize> = BTreeMap::new();
-    for network in others.chain(specs).flat_map(|it| &it.networks) {
+    for network in others.chain(specs).flat_map(|spec| &spec.networks) {
         *services.entry(&network.network_id).or_default() += 1;
     }
-    let mut joined = specs.iter().flat_map(|it| &it.networks);
-    match joined.find(|it| services[&*it.network_id] > limits::NETWORK_SERVICES) {
+    let mut joined = specs.iter().flat_map(|spec| &spec.networks);
+    match joined.find(|membership| services[&*membership.network_id] > limits::MAX_NETWORK_SERVICES) {
         None => Ok(()),
         Some(full) => {
             let why = format!(
-                "{} would have more services than {}; use several networks",
+                "{} would have too many services (the limit is {}); use several networks",
                 full.name,
-                limits::NETWORK_SERVICES
+                limits::MAX_NETWORK_SERVICES
             );
-            Err(check::over("networks", &why))
+            Err(check::over_limit("networks", &why))
         }
     }
 }

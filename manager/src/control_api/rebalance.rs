@@ -1,4 +1,4 @@
-//! Moves tasks to nodes that have fewer, when an operator asks for it.
+//! Moves tasks to less loaded nodes at an operator's request.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,15 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::Plan;
-use super::object::{Stored, find, newest, node_name};
+use super::object::{Stored, current_spec, find, node_name};
 use crate::orchestrator::update::parallelism;
-use crate::scheduler::{Board, rebalance};
+use crate::scheduler::{SchedulerCache, rebalance};
 
-/// Tasks that one request moves: their records together fit a transaction.
-const AT_ONCE: usize = 64;
+/// Maximum number of tasks that one request moves, so that their records fit into one transaction.
+const MAX_MOVES: usize = 64;
 
-/// What would move. Of each service as many tasks are asked to go as its updates replace at once: whoever asked asks again when they are up.
+/// Plans the moves. Each service evicts at most as many tasks as its update parallelism allows; the client
+/// repeats the request once their replacements are running.
 pub(super) fn plan(
     state: &State,
     request: &RebalanceServicesRequest,
@@ -24,32 +25,34 @@ pub(super) fn plan(
         "" => state.services().collect(),
         name => vec![find::<Service>(state, name)?],
     };
-    let board = Board::of(state.clone());
+    let board = SchedulerCache::of(state.clone());
     let moves = rebalance::plan(&board, services.into_iter(), now_ms);
     let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
     let (mut plan, mut shown) = (Plan::default(), Vec::new());
-    for it in &moves {
-        let Some(service) = state.by_id::<Service>(&it.task.service_id) else {
+    for planned_move in &moves {
+        let Some(service) = state.by_id::<Service>(&planned_move.task.service_id) else {
             continue;
         };
-        let policy = newest(service).and_then(|spec| spec.update).unwrap_or_default();
+        let policy = current_spec(service)
+            .and_then(|spec| spec.update)
+            .unwrap_or_default();
         let left = left.entry(&service.id).or_insert(parallelism(&policy));
         if !request.dry_run {
-            if *left == 0 || plan.changes.len() >= AT_ONCE {
+            if *left == 0 || plan.changes.len() >= MAX_MOVES {
                 continue;
             }
             *left -= 1;
-            plan = plan.unless_changed(it.task).replace(Task {
-                leaves: "it was asked to make the nodes' loads alike".into(),
-                ..it.task.clone()
+            plan = plan.unless_changed(planned_move.task).replace(Task {
+                eviction_reason: "evicted to rebalance the load across nodes".into(),
+                ..planned_move.task.clone()
             });
         }
         shown.push(wire::Move {
-            task_id: it.task.id.clone(),
+            task_id: planned_move.task.id.clone(),
             service_name: service.name().unwrap_or_default().to_owned(),
-            slot: it.task.slot,
-            from: node_name(state, &it.task.node_id),
-            to: it.to.clone(),
+            slot: planned_move.task.slot,
+            from: node_name(state, &planned_move.task.node_id),
+            to: planned_move.to.clone(),
         });
     }
     Ok((plan, shown))

@@ -1,4 +1,4 @@
-//! Removes objects: refuses those that are still in use, and deletes with an object what belongs to it.
+//! Removes objects together with what they own, and rejects the removal of objects that are in use.
 
 use bulkhead_proto::Code;
 use bulkhead_proto::object::{KINDS, OPERATOR, noun};
@@ -7,71 +7,77 @@ use bulkhead_raft::Members;
 use bulkhead_raft::state::{Key, State};
 use tonic::Status;
 
-use super::change::{Plan, overtaken};
-use super::object::{asked, find_any, labelled};
+use super::change::{Plan, conflict_error};
+use super::object::{find_any, labelled, resolve_kind};
 use super::{nodes, registries, services, volumes};
 
-/// What a removal comes to. A kind without rules of its own goes once nothing refers to it.
+/// Plans a removal. An object of a kind without special rules can be removed once nothing refers to it.
 pub(super) fn remove(
     state: &State,
     request: &RemoveRequest,
     raft: &Members,
     now_ms: i64,
 ) -> Result<Plan, Status> {
-    let what = asked(request.kind(), request.operators)?;
+    let what = resolve_kind(request.kind(), request.operators)?;
     match find_any(state, what, &request.selector)? {
-        Any::Service(it) => Ok(services::remove(it)),
-        Any::Volume(it) => volumes::remove(state, it, request.force),
-        Any::Registry(it) => Ok(registries::remove(state, it)),
-        Any::Node(it) if what == OPERATOR => nodes::gone(state, it, now_ms),
-        Any::Node(it) => nodes::remove(state, it, request, raft, now_ms),
-        it @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.refuse(
+        Any::Service(service) => Ok(services::remove(service)),
+        Any::Volume(volume) => volumes::remove(state, volume, request.force),
+        Any::Registry(registry) => Ok(registries::remove(state, registry)),
+        Any::Node(node) if what == OPERATOR => nodes::plan_removal(state, node, now_ms),
+        Any::Node(node) => nodes::remove(state, node, request, raft, now_ms),
+        object @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.to_status(
             format!("a {} cannot be removed directly", what.noun),
-            match it {
-                Any::Task(_) => "scale its service, or remove that",
-                _ => "`bulkhead cluster leave` takes a node out of it",
+            match object {
+                Any::Task(_) => "scale or remove its service instead",
+                _ => "`bulkhead cluster leave` removes a node from it",
             },
         )),
-        it => remove_unused(state, it),
+        object => remove_unused(state, object),
     }
 }
 
 fn remove_unused(state: &State, object: &Any) -> Result<Plan, Status> {
-    let key = object.key().ok_or_else(|| overtaken("the object"))?;
+    let key = object.key().ok_or_else(|| conflict_error("the object"))?;
     match users(state, key) {
         users if users.is_empty() => Ok(Plan::about(object.id()).with(Step::Delete(key.to_wire()))),
-        users => Err(in_use(&described(object), &users)),
+        users => Err(in_use(&describe_object(object), &users)),
     }
 }
 
-/// An object as a refusal speaks of it.
-pub(super) fn described(object: &Any) -> String {
+/// Formats an object's kind, name and id for an error message.
+pub(super) fn describe_object(object: &Any) -> String {
     format!("{} {}", noun(object.kind()), labelled(object.id(), object.name()))
 }
 
-/// Who refers to an object, as a person knows them.
+/// Returns descriptions of the objects that refer to `key`.
 pub(super) fn users(state: &State, key: Key) -> Vec<String> {
     let all = KINDS.iter().flat_map(|about| state.referrers(key, about.kind));
-    let user = |it: &Any| match it {
-        Any::Registry(it) => format!("the login at registry {}", it.name),
-        Any::Volume(it) => format!("volume {}", it.name),
-        it if it.kind() == key.kind() => "tasks that still have an older value".to_owned(),
-        it => described(it),
+    let user = |object: &Any| match object {
+        Any::Registry(registry) => format!("the login for registry {}", registry.name),
+        Any::Volume(volume) => format!("volume {}", volume.name),
+        other if other.kind() == key.kind() => "tasks that still have an older value".to_owned(),
+        other => describe_object(other),
     };
-    all.filter_map(|it| it.object.as_ref()).map(user).collect()
+    all.filter_map(|stored| stored.object.as_ref())
+        .map(user)
+        .collect()
 }
 
-/// Something still needs what should go.
+/// Returns the error for removing an object that is still in use.
 pub(super) fn in_use(what: &str, users: &[String]) -> Status {
-    const SHOWN: usize = 10;
+    const MAX_LISTED: usize = 10;
     let by = match users {
         [] => "another object".to_owned(),
-        [..] if users.len() > SHOWN => {
-            format!("{} and {} more", users[..SHOWN].join(", "), users.len() - SHOWN)
+        [..] if users.len() > MAX_LISTED => {
+            format!(
+                "{} and {} more",
+                users[..MAX_LISTED].join(", "),
+                users.len() - MAX_LISTED
+            )
         }
         [..] => users.join(", "),
     };
-    Code::InUse.refuse(
+    Code::InUse.to_status(
         format!("{what} is used by {by}"),
         "change or remove what uses it first",
     )

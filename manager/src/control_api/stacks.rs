@@ -1,4 +1,4 @@
-//! Stacks: the services of an application, changed together or not at all.
+//! Stack deployment. All services of a stack are changed in one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,70 +9,73 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::change::{Plan, overtaken};
+use super::change::{Plan, conflict_error};
 use super::check;
-use super::object::{Stored, newest};
-use super::services::{self, With, free_ports, in_use, revised};
+use super::object::{Stored, current_spec};
+use super::services::{self, ResolveContext, check_port_conflicts, in_use, revised};
 use crate::orchestrator::revision;
-use crate::refusal::unmet;
-use crate::scheduler::{Board, explain};
+use crate::refusal::failed_precondition;
+use crate::scheduler::{SchedulerCache, explain};
 
-/// Services of one stack. All of them are in one transaction.
-const SERVICES: usize = 256;
+/// Maximum number of services in a stack. All of them must fit in one transaction.
+const MAX_STACK_SERVICES: usize = 256;
 
-/// What a request comes to.
+/// The changes needed to deploy a stack.
 #[derive(Debug)]
 pub(super) struct Deployment {
-    /// Nothing in it: all is as the request wants it.
+    /// Empty if the stack already matches the request.
     pub(super) plan: Plan,
     pub(super) changes: Vec<StackChange>,
 }
 
-/// Compares a stack with what it is to be.
+/// Compares the current stack with the request and returns the changes to apply.
 pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -> Result<Deployment, Status> {
-    selector::name(&request.stack).map_err(|error| check::bad_name(&error))?;
-    if request.services.len() > SERVICES {
-        return Err(check::over(
+    selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
+    if request.services.len() > MAX_STACK_SERVICES {
+        return Err(check::over_limit(
             "services",
-            &format!("a stack has {SERVICES} at most"),
+            &format!("a stack can have at most {MAX_STACK_SERVICES} services"),
         ));
     }
-    let of_stack = |service: &&Service| newest(service).is_some_and(|spec| spec.stack == request.stack);
-    let mut standing: BTreeMap<&str, &Service> = state
+    let of_stack = |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == request.stack);
+    let mut existing: BTreeMap<&str, &Service> = state
         .services()
         .filter(of_stack)
         .filter_map(|service| Some((service.name()?, service)))
         .collect();
-    // A retry whose first answer was lost finds its own work.
-    let others = standing
+    // Skip this request's own changes, so that a retry after a lost response does not conflict with itself.
+    let others = existing
         .values()
-        .filter(|it| !it.was_made_by(&request.request_id));
-    let changed = others.map(|it| it.version()).max();
+        .filter(|service| !service.was_last_changed_by(&request.request_id));
+    let changed = others.map(|service| service.version()).max();
     if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
-        return Err(overtaken(&format!("stack {}", request.stack)));
+        return Err(conflict_error(&format!("stack {}", request.stack)));
     }
-    let with = With {
-        networks: networks(state, request)?,
+    let with = ResolveContext {
+        networks: missing_networks(state, request)?,
         dry_run: request.dry_run,
     };
-    // Large, and the same for all of them.
-    let board = request.dry_run.then(|| Board::of(state.clone()));
+    // Expensive to build, so all services share it.
+    let board = request.dry_run.then(|| SchedulerCache::of(state.clone()));
     let mut changes = Vec::new();
     let mut written: Vec<(Option<&Service>, Service)> = Vec::new();
     let mut specs: Vec<ServiceSpec> = Vec::new();
     let mut names = BTreeSet::new();
-    for asked in &request.services {
-        if asked.stack != request.stack || !names.insert(&asked.name) {
-            let why = format!("'{}' is not of this stack, or is listed twice", asked.name);
+    for requested in &request.services {
+        if requested.stack != request.stack || !names.insert(&requested.name) {
+            let why = format!(
+                "service '{}' does not belong to this stack or is listed twice",
+                requested.name
+            );
             return Err(check::invalid("services", &why));
         }
-        let old = standing.remove(&*asked.name);
-        let spec = services::resolve(state, asked, old.and_then(newest), &with)?;
+        let old = existing.remove(&*requested.name);
+        let spec = services::resolve(state, requested, old.and_then(current_spec), &with)?;
         specs.push(spec.clone());
         let new = match old {
             Some(old) => revised(state, old, spec.clone(), now_ms).map_err(|error| {
                 let why = format!("{}: {error}", spec.name);
-                unmet(Code::Invalid, why, "look with `bulkhead stack ps`")
+                failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
             })?,
             None => {
                 let id = ServiceId::from_bytes(derived_id(&request.request_id, &spec.name));
@@ -82,45 +85,45 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         if old == Some(&new) {
             continue;
         }
-        let number = |it: &Service| it.versions.last().map(|version| version.number);
+        let number = |service: &Service| service.versions.last().map(|version| version.number);
         let replaces_tasks = old.is_none_or(|old| number(old) != number(&new));
         let board = board.as_ref().filter(|_| replaces_tasks);
         changes.push(StackChange {
             placement: board.and_then(|board| Some(explain(board, &new.id, &spec, None)?.placement())),
-            before: old.and_then(newest).cloned(),
+            before: old.and_then(current_spec).cloned(),
             after: Some(spec),
             replaces_tasks,
-            stays: false,
+            orphaned: false,
         });
         written.push((old, new));
     }
-    for old in standing.into_values().filter(|old| !old.removing) {
+    for old in existing.into_values().filter(|old| !old.removing) {
         if request.prune {
             written.push((Some(old), revision::remove(old)));
         } else {
-            specs.extend(newest(old).cloned());
+            specs.extend(current_spec(old).cloned());
         }
         changes.push(StackChange {
-            before: newest(old).cloned(),
+            before: current_spec(old).cloned(),
             after: None,
-            stays: !request.prune,
+            orphaned: !request.prune,
             ..Default::default()
         });
     }
     check_ports(state, &request.stack, &specs)?;
-    let plan = write(state, with.networks, written);
+    let plan = build_plan(state, with.networks, written);
     Ok(Deployment { plan, changes })
 }
 
-/// The plan that makes these networks, and writes each service in the place of the one before it, if there is one.
-fn write(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>, Service)>) -> Plan {
+/// Returns a plan that creates `networks` and creates or replaces each service.
+fn build_plan(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>, Service)>) -> Plan {
     let mut plan = networks.into_iter().fold(Plan::default(), Plan::create);
-    // What was before is history, and goes where all of it does not fit one transaction.
+    // Trim the version history if the services would not otherwise fit in one transaction.
     let bytes: usize = services.iter().map(|(_, new)| new.encoded_len()).sum();
     for (old, mut new) in services {
-        if bytes > limits::TRANSACTION_BYTES / 2 {
+        if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
             let needed = in_use(state, &new);
-            revision::shorten(&mut new, &needed);
+            revision::prune_versions(&mut new, &needed);
         }
         plan = match old {
             None => plan.create(new),
@@ -130,12 +133,17 @@ fn write(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>,
     plan
 }
 
-/// The networks that are made with the stack: those of it that its services name, and that are not there.
-fn networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
+/// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not
+/// exist yet.
+fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
     let own = format!("{}_", request.stack);
     let named = request.services.iter().flat_map(|spec| &spec.networks);
-    let names = named.map(|it| &*it.name).filter(|name| name.starts_with(&own));
-    let missing: BTreeSet<&str> = names.filter(|it| state.named::<Network>(it).is_none()).collect();
+    let names = named
+        .map(|network| &*network.name)
+        .filter(|name| name.starts_with(&own));
+    let missing: BTreeSet<&str> = names
+        .filter(|name| state.named::<Network>(name).is_none())
+        .collect();
     let make = |name: &str| {
         super::networks::check_name(name)?;
         Ok(Network {
@@ -148,23 +156,30 @@ fn networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>,
     missing.into_iter().map(make).collect()
 }
 
-/// Every port is one service's, also among those that are new.
+/// Checks that no two services publish the same port, including the new services.
 fn check_ports(state: &State, stack: &str, specs: &[ServiceSpec]) -> Result<(), Status> {
-    let others = || state.services().filter_map(newest).filter(|it| it.stack != stack);
+    let others = || {
+        state
+            .services()
+            .filter_map(current_spec)
+            .filter(|spec| spec.stack != stack)
+    };
     for (number, spec) in specs.iter().enumerate() {
-        free_ports(others().chain(&specs[..number]), spec, &[])?;
+        check_port_conflicts(others().chain(&specs[..number]), spec, &[])?;
     }
-    super::networks::check_rooms(others(), specs)
+    super::networks::check_capacity(others(), specs)
 }
 
-/// An id that a retry of the request finds again.
+/// Derives an id from the request id, so that a retry yields the same id.
 fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
     let digest = Sha256::new()
         .chain_update(b"bulkhead stack 1\0")
         .chain_update(request)
         .chain_update(what)
         .finalize();
-    *digest.first_chunk().expect("32 bytes begin with 16")
+    *digest
+        .first_chunk()
+        .expect("a SHA-256 digest has at least 16 bytes")
 }
 
 #[cfg(test)]
@@ -172,7 +187,7 @@ mod tests {
     use bulkhead_proto::wire::{NetworkMember, PublishedPort};
 
     use super::super::object::find;
-    use super::super::testing::{applied, image, refused, service, state};
+    use super::super::testing::{apply_plan, assert_error, image, service, state};
     use super::*;
 
     fn spec(name: &str, networks: &[&str]) -> ServiceSpec {
@@ -199,17 +214,17 @@ mod tests {
         }
     }
 
-    /// Each change in a word.
-    fn said(deployment: &Deployment) -> Vec<String> {
+    /// Describes each change as a service name and one word.
+    fn summarize(deployment: &Deployment) -> Vec<String> {
         let one = |change: &StackChange| {
             let spec = change
                 .after
                 .as_ref()
                 .or(change.before.as_ref())
-                .expect("one of them");
+                .expect("a change has an old or a new spec");
             let word = match (&change.before, &change.after) {
                 (None, _) => "new",
-                (_, None) if change.stays => "stays",
+                (_, None) if change.orphaned => "stays",
                 (_, None) => "goes",
                 _ if change.replaces_tasks => "replaced",
                 _ => "changed",
@@ -220,17 +235,17 @@ mod tests {
     }
 
     #[test]
-    fn a_stack_becomes_what_its_file_says_and_then_nothing_changes() {
+    fn deploy_applies_changes_and_is_idempotent() {
         let mut state = state([image(1, "web:1"), image(2, "web:2")]);
         let first = request(
             5,
             vec![spec("web", &["shop_default"]), spec("db", &["shop_default"])],
         );
-        let made = deploy(&state, &first, 7).expect("a good stack");
-        assert_eq!(said(&made), ["web new", "db new"]);
-        applied(&mut state, &first.request_id, made.plan);
+        let deployment = deploy(&state, &first, 7).expect("a good stack");
+        assert_eq!(summarize(&deployment), ["web new", "db new"]);
+        apply_plan(&mut state, &first.request_id, deployment.plan);
         assert_eq!(
-            find::<Network>(&state, "shop_default").expect("made").stack,
+            find::<Network>(&state, "shop_default").expect("created").stack,
             "shop"
         );
         let again = deploy(&state, &request(6, first.services.clone()), 8).expect("the same");
@@ -240,32 +255,32 @@ mod tests {
         scaled[0].replicas = 3;
         scaled[1].image_name = "web:2".into();
         assert_eq!(
-            said(&deploy(&state, &request(6, scaled), 8).expect("good")),
+            summarize(&deploy(&state, &request(6, scaled), 8).expect("good")),
             ["web changed", "db replaced"]
         );
         let fewer = request(6, vec![first.services[0].clone()]);
-        assert_eq!(said(&deploy(&state, &fewer, 8).expect("good")), ["db stays"]);
+        assert_eq!(summarize(&deploy(&state, &fewer, 8).expect("good")), ["db stays"]);
         let prune = DeployStackRequest { prune: true, ..fewer };
-        assert_eq!(said(&deploy(&state, &prune, 8).expect("good")), ["db goes"]);
+        assert_eq!(summarize(&deploy(&state, &prune, 8).expect("good")), ["db goes"]);
         let retried = DeployStackRequest {
             if_index: 1,
             ..first.clone()
         };
         assert!(
             deploy(&state, &retried, 8).is_ok(),
-            "what it finds changed is its own"
+            "a retry does not conflict with its own changes"
         );
         let late = DeployStackRequest { if_index: 1, ..prune };
-        refused(
+        assert_error(
             &deploy(&state, &late, 8).expect_err("it changed"),
             Code::Conflict,
             "stack shop",
-            "look at it again",
+            "inspect it again",
         );
     }
 
     #[test]
-    fn nothing_is_deployed_by_halves() {
+    fn invalid_service_rejects_whole_stack() {
         let state = state([
             image(1, "web:1"),
             service(9, "other", 1, |spec| {
@@ -289,9 +304,13 @@ mod tests {
             (
                 vec![port("a", 81), port("b", 81)],
                 Code::InUse,
-                "shop_a publishes port 81",
+                "shop_a already publishes port 81",
             ),
-            (vec![port("a", 80)], Code::InUse, "other publishes port 80"),
+            (
+                vec![port("a", 80)],
+                Code::InUse,
+                "other already publishes port 80",
+            ),
             (
                 vec![spec("a", &["nowhere"])],
                 Code::UnknownReference,
@@ -304,11 +323,11 @@ mod tests {
                     ..spec("a", &[])
                 }],
                 Code::BadField,
-                "not of this stack",
+                "does not belong to this stack",
             ),
         ] {
             let status = deploy(&state, &request(5, services), 7).expect_err(part);
-            refused(&status, code, part, "");
+            assert_error(&status, code, part, "");
         }
     }
 }

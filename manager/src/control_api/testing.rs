@@ -1,22 +1,22 @@
-//! Objects and states for the tests of this module.
+//! Test fixtures for the control API.
 
 use bulkhead_proto::wire::{
     Image, Node, Object, Role, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction, Volume,
     change, object::Object as Any,
 };
 use bulkhead_proto::{CODE_KEY, Code, HINT_KEY};
-use bulkhead_raft::state::{LEVEL, State};
+use bulkhead_raft::state::{FEATURE_VERSION, State};
 use prost::Message as _;
 use tonic::Status;
 
 use super::change::Plan;
 
-fn of(any: Any) -> Object {
+fn wrap(any: Any) -> Object {
     Object { object: Some(any) }
 }
 
 pub(super) fn node(id: u8, name: &str, role: Role) -> Object {
-    of(Any::Node(Box::new(Node {
+    wrap(Any::Node(Box::new(Node {
         id: vec![id; 16],
         name: name.into(),
         role: role.into(),
@@ -25,7 +25,7 @@ pub(super) fn node(id: u8, name: &str, role: Role) -> Object {
 }
 
 pub(super) fn secret(id: u8, name: &str) -> Object {
-    of(Any::Secret(Box::new(Secret {
+    wrap(Any::Secret(Box::new(Secret {
         id: vec![id; 16],
         name: name.into(),
         ..Default::default()
@@ -33,7 +33,7 @@ pub(super) fn secret(id: u8, name: &str) -> Object {
 }
 
 pub(super) fn image(id: u8, name: &str) -> Object {
-    of(Any::Image(Box::new(Image {
+    wrap(Any::Image(Box::new(Image {
         id: vec![id; 16],
         name: name.into(),
         manifest_digest: vec![id; 32],
@@ -48,7 +48,7 @@ pub(super) fn service(id: u8, name: &str, replicas: u32, edit: impl FnOnce(&mut 
         ..Default::default()
     };
     edit(&mut spec);
-    of(Any::Service(Box::new(Service {
+    wrap(Any::Service(Box::new(Service {
         id: vec![id; 16],
         versions: vec![ServiceVersion {
             number: 1,
@@ -66,11 +66,11 @@ pub(super) fn task(id: u8, service: u8, edit: impl FnOnce(&mut Task)) -> Object 
         ..Default::default()
     };
     edit(&mut task);
-    of(Any::Task(Box::new(task)))
+    wrap(Any::Task(Box::new(task)))
 }
 
 pub(super) fn volume(id: u8, name: &str, node: u8) -> Object {
-    of(Any::Volume(Box::new(Volume {
+    wrap(Any::Volume(Box::new(Volume {
         id: vec![id; 16],
         name: name.into(),
         node_id: vec![node; 16],
@@ -78,26 +78,26 @@ pub(super) fn volume(id: u8, name: &str, node: u8) -> Object {
     })))
 }
 
-/// A state with a cluster and these objects.
+/// Returns a state that contains a cluster and `objects`.
 pub(super) fn state(objects: impl IntoIterator<Item = Object>) -> State {
-    let cluster = of(Any::Cluster(Box::new(bulkhead_proto::wire::Cluster {
+    let cluster = wrap(Any::Cluster(Box::new(bulkhead_proto::wire::Cluster {
         id: vec![0xC1; 16],
         root_certificate: b"a root".to_vec(),
-        level: LEVEL,
+        feature_version: FEATURE_VERSION,
         ..Default::default()
     })));
     let mut state = State::default();
     for object in [cluster].into_iter().chain(objects) {
         let plan = Plan::default().with(change::Change::Create(object));
-        applied(&mut state, &[0xEE; 16], plan);
+        apply_plan(&mut state, &[0xEE; 16], plan);
     }
     state
 }
 
-/// Commits the plan as a request's; a rejected one fails the test.
-pub(super) fn applied(state: &mut State, request: &[u8], plan: Plan) {
+/// Commits `plan` under the given request id. Panics if it is rejected.
+pub(super) fn apply_plan(state: &mut State, request: &[u8], plan: Plan) {
     let transaction = Transaction {
-        level: LEVEL,
+        feature_version: FEATURE_VERSION,
         request_id: request.to_vec(),
         at: 1,
         preconditions: plan.preconditions,
@@ -107,32 +107,35 @@ pub(super) fn applied(state: &mut State, request: &[u8], plan: Plan) {
     let index = state.index() + 1;
     let applied = state
         .apply(index, 1, &transaction.encode_to_vec())
-        .expect("a known level");
+        .expect("a supported feature version");
     assert_eq!(applied.outcome.rejection, None);
 }
 
-/// A plan that must change something.
+/// Asserts that `plan` has changes, and returns it.
 pub(super) fn plan(plan: Plan) -> Plan {
     assert!(!plan.changes.is_empty(), "a change was expected");
     plan
 }
 
-/// Checks code, message and hint of a refusal.
+/// Asserts the code, message and hint of an error.
 #[track_caller]
-pub(super) fn refused(status: &Status, code: Code, message: &str, hint: &str) {
-    let named = status.metadata().get(CODE_KEY).and_then(|it| it.to_str().ok());
+pub(super) fn assert_error(status: &Status, code: Code, message: &str, hint: &str) {
+    let named = status
+        .metadata()
+        .get(CODE_KEY)
+        .and_then(|value| value.to_str().ok());
     assert_eq!(named, Some(code.as_str()), "{status:?}");
     assert!(
         status.message().contains(message),
         "'{}' lacks '{message}'",
         status.message()
     );
-    let said = status
+    let actual_hint = status
         .metadata()
         .get_bin(HINT_KEY)
         .expect("a hint")
         .to_bytes()
         .expect("base64");
-    let said = String::from_utf8_lossy(&said);
-    assert!(said.contains(hint), "'{said}' lacks '{hint}'");
+    let actual_hint = String::from_utf8_lossy(&actual_hint);
+    assert!(actual_hint.contains(hint), "'{actual_hint}' lacks '{hint}'");
 }

@@ -1,7 +1,7 @@
-//! What secrets and configs have in common: services use a value under a name, and a new value can replace it.
+//! Logic shared by secrets and configs: named values that services use and that can be replaced.
 //!
-//! The new one is an object of its own. The one before it keeps its value for the tasks that started with it, and the leader lets it go when
-//! there are none left ([`crate::orchestrator`]).
+//! A replacement is a new object. The old object is kept for the tasks that started with it, and the leader
+//! deletes it when none remain ([`crate::orchestrator`]).
 
 use bulkhead_proto::wire::{Registry, Volume};
 use bulkhead_proto::{Code, limits};
@@ -10,9 +10,10 @@ use tonic::Status;
 
 use super::change::Plan;
 use super::object::Stored;
-use crate::refusal::unmet;
+use crate::refusal::failed_precondition;
 
-/// Stores a new value, in the place of an older one if there is one. `successor` is the field in which that names the new one.
+/// Plans storing `new`, replacing `old` if given. `successor` selects the field of `old` that points to its
+/// replacement.
 pub(super) fn store<T: Stored>(
     state: &State,
     old: Option<&T>,
@@ -25,9 +26,9 @@ pub(super) fn store<T: Stored>(
     };
     let of_registry = state.users_of::<Registry>(old).next().is_some();
     if of_registry || state.users_of::<Volume>(old).next().is_some() {
-        return Err(Code::InUse.refuse(
-            "this secret is a registry's password or a volume's key, so it cannot be replaced",
-            "'bulkhead registry login' takes a new password; a volume keeps its key",
+        return Err(Code::InUse.to_status(
+            "cannot replace a secret that is a registry password or a volume key",
+            "use 'bulkhead registry login' to change a registry password; a volume key cannot be changed",
         ));
     }
     let mut replaced = old.clone();
@@ -35,29 +36,29 @@ pub(super) fn store<T: Stored>(
     Ok(plan.unless_changed(old).replace(replaced).create(new))
 }
 
-/// Whether a value has a size that can be kept.
+/// Checks that a value has between 1 and `most` bytes.
 pub(super) fn check_size(noun: &str, bytes: usize, most: usize) -> Result<(), Status> {
     match (1..=most).contains(&bytes) {
         true => Ok(()),
-        false => Err(Code::OverLimit.refuse(
-            format!("a {noun} has 1 to {most} bytes, this one {bytes}"),
+        false => Err(Code::OverLimit.to_status(
+            format!("a {noun} must have 1 to {most} bytes, got {bytes}"),
             "check the command's input; a larger file belongs in the image, or on a volume",
         )),
     }
 }
 
-/// Whether the old and the new value fit one transaction.
-pub(super) fn check_both(old: usize, new: usize) -> Result<(), Status> {
-    const ROOM: usize = limits::TRANSACTION_BYTES - (8 << 10);
-    match old + new <= ROOM {
+/// Checks that the old and the new value fit in one transaction.
+pub(super) fn check_combined_size(old: usize, new: usize) -> Result<(), Status> {
+    const MAX_COMBINED_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (8 << 10);
+    match old + new <= MAX_COMBINED_BYTES {
         true => Ok(()),
-        false => Err(unmet(
+        false => Err(failed_precondition(
             Code::OverLimit,
             format!(
-                "the old and the new value have {} bytes together, but one change can hold at most {ROOM}",
+                "the old and the new value have {} bytes together, but one change can hold at most {MAX_COMBINED_BYTES}",
                 old + new
             ),
-            "store the new one under another name, and update the services to use that name",
+            "store the new value under another name, and update the services to use that name",
         )),
     }
 }

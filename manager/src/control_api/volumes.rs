@@ -1,4 +1,4 @@
-//! Volumes: made by name, and removed with their content by the node that has it.
+//! Creates and removes named volumes. The node that hosts a volume deletes its content.
 
 use bulkhead_identity::seam::Entropy;
 use bulkhead_proto::wire::{
@@ -10,35 +10,36 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::change::Plan;
-use super::object::{find_if_named, label, newest};
+use super::object::{current_spec, find_if_named, label};
 use super::remove::in_use;
 use super::{check, secrets};
 use crate::key_ring::KeyRing;
-use crate::refusal::{internal, unmet};
+use crate::refusal::{failed_precondition, internal};
 use crate::scheduler::may_use;
 
-/// Random bytes for a volume that has a size: the id of its secret, and that secret's value.
-pub(super) struct NewKey {
+/// Encryption key for a fixed-size volume, and the id of the secret that stores it.
+pub(super) struct NewVolumeKey {
     id: [u8; 16],
     value: Zeroizing<[u8; limits::VOLUME_KEY_BYTES]>,
 }
 
-impl NewKey {
-    pub(super) fn draw(entropy: &dyn Entropy) -> Result<Self, Status> {
+impl NewVolumeKey {
+    pub(super) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
         let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
         let drawn = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
         drawn.map_err(|error| internal("cannot get random numbers", &error))?;
         Ok(Self { id, value })
     }
 
-    /// The secret that keeps it.
+    /// Encrypts the key and returns the secret that stores it.
     pub(super) fn seal(&self, volume: &str, cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
         let about = ("volume-key", "volume", volume);
-        secrets::of_object(self.id, about, &*self.value, cluster, ring)
+        secrets::owned_secret(self.id, about, &*self.value, cluster, ring)
     }
 }
 
-/// A new volume. Without a node it gets that of the first task that uses it. `key` makes its key, if it has a size.
+/// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
+/// that uses it. `key` is called only for a fixed-size volume.
 pub(super) fn create(
     state: &State,
     request: &CreateVolumeRequest,
@@ -48,9 +49,9 @@ pub(super) fn create(
     check::labels(&request.labels)?;
     let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
     if request.size_bytes != 0 && !sizes.contains(&request.size_bytes) {
-        return Err(check::over(
+        return Err(check::over_limit(
             "size",
-            "the size of a volume is 16 MiB to 16 TiB, or it is left out",
+            "the volume size, if given, must be between 16 MiB and 16 TiB",
         ));
     }
     let mut volume = Volume {
@@ -63,17 +64,23 @@ pub(super) fn create(
     let mut plan = Plan::about(&volume.id);
     if let Some(node) = find_if_named::<Node>(state, &request.node)? {
         if node.role() != Role::Worker {
-            return Err(Code::Invalid.refuse(
-                format!("node {} is no worker, and only workers have volumes", label(node)),
-                "name a worker; `bulkhead node ls` shows the roles",
+            return Err(Code::Invalid.to_status(
+                format!(
+                    "node {} is not a worker; only workers can have volumes",
+                    label(node)
+                ),
+                "specify a worker; `bulkhead node ls` shows the roles",
             ));
         }
-        let sizeless = node.description.as_ref().is_some_and(|it| it.no_volume_size);
+        let sizeless = node
+            .description
+            .as_ref()
+            .is_some_and(|description| description.no_volume_size);
         if request.size_bytes > 0 && sizeless {
-            return Err(unmet(
+            return Err(failed_precondition(
                 Code::Invalid,
                 format!("node {} does not support volumes with a size", label(node)),
-                "name another worker; `bulkhead node inspect` shows what this one lacks",
+                "specify another worker; `bulkhead node inspect` shows what this node lacks",
             ));
         }
         plan = plan.unless_changed(node);
@@ -88,34 +95,37 @@ pub(super) fn create(
     Ok(plan.create(volume))
 }
 
-/// Asks a volume that nobody uses to go. Its record stays until its node says that nothing is left; by force it goes at once,
-/// and so it does where that node is no longer in the cluster.
+/// Plans the removal of an unused volume. The record remains until its node confirms that the content is
+/// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
 pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan, Status> {
-    // Services that mount it would miss it also without a replica.
-    let services = services(state, volume).map(|it| format!("service {}", label(it)));
-    let tasks = live(state, volume).map(|it| format!("task {}", label(it)));
+    // A service that mounts the volume counts as a user even with zero replicas.
+    let services = mounting_services(state, volume).map(|service| format!("service {}", label(service)));
+    let tasks = live_tasks(state, volume).map(|task| format!("task {}", label(task)));
     let users: Vec<String> = services.chain(tasks).collect();
     if !users.is_empty() {
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
     if force || state.by_id::<Node>(&volume.node_id).is_none() {
         let plan = Plan::about(&volume.id).unless_changed(volume).delete(volume);
-        return Ok(secrets::without(plan, state, &volume.secret_id));
+        return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
     }
-    Ok(Plan::edit(volume, |it| it.removing = true))
+    Ok(Plan::edit(volume, |volume| volume.removing = true))
 }
 
-/// Tasks that use it, or will: those that have not ended.
-pub(super) fn live<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
+/// Returns the non-terminal tasks that use the volume.
+pub(super) fn live_tasks<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
     state.users_of::<Task>(volume).filter(|task| task.is_live())
 }
 
-/// The services that mount it, or may.
-pub(super) fn services<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Service> {
+/// Returns the services that mount the volume, or whose mount template can match it.
+pub(super) fn mounting_services<'a>(
+    state: &'a State,
+    volume: &'a Volume,
+) -> impl Iterator<Item = &'a Service> {
     let mounts = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name));
     state
         .services()
-        .filter(move |it| !it.removing && newest(it).is_some_and(mounts))
+        .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))
 }
 
 #[cfg(test)]
@@ -123,11 +133,11 @@ mod tests {
     use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 
     use super::super::object::{Stored as _, find};
-    use super::super::testing::{applied, image, node, plan, refused, service, state, task, volume};
+    use super::super::testing::{apply_plan, assert_error, image, node, plan, service, state, task, volume};
     use super::*;
 
-    /// What it comes to that somebody removes the volume of this name.
-    fn removed(state: &State, name: &str, force: bool) -> Result<Plan, Status> {
+    /// Plans the removal of the volume with this name.
+    fn remove_by_name(state: &State, name: &str, force: bool) -> Result<Plan, Status> {
         remove(state, find(state, name)?, force)
     }
 
@@ -140,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_volume_comes_and_goes_with_it() {
+    fn volume_key_is_created_and_deleted_with_volume() {
         let mut state = state([]);
         let request = CreateVolumeRequest {
             request_id: vec![5; 16],
@@ -150,17 +160,17 @@ mod tests {
             ..Default::default()
         };
         let decided = plan(create(&state, &request, key).expect("planned"));
-        applied(&mut state, &[5; 16], decided);
-        let secret = state.by_id::<Secret>(&[11; 16]).expect("made with it");
+        apply_plan(&mut state, &[5; 16], decided);
+        let secret = state.by_id::<Secret>(&[11; 16]).expect("created with the volume");
         let users = super::super::remove::users(&state, secret.key().expect("an id"));
         assert_eq!(users, ["volume data"]);
-        let decided = plan(removed(&state, "data", true).expect("planned"));
-        applied(&mut state, &[4; 16], decided);
+        let decided = plan(remove_by_name(&state, "data", true).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
         assert!(state.by_id::<Secret>(&[11; 16]).is_none());
     }
 
     #[test]
-    fn a_volume_is_made_on_a_worker() {
+    fn create_volume_validates_node_size_and_name() {
         let mut state = state([node(4, "here", Role::Worker), node(5, "boss", Role::Manager)]);
         let request = |node: &str| CreateVolumeRequest {
             request_id: vec![5; 16],
@@ -170,24 +180,24 @@ mod tests {
             ..Default::default()
         };
         let refusal = create(&state, &request("boss"), key).expect_err("a manager");
-        refused(&refusal, Code::Invalid, "is no worker", "name a worker");
+        assert_error(&refusal, Code::Invalid, "is not a worker", "specify a worker");
         let decided = plan(create(&state, &request("here"), key).expect("planned"));
-        applied(&mut state, &[5; 16], decided);
-        let made = find::<Volume>(&state, "shop_db-data").expect("there");
-        assert_eq!(made.node_id, [4; 16]);
+        apply_plan(&mut state, &[5; 16], decided);
+        let created = find::<Volume>(&state, "shop_db-data").expect("there");
+        assert_eq!(created.node_id, [4; 16]);
         let tiny = CreateVolumeRequest {
             volume_id: vec![8; 16],
             size_bytes: 1 << 20,
             ..request("here")
         };
         let refusal = create(&state, &tiny, key).expect_err("no file system fits");
-        refused(&refusal, Code::OverLimit, "16 MiB", "limit");
+        assert_error(&refusal, Code::OverLimit, "16 MiB", "limit");
         let odd = CreateVolumeRequest {
             volume_id: vec![8; 16],
             name: "../x".into(),
             ..request("")
         };
-        refused(
+        assert_error(
             &create(&state, &odd, key).expect_err("a path"),
             Code::BadField,
             "'../x'",
@@ -196,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_may_use_is_not_removed() {
+    fn volume_in_use_cannot_be_removed() {
         let mut state = state([
             node(4, "here", Role::Worker),
             image(1, "web:1"),
@@ -224,16 +234,16 @@ mod tests {
             }),
         ]);
         for (name, by) in [("data-7", "service shop"), ("busy", "task ")] {
-            let refusal = removed(&state, name, true).expect_err(name);
-            refused(&refusal, Code::InUse, by, "first");
+            let refusal = remove_by_name(&state, name, true).expect_err(name);
+            assert_error(&refusal, Code::InUse, by, "first");
         }
-        let decided = plan(removed(&state, "data-x", false).expect("planned"));
-        applied(&mut state, &[4; 16], decided);
-        let leaves = find::<Volume>(&state, "data-x").expect("until its node says so");
-        assert!(leaves.removing);
-        assert!(removed(&state, "data-x", false).is_ok_and(|it| it.changes.is_empty()));
-        let decided = plan(removed(&state, "data-x", true).expect("by force"));
-        applied(&mut state, &[6; 16], decided);
+        let decided = plan(remove_by_name(&state, "data-x", false).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
+        let marked = find::<Volume>(&state, "data-x").expect("kept until its node confirms the removal");
+        assert!(marked.removing);
+        assert!(remove_by_name(&state, "data-x", false).is_ok_and(|plan| plan.changes.is_empty()));
+        let decided = plan(remove_by_name(&state, "data-x", true).expect("by force"));
+        apply_plan(&mut state, &[6; 16], decided);
         assert!(find::<Volume>(&state, "data-x").is_err());
     }
 }

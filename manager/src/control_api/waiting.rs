@@ -1,19 +1,21 @@
-//! Approves or rejects nodes that wait to join, with a ticket that requires approval.
+//! Approves or rejects pending joins, which result from join tokens that require approval.
 
 use bulkhead_identity::csr;
 use bulkhead_proto::Code;
-use bulkhead_proto::selector::{Selector, starts_id};
-use bulkhead_proto::wire::{JudgeWaiting, Node, NodeRequest, Ticket, Waiting, change::Change as Step};
+use bulkhead_proto::selector::{Selector, is_id_prefix};
+use bulkhead_proto::wire::{
+    DecidePendingJoin, JoinToken, Node, NodeRequest, PendingJoin, change::Change as Step,
+};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 use tonic::Status;
 
 use super::change::{Plan, cluster};
 use super::object::{ambiguous, labelled, machines};
-use crate::ca::{Ca, Validity, admission, signing_refused};
-use crate::refusal::{internal, unmet};
+use crate::ca::{Ca, Validity, admission, signing_error_status};
+use crate::refusal::{failed_precondition, internal};
 
-/// Makes a node of who waits.
+/// Approves a pending join: issues a certificate and plans the creation of the node.
 pub(super) async fn approve(
     state: &State,
     request: &NodeRequest,
@@ -21,78 +23,79 @@ pub(super) async fn approve(
     now_ms: i64,
 ) -> Result<Plan, Status> {
     let cluster = cluster(state)?;
-    let (ticket, who) = match find(state, &request.selector)? {
-        Found::Waits(ticket, who) => (ticket, who),
-        Found::Node(node) => return Ok(Plan::done(node)),
+    let (join_token, pending) = match find(state, &request.selector)? {
+        JoinMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinMatch::Node(node) => return Ok(Plan::done(node)),
     };
-    let new = admission::approve(state, ticket, who, now_ms);
-    let new = new.map_err(|it| unmet(it.code(), it.to_string(), it.hint()))?;
+    let new = admission::approve(state, join_token, pending, now_ms);
+    let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
     let key =
-        csr::public_key(&who.csr).map_err(|error| internal("holds a bad certificate request", &error))?;
+        csr::public_key(&pending.csr).map_err(|error| internal("holds a bad certificate request", &error))?;
     let validity = Validity::of_role(new.role, cluster, now_ms);
     let signed = ca
         .issue(cluster, new.node, new.role, &key, validity)
         .await
-        .map_err(|error| signing_refused("cannot sign certificates", &error))?;
-    // No certificate of a root is committed after that root was dropped.
-    let mut plan = Plan::about(&who.node_id)
-        .unless_changed(ticket)
+        .map_err(|error| signing_error_status("cannot sign certificates", &error))?;
+    // Require an unchanged cluster, so that a certificate is never committed after its root was removed.
+    let mut plan = Plan::about(&pending.node_id)
+        .unless_changed(join_token)
         .unless_changed(cluster);
     plan.changes = new.changes(signed, now_ms);
     Ok(plan)
 }
 
-/// Ends the wait; the key never joins with this ticket.
+/// Rejects a pending join. The key can never join with this token again.
 pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
-    let (ticket, who) = match find(state, &request.selector)? {
-        Found::Waits(ticket, who) => (ticket, who),
-        Found::Node(node) => {
-            return Err(unmet(
+    let (join_token, pending) = match find(state, &request.selector)? {
+        JoinMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinMatch::Node(node) => {
+            return Err(failed_precondition(
                 Code::Invalid,
-                format!("{} is a node already", node.name),
+                format!("{} has already joined the cluster", node.name),
                 format!("`bulkhead node rm {}` removes it", node.name),
             ));
         }
     };
-    let judgement = Step::JudgeWaiting(JudgeWaiting {
-        ticket_id: ticket.id.clone(),
-        key_id: who.key_id.clone(),
+    let judgement = Step::DecidePendingJoin(DecidePendingJoin {
+        join_token_id: join_token.id.clone(),
+        key_id: pending.key_id.clone(),
         admit: false,
     });
-    Ok(Plan::about(&who.node_id).with(judgement))
+    Ok(Plan::about(&pending.node_id).with(judgement))
 }
 
 #[derive(Clone, Copy)]
-enum Found<'a> {
-    Waits(&'a Ticket, &'a Waiting),
-    /// It was approved before.
+enum JoinMatch<'a> {
+    Pending(&'a JoinToken, &'a PendingJoin),
+    /// An already approved node.
     Node(&'a Node),
 }
 
-/// The one who is meant: by name or id, or by the start of the key's fingerprint. A node that came in under the same name meanwhile
-/// may be meant as well: who repeats an approval must not let in another one.
-fn find<'a>(state: &'a State, selector: &str) -> Result<Found<'a>, Status> {
-    let meant = Selector::parse(selector);
-    let is_meant = |who: &Waiting| {
-        meant.means(&who.node_id, Some(&who.name)) || starts_id(selector, &HEXLOWER.encode(&who.key_id))
+/// Finds a pending join by name, id or key fingerprint prefix. Existing nodes match too, so that repeating an
+/// approval cannot admit a different machine with the same name.
+fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
+    let parsed = Selector::parse(selector);
+    let is_match = |pending: &PendingJoin| {
+        parsed.matches(&pending.node_id, Some(&pending.name))
+            || is_id_prefix(selector, &HEXLOWER.encode(&pending.key_id))
     };
     let mut found = Vec::new();
-    for ticket in state.tickets() {
-        let waiting = ticket.waiting.iter().filter(|who| is_meant(who));
-        found.extend(waiting.map(|who| Found::Waits(ticket, who)));
+    for join_token in state.join_tokens() {
+        let waiting = join_token.waiting.iter().filter(|pending| is_match(pending));
+        found.extend(waiting.map(|pending| JoinMatch::Pending(join_token, pending)));
     }
-    let nodes = machines(state).filter(|it| meant.means(&it.id, Some(&it.name)));
-    found.extend(nodes.map(Found::Node));
+    let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
+    found.extend(nodes.map(JoinMatch::Node));
     match found[..] {
         [found] => Ok(found),
-        [] => Err(Code::NotFound.refuse(
-            format!("nobody waits for approval as '{selector}'"),
-            "`bulkhead node ls --filter state=waiting` shows who does",
+        [] => Err(Code::NotFound.to_status(
+            format!("no pending join matches '{selector}'"),
+            "`bulkhead node ls --filter state=waiting` lists pending joins",
         )),
         [..] => {
             let each = found.iter().map(|found| match found {
-                Found::Waits(_, who) => labelled(&who.node_id, Some(&who.name)),
-                Found::Node(node) => labelled(&node.id, Some(&node.name)),
+                JoinMatch::Pending(_, pending) => labelled(&pending.node_id, Some(&pending.name)),
+                JoinMatch::Node(node) => labelled(&node.id, Some(&node.name)),
             });
             Err(ambiguous("node", selector, each))
         }
@@ -104,51 +107,57 @@ mod tests {
     use bulkhead_proto::wire::{Role, object::Object as Any};
 
     use super::super::object::id_text;
-    use super::super::testing::{node, refused, state};
+    use super::super::testing::{assert_error, node, state};
     use super::*;
 
-    /// Two who wait: one called `db`, and one with this name.
-    fn with(name: &str) -> State {
-        let waits = |n: u8, name: &str| Waiting {
+    /// Returns a state with two pending joins, named `db` and `name`.
+    fn state_with_pending(name: &str) -> State {
+        let waits = |n: u8, name: &str| PendingJoin {
             key_id: vec![n; 32],
             node_id: vec![n; 16],
             name: name.into(),
             ..Default::default()
         };
-        let ticket = Any::Ticket(Box::new(Ticket {
+        let join_token = Any::JoinToken(Box::new(JoinToken {
             id: vec![3; 16],
             waiting: vec![waits(0xA5, "db"), waits(0xC3, name)],
             ..Default::default()
         }));
-        let ticket = bulkhead_proto::wire::Object { object: Some(ticket) };
-        state([ticket, node(7, "web", Role::Worker)])
+        let join_token = bulkhead_proto::wire::Object {
+            object: Some(join_token),
+        };
+        state([join_token, node(7, "web", Role::Worker)])
     }
 
-    fn found(state: &State, selector: &str) -> Result<Vec<u8>, Status> {
+    fn find_id(state: &State, selector: &str) -> Result<Vec<u8>, Status> {
         find(state, selector).map(|found| match found {
-            Found::Waits(_, who) => who.node_id.clone(),
-            Found::Node(node) => node.id.clone(),
+            JoinMatch::Pending(_, pending) => pending.node_id.clone(),
+            JoinMatch::Node(node) => node.id.clone(),
         })
     }
 
     #[test]
-    fn who_waits_is_found_by_name_id_or_key_and_nobody_else_by_them() {
+    fn pending_join_is_found_by_name_id_or_key_unless_ambiguous() {
         let id = id_text(&[0xA5; 16]);
         let key = HEXLOWER.encode(&[0xA5; 32]);
         for selector in ["db", &id, &id[..12], &key, &key[..12]] {
             assert_eq!(
-                found(&with("x"), selector).expect(selector),
+                find_id(&state_with_pending("x"), selector).expect(selector),
                 [0xA5; 16],
                 "{selector}"
             );
         }
-        assert_eq!(found(&with("x"), "web").expect("a node"), [7; 16]);
-        assert_eq!(found(&with(&id), &id).expect("the id"), [0xA5; 16]);
+        assert_eq!(find_id(&state_with_pending("x"), "web").expect("a node"), [7; 16]);
+        assert_eq!(
+            find_id(&state_with_pending(&id), &id).expect("the id"),
+            [0xA5; 16]
+        );
         for name in ["db", &id[..12], &key[..12]] {
-            let status = found(&with(name), name).expect_err("either");
-            refused(&status, Code::Ambiguous, "means 2 nodes: db (", "whole id");
+            let status = find_id(&state_with_pending(name), name).expect_err("either");
+            assert_error(&status, Code::Ambiguous, "matches 2 nodes: db (", "whole id");
         }
-        let status = found(&with("web"), "web").expect_err("a node came in under that name");
-        refused(&status, Code::Ambiguous, "means 2 nodes: web (", "whole id");
+        let status =
+            find_id(&state_with_pending("web"), "web").expect_err("a node already joined under that name");
+        assert_error(&status, Code::Ambiguous, "matches 2 nodes: web (", "whole id");
     }
 }

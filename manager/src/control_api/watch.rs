@@ -1,32 +1,32 @@
 //! Streams changes as they are committed, starting from a log index that the caller gives.
 //!
-//! The stream ends with its caller's right to it: the authorisation layer sees to that.
+//! The authorization layer closes the stream when the caller loses access.
 
 use std::sync::Arc;
 
 use bulkhead_proto::wire::{Kind, WatchRequest, WatchResponse};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::Replica;
-use bulkhead_raft::state::{Compacted, Event};
+use bulkhead_raft::state::{CompactedError, Event};
 use futures::stream::{BoxStream, iter, try_unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
 use super::check;
-use crate::refusal::refuse;
+use crate::refusal::error_status;
 
-/// Bytes of events in one message.
-const BATCH_BYTES: usize = limits::MESSAGE_BYTES / 4;
+/// Maximum total size of the events in one message.
+const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4;
 
-/// The events after the request's index, and then those to come.
+/// Streams all past and future events after the request's index.
 pub(super) fn watch(
     replica: Replica,
     request: &WatchRequest,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Status>>, Status> {
     let kinds = request.kinds.iter().map(|kind| match Kind::try_from(*kind) {
         Ok(kind) if kind != Kind::Unspecified => Ok(kind),
-        _ => Err(check::invalid("kinds", "there is no such kind of object")),
+        _ => Err(check::invalid("kinds", "unknown object kind")),
     });
     let kinds: Vec<Kind> = kinds.collect::<Result<_, _>>()?;
     let from = match request.after {
@@ -34,10 +34,12 @@ pub(super) fn watch(
         0 => replica.index(),
         after => after,
     };
-    // Refused before the stream begins, where the caller reads it as the call's own failure.
-    replica.events_since(from).map_err(|error| compacted(&error))?;
-    // The first message says from where, so that a quiet cluster shows that the watch stands.
-    let begun = WatchResponse {
+    // Fail before the stream starts, so that the caller sees the error as the result of the RPC.
+    replica
+        .events_since(from)
+        .map_err(|error| compacted_error(&error))?;
+    // The first message carries the start index, which confirms the watch even if the cluster is idle.
+    let first = WatchResponse {
         index: from,
         events: Vec::new(),
     };
@@ -49,37 +51,39 @@ pub(super) fn watch(
                 Ok(()) => *applied.borrow(),
                 Err(_) => return Ok(None),
             };
-            let events = replica.events_since(after).map_err(|error| compacted(&error))?;
-            let reached = events.last().map_or(reached, |it| it.index.max(reached));
+            let events = replica
+                .events_since(after)
+                .map_err(|error| compacted_error(&error))?;
+            let reached = events.last().map_or(reached, |event| event.index.max(reached));
             let messages = batches(&events, &kinds, reached);
             let messages = iter(messages).map(Ok::<_, Status>);
             Ok::<_, Status>(Some((messages, (replica, reached))))
         }
     });
-    Ok(iter([Ok(begun)]).chain(batches.try_flatten()).boxed())
+    Ok(iter([Ok(first)]).chain(batches.try_flatten()).boxed())
 }
 
-fn compacted(error: &Compacted) -> Status {
-    refuse(
+fn compacted_error(error: &CompactedError) -> Status {
+    error_status(
         Code::Compacted,
         tonic::Code::OutOfRange,
         error.to_string(),
-        "list what you watch again, then watch from the index of that answer",
+        "list the objects again, then watch from the index in that response",
     )
 }
 
-/// The events of these kinds in messages of bounded size. All that is known up to a message's index is in it or before
-/// it, so one that ends within a transaction names the index before.
+/// Splits the events of the given kinds into messages of bounded size. A message's index promises that all
+/// events up to it were sent, so a message that ends within a transaction carries the previous index.
 fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
     let mut messages = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for event in events
         .iter()
-        .filter(|it| kinds.is_empty() || kinds.contains(&it.key().kind()))
+        .filter(|event| kinds.is_empty() || kinds.contains(&event.key().kind()))
     {
-        let event = event.shown();
+        let event = event.to_redacted_wire();
         let size = event.encoded_len();
-        if !batch.is_empty() && bytes + size > BATCH_BYTES {
+        if !batch.is_empty() && bytes + size > MAX_BATCH_BYTES {
             messages.push(WatchResponse {
                 index: event.index - 1,
                 events: std::mem::take(&mut batch),
@@ -99,7 +103,7 @@ fn batches(events: &[Arc<Event>], kinds: &[Kind], reached: u64) -> Vec<WatchResp
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Secret, Service};
-    use bulkhead_raft::state::{Changed, IntoObject, Key, Stored};
+    use bulkhead_raft::state::{IntoObject, Key, ObjectChange, Stored};
 
     use super::*;
 
@@ -109,7 +113,7 @@ mod tests {
             index,
             at: 0,
             actor: "".into(),
-            change: Changed::Put(key, Arc::new(object.into_object())),
+            change: ObjectChange::Put(key, Arc::new(object.into_object())),
         })
     }
 
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_kinds_asked_for_come_and_the_index_moves_on() {
+    fn batches_filter_by_kind_and_advance_index() {
         let service = put(4, Service::default());
         let messages = batches(&[secret(3, 1), service], &[Kind::Service], 9);
         assert_eq!(
@@ -140,10 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_ends_within_a_transaction_does_not_claim_it() {
-        let large = BATCH_BYTES / 2 + 1;
+    fn partial_transaction_reports_previous_index() {
+        let large = MAX_BATCH_BYTES / 2 + 1;
         let messages = batches(&[secret(5, large), secret(5, large), secret(6, large)], &[], 6);
-        let indexes: Vec<u64> = messages.iter().map(|it| it.index).collect();
+        let indexes: Vec<u64> = messages.iter().map(|message| message.index).collect();
         assert_eq!(indexes, [4, 5, 6]);
     }
 }

@@ -1,139 +1,153 @@
-//! Computes which services the tasks of one node may call or be called by, and issues certificates for those tasks.
+//! Computes the upstreams and allowed clients of a node's tasks, and issues certificates for those tasks.
 //!
-//! The called service has the say: it names those that may call it. So a node hears of a service's tasks only if one of its own tasks asks
-//! for that service and is named there, and who has to hear of a change follows from the called service alone. Services that have a network in
-//! common let each other call, and ask for nothing.
+//! The upstream service decides which clients may connect to it. A node learns a service's endpoints only if
+//! one of its tasks declares that upstream and is allowed by it, so the nodes to notify of a change can be
+//! derived from the upstream alone. Services that share a network may connect to each other without declaring
+//! anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bulkhead_identity::csr::PublicKey;
-use bulkhead_identity::workload::{Party, Workload};
+use bulkhead_identity::workload::{Workload, WorkloadPath};
 use bulkhead_proto::egress::Host;
 use bulkhead_proto::wire::{
-    CallVerdict, CalledService, CalledServices, CalledTask, CertifyTasksRequest, CertifyTasksResponse, Kind,
-    KnownAs, NetworkMember, Node, Service, ServiceSpec, Task, TaskKey, TaskState,
+    CertifyTasksRequest, CertifyTasksResponse, Kind, NetworkMember, Node, Service, ServiceAliases,
+    ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
-use bulkhead_raft::state::{Difference, Key, State, Stored as _, newest};
+use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
 use tonic::Status;
 
 use super::own;
-use crate::authz::stale;
+use crate::authz::stale_replica_error;
 use crate::context::Context;
 use crate::view;
 
-/// Of a service that has far more tasks than are told, so many are looked at: while they begin, most are not ready.
-const LOOKED_AT: usize = 16 * limits::CALLED_TASKS;
+/// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
+/// tasks are not ready while a service starts.
+const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
 
-/// What the node hears of services that its tasks call, or that its tasks are of.
-pub(super) fn told(state: &State, node: NodeId) -> CalledServices {
-    // Those that are to stop, too: their calls go on to their end. One that counts as lost may run there still, and is not to be left without its
-    // service's word. Most tasks of a node have their spec in common with others.
+/// Returns what the node must know about its tasks' own services and their upstreams.
+pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
+    // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
+    // running and need their service's inbound policy. Most tasks on a node share their spec with other
+    // tasks.
     let mut specs = BTreeMap::new();
     for task in view::tasks_of(state, node).filter(|task| task.is_live() || task.state() == TaskState::Lost) {
         let key = (&task.service_id, task.spec_version);
         specs.entry(key).or_insert(task);
     }
-    let mut told: BTreeMap<&str, CalledService> = BTreeMap::new();
+    let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
     for task in specs.into_values() {
-        let (Some(spec), Some(own)) = (view::spec_of(state, task), view::newest_of(state, task)) else {
+        let (Some(spec), Some(own)) = (view::spec_of(state, task), view::newest_spec_of(state, task)) else {
             continue;
         };
-        if has_say(own) {
-            let entry = told.entry(&own.name).or_insert_with(|| about(own));
-            let members = members(state, own).map(|(_, spec)| &spec.name);
-            let members = members.filter(|name| !own.callers.contains(name));
-            entry.callers = own.callers.iter().chain(members).cloned().collect();
+        if has_inbound_rules(own) {
+            let entry = services.entry(&own.name).or_insert_with(|| empty_entry(own));
+            let members = network_peers(state, own).map(|(_, spec)| &spec.name);
+            let members = members.filter(|name| !own.allow_from.contains(name));
+            entry.callers = own.allow_from.iter().chain(members).cloned().collect();
             entry.policy.clone_from(&own.policy);
         }
-        let asked = spec.calls.iter().filter_map(|call| named(state, &call.service));
-        let asked = asked.filter(|(_, its)| may_call(own, its));
-        let asked = asked.map(|(called, its)| (called, its, Vec::new()));
-        for (called, its, known) in asked.chain(known_members(state, own)) {
-            let entry = told.entry(&its.name).or_insert_with(|| about(its));
-            if !known.is_empty() && entry.known.iter().all(|it| it.service != own.name) {
-                entry.known.push(KnownAs {
+        let declared = spec
+            .upstreams
+            .iter()
+            .filter_map(|call| service_by_name(state, &call.service));
+        let declared = declared.filter(|(_, upstream_spec)| may_connect(own, upstream_spec));
+        let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
+        for (upstream, upstream_spec, aliases) in declared.chain(peers_with_aliases(state, own)) {
+            let entry = services
+                .entry(&upstream_spec.name)
+                .or_insert_with(|| empty_entry(upstream_spec));
+            if !aliases.is_empty() && entry.aliases.iter().all(|entry| entry.service != own.name) {
+                entry.aliases.push(ServiceAliases {
                     service: own.name.clone(),
-                    names: known,
+                    names: aliases,
                 });
             }
-            if !entry.here.contains(&own.name) {
-                entry.here.push(own.name.clone());
+            if !entry.local_sources.contains(&own.name) {
+                entry.local_sources.push(own.name.clone());
             }
             if entry.tasks.is_empty() {
-                let mut tasks: Vec<_> = ready(state, called, node.as_bytes())
-                    .filter_map(|task| called_task(state, task))
-                    .take(limits::CALLED_TASKS)
+                let mut tasks: Vec<_> = serving_tasks(state, upstream, node.as_bytes())
+                    .filter_map(|task| task_endpoint(state, task))
+                    .take(limits::MAX_UPSTREAM_ENDPOINTS)
                     .collect();
                 tasks.sort_unstable_by(|a, b| a.task_id.cmp(&b.task_id));
                 entry.tasks = tasks;
             }
         }
     }
-    CalledServices {
-        services: told.into_values().collect(),
+    UpstreamServices {
+        services: services.into_values().collect(),
     }
 }
 
-/// Whether it says anything of who may call it.
-fn has_say(spec: &ServiceSpec) -> bool {
-    !spec.callers.is_empty() || spec.policy.is_some() || !spec.networks.is_empty()
+/// Returns whether the service has any inbound rules: allowed clients, a policy or a network.
+fn has_inbound_rules(spec: &ServiceSpec) -> bool {
+    !spec.allow_from.is_empty() || spec.policy.is_some() || !spec.networks.is_empty()
 }
 
-fn may_call(caller: &ServiceSpec, called: &ServiceSpec) -> bool {
-    policy::callers(called).any(|it| it == caller.name) || are_together(caller, called)
+fn may_connect(caller: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+    policy::callers(upstream).any(|name| name == caller.name) || share_network(caller, upstream)
 }
 
-/// The other services of its networks, each once.
-fn members<'a>(
+/// Returns the other services on the networks of `spec`, without duplicates.
+fn network_peers<'a>(
     state: &'a State,
     spec: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec)> {
     let networks = spec.networks.iter();
-    let keys = networks.filter_map(|it| Key::parse(Kind::Network, &it.network_id));
+    let keys = networks.filter_map(|network| Key::parse(Kind::Network, &network.network_id));
     let services = keys.flat_map(|key| state.users::<Service>(key));
-    let others = services.filter_map(|it| Some((it, newest(it)?)));
-    let others: BTreeMap<&str, _> = others.map(|it| (&*it.1.name, it)).collect();
-    others.into_values().filter(|(_, its)| its.name != spec.name)
+    let others = services.filter_map(|service| Some((service, current_spec(service)?)));
+    let others: BTreeMap<&str, _> = others.map(|peer| (&*peer.1.name, peer)).collect();
+    others.into_values().filter(|(_, peer)| peer.name != spec.name)
 }
 
-/// Whether two services have a network in common.
-fn are_together(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+/// Returns whether two services share a network.
+fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let mut own = one.networks.iter();
-    own.any(|it| other.networks.iter().any(|its| its.network_id == it.network_id))
+    own.any(|ours| {
+        other
+            .networks
+            .iter()
+            .any(|theirs| theirs.network_id == ours.network_id)
+    })
 }
 
-/// The other services of its networks, with the names that it has for each besides the whole one.
+/// Returns the network peers of `own`, each with its additional DNS names, or its full name if it has no
+/// others.
 ///
-/// A name is one service's: nobody takes another one's by an alias, the caller's own neither, nor that of a place outside or of a service that
-/// the caller names itself.
-fn known_members<'a>(
+/// Each name resolves to one service. An alias cannot shadow the name of another service, of the client
+/// itself, of an egress destination, or of an upstream that the client declares.
+fn peers_with_aliases<'a>(
     state: &'a State,
     own: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec, Vec<String>)> {
-    let members: Vec<_> = members(state, own).collect();
-    let hosts = own.egress.iter().filter_map(|it| it.host.parse().ok());
-    let hosts: Vec<Host> = hosts.filter(|it| *it != Host::Any).collect();
-    let mut names = names_of(own, own);
-    names.retain(|(rank, _)| *rank != Rank::Alias);
-    let is_meant = |name: &str| {
-        let mut calls = own.calls.iter();
-        let is_outside = hosts.iter().any(|it| it.has_name(name));
-        is_outside
+    let members: Vec<_> = network_peers(state, own).collect();
+    let hosts = own.egress.iter().filter_map(|egress| egress.host.parse().ok());
+    let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
+    let mut names = dns_names(own, own);
+    names.retain(|(rank, _)| *rank != NameRank::Alias);
+    let is_reserved = |name: &str| {
+        let mut calls = own.upstreams.iter();
+        let is_egress = hosts.iter().any(|host| host.matches_name(name));
+        is_egress
             || names.iter().any(|(_, own)| own == name)
-            || calls.any(|it| it.service == name || it.alias == name)
+            || calls.any(|upstream| upstream.service == name || upstream.alias == name)
     };
-    let mut owners: BTreeMap<String, (Rank, usize)> = BTreeMap::new();
-    for (number, (_, its)) in members.iter().enumerate() {
-        for (rank, name) in names_of(own, its) {
+    let mut owners: BTreeMap<String, (NameRank, usize)> = BTreeMap::new();
+    for (number, (_, peer)) in members.iter().enumerate() {
+        for (rank, name) in dns_names(own, peer) {
             let owner = owners.entry(name).or_insert((rank, number));
             *owner = (rank, number).min(*owner);
         }
     }
     let mut known = vec![Vec::new(); members.len()];
     for (name, (rank, number)) in owners {
-        if rank != Rank::Whole && !is_meant(&name) {
+        if rank != NameRank::Full && !is_reserved(&name) {
             known[number].push(name);
         }
     }
@@ -144,51 +158,58 @@ fn known_members<'a>(
     })
 }
 
-/// Whose a name is that several services claim: that of the first kind.
+/// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    Whole,
-    /// Its name in the caller's own application.
+enum NameRank {
+    Full,
+    /// The name without the stack prefix, for a client in the same stack.
     Short,
-    /// That with the application's: `db.shop`.
+    /// The name qualified with the stack, such as `db.shop`.
     WithStack,
     Alias,
 }
 
-/// What a caller may call a service of one of its networks.
-fn names_of(caller: &ServiceSpec, called: &ServiceSpec) -> Vec<(Rank, String)> {
-    let is_common = |it: &&NetworkMember| caller.networks.iter().any(|own| own.network_id == it.network_id);
-    let common = called.networks.iter().filter(is_common);
-    let aliases = common.flat_map(|it| it.aliases.iter().cloned());
-    let stack = &called.stack;
-    let own = called.name.strip_prefix(&**stack);
-    let own = own.and_then(|it| it.strip_prefix('_'));
+/// Returns the DNS names under which `caller` can reach a service on a shared network.
+fn dns_names(caller: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, String)> {
+    let is_common = |network: &&NetworkMember| {
+        caller
+            .networks
+            .iter()
+            .any(|own| own.network_id == network.network_id)
+    };
+    let common = upstream.networks.iter().filter(is_common);
+    let aliases = common.flat_map(|network| network.aliases.iter().cloned());
+    let stack = &upstream.stack;
+    let own = upstream.name.strip_prefix(&**stack);
+    let own = own.and_then(|rest| rest.strip_prefix('_'));
     let short = own.filter(|_| caller.stack == *stack).map(str::to_owned);
     let with_stack = own.map(|own| format!("{own}.{stack}"));
     let names = [
-        (Rank::Whole, Some(called.name.clone())),
-        (Rank::Short, short),
-        (Rank::WithStack, with_stack),
+        (NameRank::Full, Some(upstream.name.clone())),
+        (NameRank::Short, short),
+        (NameRank::WithStack, with_stack),
     ];
     let names = names.into_iter().filter_map(|(rank, name)| Some((rank, name?)));
-    names.chain(aliases.map(|it| (Rank::Alias, it))).collect()
+    names
+        .chain(aliases.map(|alias| (NameRank::Alias, alias)))
+        .collect()
 }
 
-fn about(spec: &ServiceSpec) -> CalledService {
-    CalledService {
+fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
+    ServiceEndpoints {
         name: spec.name.clone(),
         ..Default::default()
     }
 }
 
-fn named<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
+fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
     let service = state.named(name)?;
-    Some((service, newest(service)?))
+    Some((service, current_spec(service)?))
 }
 
-/// The tasks of a service that take calls, from this id on and then those before it. Ids are random: of many tasks, nodes that each begin at
-/// their own id hear of others.
-pub(super) fn ready<'a>(
+/// Returns the serving tasks of a service, starting at id `from` and wrapping around. Ids are random, so
+/// nodes that each start at their own id get different subsets of a large service.
+pub(super) fn serving_tasks<'a>(
     state: &'a State,
     service: &'a Service,
     from: &'a [u8],
@@ -198,156 +219,163 @@ pub(super) fn ready<'a>(
         let before = state.users::<Task>(key);
         after.chain(before.take_while(move |task| task.id[..] < *from))
     });
-    all.take(LOOKED_AT).filter(|task| task.is_serving())
+    all.take(MAX_SCANNED_TASKS).filter(|task| task.is_serving())
 }
 
-/// The task with where its node takes calls; nothing while that is not known.
-pub(super) fn called_task(state: &State, task: &Task) -> Option<CalledTask> {
+/// Returns the task's endpoint, or `None` if its node's mesh address is not known yet.
+pub(super) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> {
     let node = state.by_id(&task.node_id)?;
-    Some(CalledTask {
+    Some(TaskEndpoint {
         task_id: task.id.clone(),
-        address: address(node)?.to_string(),
+        address: mesh_address(node)?.to_string(),
     })
 }
 
-/// Where a node takes calls of others.
-pub(super) fn address(node: &Node) -> Option<SocketAddr> {
-    let port = node.description.as_ref()?.calls_port;
-    Some((host(node)?, u16::try_from(port).ok()?).into())
+/// Returns the address on which a node accepts mesh connections.
+pub(super) fn mesh_address(node: &Node) -> Option<SocketAddr> {
+    let port = node.description.as_ref()?.mesh_port;
+    Some((node_ip(node)?, u16::try_from(port).ok()?).into())
 }
 
-pub(super) fn host(node: &Node) -> Option<IpAddr> {
+pub(super) fn node_ip(node: &Node) -> Option<IpAddr> {
     match node.address.parse::<SocketAddr>() {
         Ok(address) => Some(address.ip()),
         Err(_) => node.address.parse().ok(),
     }
 }
 
-/// What becomes of each call that a service declares, and what would let it.
-pub fn verdicts(state: &State, spec: &ServiceSpec) -> Vec<CallVerdict> {
+/// Checks each upstream of a service, and reports why a connection would fail and how to allow it.
+pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
     let verdict = |name: &str, port| {
-        let mut verdict = CallVerdict {
+        let mut verdict = UpstreamCheck {
             service: name.to_owned(),
             port,
             ..Default::default()
         };
-        let Some((service, called)) = named(state, name) else {
-            verdict.refusal = "there is no such service".into();
+        let Some((service, upstream)) = service_by_name(state, name) else {
+            verdict.denial_reason = "there is no such service".into();
             return verdict;
         };
-        let enforced = called.policy.iter().filter(|it| !it.audit);
-        let permissions = enforced.flat_map(|it| &it.permissions);
-        let own = permissions.filter(|it| it.allow.contains(&spec.name));
+        let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
+        let permissions = enforced.flat_map(|policy| &policy.permissions);
+        let own = permissions.filter(|permission| permission.allow.contains(&spec.name));
         verdict.permissions = own.cloned().collect();
-        if !may_call(spec, called) {
-            verdict.refusal = "it does not let this service call it".into();
+        if !may_connect(spec, upstream) {
+            verdict.denial_reason = "it does not allow connections from this service".into();
             verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
             return verdict;
         }
-        let serving = state.users_of::<Task>(service).filter(|it| it.is_serving());
-        verdict.answering = u32::try_from(serving.count()).unwrap_or(u32::MAX);
-        if verdict.answering == 0 {
-            verdict.refusal = "none of its replicas runs".into();
+        let serving = state.users_of::<Task>(service).filter(|task| task.is_serving());
+        verdict.ready_tasks = u32::try_from(serving.count()).unwrap_or(u32::MAX);
+        if verdict.ready_tasks == 0 {
+            verdict.denial_reason = "none of its replicas is running".into();
         }
         verdict
     };
-    let declared = spec.calls.iter().map(|it| verdict(&it.service, it.port));
-    let members = members(state, spec).map(|(_, its)| &its.name);
-    let members = members.filter(|name| spec.calls.iter().all(|call| call.service != **name));
+    let declared = spec
+        .upstreams
+        .iter()
+        .map(|upstream| verdict(&upstream.service, upstream.port));
+    let members = network_peers(state, spec).map(|(_, peer)| &peer.name);
+    let members = members.filter(|name| spec.upstreams.iter().all(|call| call.service != **name));
     declared.chain(members.map(|name| verdict(name, 0))).collect()
 }
 
-/// The newest spec of the service of a task that began or ceased to take calls, if that is the change.
+/// If the change is a task that started or stopped serving, returns the latest spec of its service.
 pub(super) fn serving_changed<'a>(state: &'a State, difference: &Difference<'_>) -> Option<&'a ServiceSpec> {
     let (old, new) = difference.of::<Task>()?;
     let changed = old.is_some_and(Task::is_serving) != new.is_some_and(Task::is_serving);
-    view::newest_of(state, old.or(new).filter(|_| changed)?)
+    view::newest_spec_of(state, old.or(new).filter(|_| changed)?)
 }
 
-/// The services whose nodes have to hear of a change, by name: who calls a service hears of its tasks and of its word.
-pub(super) fn concerned<'a>(state: &'a State, difference: &Difference<'a>) -> Vec<&'a str> {
-    let mut called = Vec::from_iter(serving_changed(state, difference));
+/// Returns the names of the services whose nodes must be notified of a change. Clients are notified when an
+/// upstream's endpoints or inbound rules change.
+pub(super) fn affected_services<'a>(state: &'a State, difference: &Difference<'a>) -> Vec<&'a str> {
+    let mut upstreams = Vec::from_iter(serving_changed(state, difference));
     if let Some((old, new)) = difference.of::<Node>() {
-        if old.is_some() && old.and_then(address) != new.and_then(address) {
+        if old.is_some() && old.and_then(mesh_address) != new.and_then(mesh_address) {
             let tasks = new.into_iter().flat_map(|node| state.users_of(node));
-            let services = tasks.filter_map(|task| view::newest_of(state, task));
-            let services: BTreeMap<&str, _> = services.map(|it| (&*it.name, it)).collect();
-            called.extend(services.into_values());
+            let services = tasks.filter_map(|task| view::newest_spec_of(state, task));
+            let services: BTreeMap<&str, _> = services.map(|spec| (&*spec.name, spec)).collect();
+            upstreams.extend(services.into_values());
         }
     } else if let Some((old, new)) = difference.of::<Service>() {
-        let [old, new] = [old, new].map(|service| service.and_then(newest));
-        let say = |it: &'a ServiceSpec| (&it.callers, &it.policy, &it.networks);
-        if old.map(say) != new.map(say) {
-            called.extend(old.into_iter().chain(new));
+        let [old, new] = [old, new].map(|service| service.and_then(current_spec));
+        let inbound_rules = |spec: &'a ServiceSpec| (&spec.allow_from, &spec.policy, &spec.networks);
+        if old.map(inbound_rules) != new.map(inbound_rules) {
+            upstreams.extend(old.into_iter().chain(new));
         }
     }
-    let heard = called.into_iter().filter(|spec| has_say(spec));
-    let who = |spec: &'a ServiceSpec| {
-        let members = members(state, spec).map(|(_, its)| &*its.name);
+    let reachable = upstreams.into_iter().filter(|spec| has_inbound_rules(spec));
+    let affected = |spec: &'a ServiceSpec| {
+        let members = network_peers(state, spec).map(|(_, peer)| &*peer.name);
         policy::callers(spec).chain([&*spec.name]).chain(members)
     };
-    heard.flat_map(who).collect()
+    reachable.flat_map(affected).collect()
 }
 
-/// The nodes on which tasks of these services are.
+/// Returns the nodes that have tasks of these services.
 pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
     let services = services.iter().filter_map(|name| state.named::<Service>(name));
     let tasks = services.flat_map(|service| state.users_of::<Task>(service));
-    tasks.filter_map(|it| it.node_id[..].try_into().ok()).collect()
+    tasks
+        .filter_map(|task| task.node_id[..].try_into().ok())
+        .collect()
 }
 
-/// Whom a node may speak for: a live task of its own, and without one whoever calls its published ports.
-fn party(state: &State, node: NodeId, asked: &TaskKey) -> Option<Party> {
-    if asked.task_id.is_empty() {
-        return Some(Party::Ingress(node));
+/// Returns the identity that a node may get a certificate for: one of its live tasks or, without a task id,
+/// its ingress identity.
+fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
+    if task_key.task_id.is_empty() {
+        return Some(WorkloadPath::Ingress(node));
     }
-    let id = TaskId::try_from(&asked.task_id[..]).ok()?;
-    let task = own::task(state, node, id).ok()??;
+    let id = TaskId::try_from(&task_key.task_id[..]).ok()?;
+    let task = own::assigned_task(state, node, id).ok()??;
     let spec = view::spec_of(state, task).filter(|_| task.is_live())?;
-    let service = view::newest_of(state, task)?.name.clone();
-    match asked.program {
-        true => spec.workload_api.then_some(Party::Program { service }),
-        false => Some(Party::Task { service, task: id }),
+    let service = view::newest_spec_of(state, task)?.name.clone();
+    match task_key.program {
+        true => spec.workload_api.then_some(WorkloadPath::Application { service }),
+        false => Some(WorkloadPath::Task { service, task: id }),
     }
 }
 
-/// Vouches for the keys of a node's own tasks.
+/// Issues certificates for the keys of a node's own tasks.
 pub(super) fn certify(
     context: &Context,
     node: NodeId,
     request: &CertifyTasksRequest,
 ) -> Result<CertifyTasksResponse, Status> {
     let keys = request.tasks.len();
-    let most = limits::TASK_KEYS;
+    let most = limits::MAX_TASK_KEYS;
     if keys > most {
-        let why = format!("{keys} keys; at most {most} are certified at once");
-        return Err(Code::Invalid.refuse(why, "ask again for the others"));
+        let why = format!("too many task keys in one request: {keys} (the limit is {most})");
+        return Err(Code::Invalid.to_status(why, "send the remaining keys in another request"));
     }
     let state = context.replica.state();
-    let cluster = state.cluster().ok_or_else(stale)?;
+    let cluster = state.cluster().ok_or_else(stale_replica_error)?;
     let issuers = context.key_ring.issuers(cluster).map_err(|error| {
-        tracing::error!(%error, "no task can be certified");
-        stale()
+        tracing::error!(%error, "cannot issue task certificates");
+        stale_replica_error()
     })?;
-    let issuer = issuers.last().ok_or_else(stale)?;
+    let issuer = issuers.last().ok_or_else(stale_replica_error)?;
     let now = context.now_ms();
-    let certificate = |asked: &TaskKey| {
+    let certificate = |task_key: &TaskKey| {
         let workload = Workload {
             cluster: ClusterId::try_from(&cluster.id[..]).ok()?,
-            party: party(&state, node, asked)?,
+            path: authorized_identity(&state, node, task_key)?,
         };
-        let key = PublicKey::from_spki(&asked.public_key).ok()?;
+        let key = PublicKey::from_spki(&task_key.public_key).ok()?;
         issuer.issue(&workload, &key, now).ok()
     };
     let certificates = request.tasks.iter().map(certificate);
     Ok(CertifyTasksResponse {
         certificates: certificates.map(Option::unwrap_or_default).collect(),
-        issuers: issuers.iter().map(|it| it.der().to_vec()).collect(),
+        issuers: issuers.iter().map(|issuer| issuer.der().to_vec()).collect(),
     })
 }
 #[cfg(test)]
 pub(super) mod testing {
-    use bulkhead_proto::wire::{Call, DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus};
+    use bulkhead_proto::wire::{DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus, Upstream};
 
     use super::*;
     pub(in crate::dispatcher) use crate::testing::commit;
@@ -359,7 +387,7 @@ pub(super) mod testing {
             role: Role::Worker.into(),
             address: format!("10.0.0.{n}"),
             description: Some(NodeDescription {
-                calls_port: 7_444,
+                mesh_port: 7_444,
                 ..Default::default()
             }),
             ..Default::default()
@@ -367,15 +395,15 @@ pub(super) mod testing {
     }
 
     pub(in crate::dispatcher) fn service(n: u8, name: &str, calls: &[&str], callers: &[&str]) -> Service {
-        let calls = calls.iter().map(|name| Call {
+        let calls = calls.iter().map(|name| Upstream {
             service: (*name).into(),
             port: 0,
             alias: String::new(),
         });
         let spec = ServiceSpec {
             name: name.into(),
-            calls: calls.collect(),
-            callers: callers.iter().map(|it| (*it).into()).collect(),
+            upstreams: calls.collect(),
+            allow_from: callers.iter().map(|caller| (*caller).into()).collect(),
             ..Default::default()
         };
         Service {
@@ -413,8 +441,8 @@ mod tests {
     use super::testing::{commit, node, service, task};
     use super::*;
 
-    /// web on node 1 calls api on node 2 and db on node 3; api lets it, db does not.
-    fn world() -> State {
+    /// `web` on node 1 has the upstreams `api` (node 2) and `db` (node 3). Only `api` allows it.
+    fn fixture() -> State {
         let mut state = State::default();
         let mut changes: Vec<_> = (1..=3).map(|n| create(node(n))).collect();
         changes.extend([
@@ -430,27 +458,34 @@ mod tests {
         state
     }
 
-    fn shown(state: &State, node: u8) -> Vec<String> {
-        let told = told(state, NodeId::from_bytes([node; 16]));
-        let one = |it: &CalledService| {
-            let tasks: Vec<_> = it.tasks.iter().map(|task| &*task.address).collect();
-            let (callers, here) = (it.callers.join(","), it.here.join(","));
-            format!("{} from {callers} here {here} at {}", it.name, tasks.join(","))
+    fn describe_services(state: &State, node: u8) -> Vec<String> {
+        let sent = services_for_node(state, NodeId::from_bytes([node; 16]));
+        let one = |service: &ServiceEndpoints| {
+            let tasks: Vec<_> = service.tasks.iter().map(|task| &*task.address).collect();
+            let (callers, here) = (service.callers.join(","), service.local_sources.join(","));
+            format!(
+                "{} from {callers} here {here} at {}",
+                service.name,
+                tasks.join(",")
+            )
         };
-        told.services.iter().map(one).collect()
+        sent.services.iter().map(one).collect()
     }
 
     #[test]
-    fn a_node_hears_of_what_its_tasks_may_call_and_of_who_may_call_them() {
-        let state = world();
-        assert_eq!(shown(&state, 1), ["api from  here web at 10.0.0.2:7444"]);
+    fn node_receives_allowed_upstreams_and_clients() {
+        let state = fixture();
+        assert_eq!(
+            describe_services(&state, 1),
+            ["api from  here web at 10.0.0.2:7444"]
+        );
         let own = "api from web,admin here  at ";
-        assert_eq!(shown(&state, 2), [own]);
-        assert_eq!(shown(&state, 3), [own, "db from api here  at "]);
+        assert_eq!(describe_services(&state, 2), [own]);
+        assert_eq!(describe_services(&state, 3), [own, "db from api here  at "]);
     }
 
     #[test]
-    fn services_of_one_network_call_each_other_by_their_short_names() {
+    fn network_peers_resolve_by_short_name() {
         let mut state = State::default();
         let network = |n: u8| bulkhead_proto::wire::Network {
             id: vec![n; 16],
@@ -469,7 +504,7 @@ mod tests {
                 .iter()
                 .map(|network| NetworkMember {
                     network_id: vec![*network; 16],
-                    // Nobody takes another one's name, or that of a place outside.
+                    // These aliases must not shadow another service or an egress destination.
                     aliases: match own {
                         "db" => vec!["tables".into()],
                         "proxy" => vec![
@@ -499,11 +534,11 @@ mod tests {
         ];
         commit(&mut state, changes);
         let known = |node: u8| {
-            let told = told(&state, NodeId::from_bytes([node; 16]));
-            let all = told.services.iter().flat_map(|called| {
-                called.known.iter().map(|it| {
-                    let (names, tasks) = (it.names.join(","), called.tasks.len());
-                    format!("{} knows {} as {names} at {tasks}", it.service, called.name)
+            let sent = services_for_node(&state, NodeId::from_bytes([node; 16]));
+            let all = sent.services.iter().flat_map(|called| {
+                called.aliases.iter().map(|aliases| {
+                    let (names, tasks) = (aliases.names.join(","), called.tasks.len());
+                    format!("{} knows {} as {names} at {tasks}", aliases.service, called.name)
                 })
             });
             all.collect::<Vec<_>>()
@@ -522,85 +557,99 @@ mod tests {
             expected,
             "the proxy and the database have no network in common"
         );
-        let (_, db) = named(&state, "shop_db").expect("it is there");
-        let said: Vec<_> = verdicts(&state, db)
+        let (_, db) = service_by_name(&state, "shop_db").expect("it is there");
+        let checks: Vec<_> = check_upstreams(&state, db)
             .into_iter()
-            .map(|it| (it.service, it.answering))
+            .map(|check| (check.service, check.ready_tasks))
             .collect();
-        assert_eq!(said, [("shop_web".to_owned(), 1)]);
+        assert_eq!(checks, [("shop_web".to_owned(), 1)]);
     }
 
     #[test]
-    fn what_stands_against_a_call_is_said_with_the_command_that_lets_it() {
-        let state = world();
-        let (_, web) = named(&state, "web").expect("it is there");
-        let said: Vec<_> = verdicts(&state, web)
+    fn denied_upstream_reports_reason_and_fix() {
+        let state = fixture();
+        let (_, web) = service_by_name(&state, "web").expect("it is there");
+        let checks: Vec<_> = check_upstreams(&state, web)
             .into_iter()
-            .map(|it| format!("{} {} {}{}", it.service, it.answering, it.refusal, it.fix))
+            .map(|check| {
+                format!(
+                    "{} {} {}{}",
+                    check.service, check.ready_tasks, check.denial_reason, check.fix
+                )
+            })
             .collect();
-        let lets = "bulkhead service update db --allow-from-add web";
+        let fix = "bulkhead service update db --allow-from-add web";
         let expected = [
             "api 1 ".to_owned(),
-            format!("db 0 it does not let this service call it{lets}"),
+            format!("db 0 it does not allow connections from this service{fix}"),
             "nobody 0 there is no such service".to_owned(),
         ];
-        assert_eq!(said, expected);
+        assert_eq!(checks, expected);
     }
 
     #[test]
-    fn who_calls_a_service_hears_of_its_tasks_and_of_its_word() {
-        let before = world();
-        let heard = |changes: Vec<Change>| {
+    fn clients_are_notified_of_endpoint_and_policy_changes() {
+        let before = fixture();
+        let notified = |changes: Vec<Change>| {
             let mut after = before.clone();
             commit(&mut after, changes);
             let differences: Vec<_> = after.since(&before).collect();
-            let services = differences.iter().flat_map(|it| concerned(&after, it)).collect();
+            let services = differences
+                .iter()
+                .flat_map(|difference| affected_services(&after, difference))
+                .collect();
             nodes_of(&after, &services)
                 .into_iter()
                 .map(|node| node.as_bytes()[0])
                 .collect::<BTreeSet<u8>>()
         };
         let nodes = |nodes: &[u8]| nodes.iter().copied().collect::<BTreeSet<u8>>();
-        let ends = Task {
+        let stopping = Task {
             desired: DesiredState::Shutdown.into(),
             ..task(22, 12, 2, TaskState::Running)
         };
         let mut ending = before.clone();
-        commit(&mut ending, vec![replace(ends.clone())]);
+        commit(&mut ending, vec![replace(stopping.clone())]);
         assert_eq!(
-            shown(&ending, 2),
-            shown(&before, 2),
-            "calls under way go on to their end"
+            describe_services(&ending, 2),
+            describe_services(&before, 2),
+            "open connections are allowed to finish"
         );
-        assert_eq!(heard(vec![replace(ends)]), nodes(&[1, 2, 3]));
+        assert_eq!(notified(vec![replace(stopping)]), nodes(&[1, 2, 3]));
         assert_eq!(
-            heard(vec![replace(service(12, "api", &[], &["admin"]))]),
+            notified(vec![replace(service(12, "api", &[], &["admin"]))]),
             nodes(&[1, 2, 3])
         );
         assert_eq!(
-            heard(vec![replace(service(12, "api", &["db"], &["web", "admin"]))]),
+            notified(vec![replace(service(12, "api", &["db"], &["web", "admin"]))]),
             nodes(&[])
         );
         assert_eq!(
-            heard(vec![replace(service(11, "web", &["api"], &[]))]),
+            notified(vec![replace(service(11, "web", &["api"], &[]))]),
             nodes(&[])
         );
     }
 
     #[test]
-    fn a_node_speaks_for_its_own_tasks_and_for_whoever_calls_its_ports() {
-        let (state, node) = (world(), NodeId::from_bytes([2; 16]));
-        let asked = |task_id: &[u8], program| {
-            let asked = TaskKey {
+    fn node_is_certified_only_for_own_tasks_and_ingress() {
+        let (state, node) = (fixture(), NodeId::from_bytes([2; 16]));
+        let identity = |task_id: &[u8], program| {
+            let task_key = TaskKey {
                 task_id: task_id.into(),
                 program,
                 ..Default::default()
             };
-            party(&state, node, &asked)
+            authorized_identity(&state, node, &task_key)
         };
-        assert!(matches!(asked(&[22; 16], false), Some(Party::Task { service, .. }) if service == "api"));
-        assert_eq!(asked(&[22; 16], true), None, "its service did not ask for keys");
-        assert_eq!(asked(&[21; 16], false), None, "a task of another node");
-        assert_eq!(asked(&[], false), Some(Party::Ingress(node)));
+        assert!(
+            matches!(identity(&[22; 16], false), Some(WorkloadPath::Task { service, .. }) if service == "api")
+        );
+        assert_eq!(
+            identity(&[22; 16], true),
+            None,
+            "the service has not enabled the Workload API"
+        );
+        assert_eq!(identity(&[21; 16], false), None, "a task of another node");
+        assert_eq!(identity(&[], false), Some(WorkloadPath::Ingress(node)));
     }
 }

@@ -1,5 +1,5 @@
-//! Joins the exec stream of an operator with that of a worker. The manager does not read what they carry, and a slow side holds
-//! the other one back as if there were one stream.
+//! Relays an exec stream between an operator and a worker. The manager does not inspect the data, and
+//! backpressure applies end to end.
 
 use std::time::Duration;
 
@@ -16,62 +16,72 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Status, Streaming};
 
 use super::Sessions;
-use super::assignments::assigned;
-use super::secrets::opened;
+use super::assignments::to_assigned_task;
+use super::secrets::load_value;
 use crate::key_ring::KeyRing;
 
-/// A worker opens its stream within this time.
-const OPENED: Duration = Duration::from_secs(5);
+/// Time within which a worker must open its stream.
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a program runs, or whose files are meant.
+/// The target of an exec or copy.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Target<'a> {
+pub(crate) enum ExecTarget<'a> {
     /// A running task.
     Task(&'a Task),
-    /// A volume that a node has.
+    /// A volume that exists on a node.
     Volume(&'a Volume),
 }
 
-impl Target<'_> {
-    /// The node that has it.
+impl ExecTarget<'_> {
+    /// Returns the id of the node that hosts the target.
     pub(crate) fn node_id(&self) -> &[u8] {
         match self {
-            Target::Task(task) => &task.node_id,
-            Target::Volume(volume) => &volume.node_id,
+            ExecTarget::Task(task) => &task.node_id,
+            ExecTarget::Volume(volume) => &volume.node_id,
         }
     }
 }
 
-/// What a program reads.
+/// Input stream of a command.
 pub type Inputs = BoxStream<'static, ExecInput>;
-/// What a program writes.
+/// Output stream of a command.
 pub type Outputs = BoxStream<'static, Result<ExecOutput, Status>>;
 
-/// An operator's side that waits for its worker's.
-pub(super) struct Waiting {
+/// An operator's exec stream that is waiting for the worker's stream.
+pub(super) struct PendingExec {
     node: NodeId,
     input: Inputs,
     output: oneshot::Sender<Outputs>,
 }
 
-/// What to ask of the worker; nothing where a task's service or image is gone.
-fn request(state: &State, ring: &KeyRing, target: Target<'_>, command: ExecCommand) -> Option<ExecRequest> {
+/// Builds the request to the worker. Returns `None` if the task's spec or image, or the volume's key, is
+/// unavailable.
+fn build_request(
+    state: &State,
+    ring: &KeyRing,
+    target: ExecTarget<'_>,
+    command: ExecCommand,
+) -> Option<ExecRequest> {
     let task = match target {
-        Target::Task(task) => task,
-        Target::Volume(volume) => {
+        ExecTarget::Task(task) => task,
+        ExecTarget::Volume(volume) => {
             return Some(ExecRequest {
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
                 volume_key: match volume.size_bytes {
                     0 => None,
-                    _ => Some(opened(state, ring, volume.secret_id.as_slice().try_into().ok()?)?),
+                    _ => Some(load_value(
+                        state,
+                        ring,
+                        volume.secret_id.as_slice().try_into().ok()?,
+                    )?),
                 },
                 command: Some(command),
                 ..Default::default()
             });
         }
     };
-    let assigned = assigned(state, task)?;
+    let assigned = to_assigned_task(state, task)?;
     let image: &Image = state.by_id(&assigned.spec.as_ref()?.image_id)?;
     Some(ExecRequest {
         image: Some(image.clone()),
@@ -82,55 +92,64 @@ fn request(state: &State, ring: &KeyRing, target: Target<'_>, command: ExecComma
 }
 
 impl Sessions {
-    /// Has a worker run a program beside a task, or copy files of a volume. The input ends when the output is dropped, and the program with it.
+    /// Asks a worker to run a command in a task, or to copy files of a volume. Dropping the output closes the
+    /// input and terminates the command.
     ///
     /// # Errors
-    /// Where the worker's session does not end here, or the worker does not answer.
+    /// Fails if the worker has no session with this manager, or does not respond.
     pub(crate) async fn exec(
         &self,
         (state, ring): (&State, &KeyRing),
-        target: Target<'_>,
+        target: ExecTarget<'_>,
         command: ExecCommand,
         input: Streaming<ExecInput>,
     ) -> Result<Outputs, Status> {
-        let node = NodeId::try_from(target.node_id()).map_err(|_| out_of_reach())?;
-        let request = request(state, ring, target, command).ok_or_else(out_of_reach)?;
-        let (input, heard) = until_left(input);
+        let node = NodeId::try_from(target.node_id()).map_err(|_| worker_unreachable())?;
+        let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
+        let (input, input_guard) = guarded_input(input);
         let (output, opened) = oneshot::channel();
-        let (stream, _asking) = self.begin_asking();
-        self.waiting().insert(stream, Waiting { node, input, output });
-        if !self.tell(node, Down::Exec(ExecRequest { stream, ..request })) {
-            return Err(out_of_reach());
+        let (stream, _asking) = self.allocate_stream();
+        self.pending_execs()
+            .insert(stream, PendingExec { node, input, output });
+        if !self.try_send(node, Down::Exec(ExecRequest { stream, ..request })) {
+            return Err(worker_unreachable());
         }
-        match timeout(OPENED, opened).await {
-            Ok(Ok(output)) => Ok(holding(output, heard)),
-            _ => Err(out_of_reach()),
+        match timeout(STREAM_OPEN_TIMEOUT, opened).await {
+            Ok(Ok(output)) => Ok(with_guard(output, input_guard)),
+            _ => Err(worker_unreachable()),
         }
     }
 
-    /// Joins the stream that a worker opened to the one that it was asked for: what its program reads. Nothing where this worker
-    /// was asked for no such stream.
-    pub(super) fn serve(&self, node: NodeId, stream: u64, output: Streaming<ExecOutput>) -> Option<Inputs> {
-        let mut all = self.waiting();
-        all.get(&stream).filter(|it| it.node == node)?;
+    /// Connects a stream that a worker opened to the pending exec, and returns the command's input. Returns
+    /// `None` if this worker was not asked to open that stream.
+    pub(super) fn attach_exec(
+        &self,
+        node: NodeId,
+        stream: u64,
+        output: Streaming<ExecOutput>,
+    ) -> Option<Inputs> {
+        let mut all = self.pending_execs();
+        all.get(&stream).filter(|pending| pending.node == node)?;
         let waiting = all.remove(&stream)?;
-        let output = output.map(|part| part.map_err(|_| lost()));
-        waiting.output.send(output.boxed()).ok()?; // the operator has left
+        let output = output.map(|part| part.map_err(|_| connection_lost()));
+        waiting.output.send(output.boxed()).ok()?; // the operator has disconnected
         Some(waiting.input)
     }
 }
 
-/// What an operator sends until the guard is dropped, which the answer holds: one whose right is over may keep its side open, and is not heard.
-pub(crate) fn until_left(from: Streaming<ExecInput>) -> (Inputs, DropGuard) {
-    let over = CancellationToken::new();
-    let next =
-        |mut from: Streaming<ExecInput>| async { from.message().await.ok().flatten().map(|it| (it, from)) };
-    let inputs = unfold(from, next).take_until(over.clone().cancelled_owned());
-    (inputs.boxed(), over.drop_guard())
+/// Forwards an operator's input until the guard is dropped. The response holds the guard, so an operator who
+/// loses access cannot send more input by keeping the request stream open.
+pub(crate) fn guarded_input(from: Streaming<ExecInput>) -> (Inputs, DropGuard) {
+    let cancel = CancellationToken::new();
+    let next = |mut from: Streaming<ExecInput>| async {
+        from.message().await.ok().flatten().map(|input| (input, from))
+    };
+    let inputs = unfold(from, next).take_until(cancel.clone().cancelled_owned());
+    (inputs.boxed(), cancel.drop_guard())
 }
 
-/// A stream that keeps a guard until it is dropped.
-pub(crate) fn holding<T>(
+/// Returns a stream that holds `guard` until it is dropped.
+pub(crate) fn with_guard<T>(
     stream: impl Stream<Item = T> + Send + 'static,
     guard: impl Send + 'static,
 ) -> BoxStream<'static, T> {
@@ -141,17 +160,17 @@ pub(crate) fn holding<T>(
     guarded.boxed()
 }
 
-/// The worker's side ended without a word about the program.
-fn lost() -> Status {
-    Code::OutcomeUnknown.refuse(
-        "the connection with the task's worker ended while the command ran, which ended the command",
-        "check what it did before you try again; `bulkhead node ls` shows whether the node is up",
+/// Returns the error for a worker stream that closed without an exit status.
+fn connection_lost() -> Status {
+    Code::OutcomeUnknown.to_status(
+        "the connection to the task's worker was lost, which terminated the command",
+        "check the command's effects before you retry; `bulkhead node ls` shows whether the node is up",
     )
 }
 
-/// No manager reaches the task's worker at this moment.
-pub fn out_of_reach() -> Status {
-    Code::NotReady.refuse(
+/// Returns the error for a worker that no manager can currently reach.
+pub fn worker_unreachable() -> Status {
+    Code::NotReady.to_status(
         "the task's worker cannot be reached now",
         "try again shortly; `bulkhead node ls` shows whether its node is up",
     )

@@ -1,89 +1,91 @@
-//! Checks that a worker speaks only about its own tasks and its own address.
+//! Checks that a worker refers only to its own tasks and its own address.
 //!
-//! Pure. Whatever a worker sends up passes here first if it names something: a report, a line of a log, an address. Anything
-//! that belongs to another node is refused. What a worker asks for is judged by what its tasks need, in [`super::assignments`].
+//! Does no I/O. Every report, log line and address from a worker passes through here, and anything that
+//! belongs to another node is rejected. A worker's requests are authorized in [`super::assignments`], based
+//! on what its tasks need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bulkhead_identity::seam::millis;
-use bulkhead_proto::planted::{Bug, planted};
-use bulkhead_proto::wire::{LogUp, Node, Role, SeenCall, Task};
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::wire::{LogUp, Node, Role, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};
 use bulkhead_raft::state::State;
 
 use crate::view;
 
-/// Characters of what a worker says about a task in words.
-const MESSAGE_CHARS: usize = 1_024;
+/// Maximum length of a message from a worker about a task, in characters.
+const MAX_MESSAGE_CHARS: usize = 1_024;
 
-/// A worker named what is another node's.
+/// A worker referred to something that it does not own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Foreign {
-    /// A task that it was not given.
-    #[error("task {0} is another node's")]
+pub enum NotOwnerError {
+    /// The task is not assigned to the worker.
+    #[error("task {0} belongs to another node")]
     Task(TaskId),
-    /// A line in the log of a task that was not asked for.
-    #[error("its worker sent lines of another task; nothing more of this log is shown")]
+    /// A log line belongs to a task other than the requested one.
+    #[error("the worker sent log lines of another task; the rest of this log is not shown")]
     Line,
-    /// An address at which another worker is reached.
+    /// The address belongs to another worker.
     #[error("{0} is another worker's address")]
     Address(IpAddr),
 }
 
-/// The task with this id, where the node was given it; nothing where there is none any more.
-pub(super) fn task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, Foreign> {
+/// Returns the task if it is assigned to `node`, or `None` if it no longer exists.
+pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, NotOwnerError> {
     match state.task(id) {
-        Some(task) if task.node_id != node.as_bytes() => Err(Foreign::Task(id)),
+        Some(task) if task.node_id != node.as_bytes() => Err(NotOwnerError::Task(id)),
         found => Ok(found),
     }
 }
 
-/// A part of the log that a worker was asked for, of this task of its own. A line from the future would hide later ones
-/// of everybody: who reads on asks for what is newer than the newest line that came.
-pub(super) fn log(mut part: LogUp, asked: TaskId, now_ms: i64) -> Result<LogUp, Foreign> {
-    let foreign = part.lines.iter().any(|line| line.task_id != asked.as_bytes());
-    if foreign && !planted(Bug::TakesForeignLines) {
-        return Err(Foreign::Line);
+/// Validates a log chunk for the requested task, and clamps its timestamps. Readers resume after the newest
+/// timestamp that they received, so a line from the future would hide later lines of all tasks.
+pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
+    let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
+    if foreign && !is_injected(Bug::TakesForeignLines) {
+        return Err(NotOwnerError::Line);
     }
-    let latest = now_ms.saturating_add(millis(limits::CLOCK_SKEW));
+    let latest = now_ms.saturating_add(millis(limits::MAX_CLOCK_SKEW));
     for line in &mut part.lines {
         line.at = line.at.min(latest);
     }
-    part.error = words(&part.error);
+    part.error = truncate_message(&part.error);
     Ok(part)
 }
 
-/// What a worker counted, as far as it is of services that the node has tasks of.
-pub(super) fn calls(state: &State, node: NodeId, counted: &mut Vec<SeenCall>) {
+/// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
+pub(super) fn retain_own_traffic(state: &State, node: NodeId, counted: &mut Vec<TrafficStats>) {
     let tasks = view::tasks_of(state, node).filter(|task| view::spec_of(state, task).is_some());
-    let specs = tasks.filter_map(|task| view::newest_of(state, task));
+    let specs = tasks.filter_map(|task| view::newest_spec_of(state, task));
     let own: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
-    counted.retain(|it| own.contains(&*it.caller) || own.contains(&*it.called));
-    counted.truncate(limits::SEEN_CALLS);
+    counted.retain(|stats| own.contains(&*stats.source) || own.contains(&*stats.destination));
+    counted.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
 }
 
-/// What a worker says about a task of its own, cut to what is kept.
-pub(super) fn words(said: &str) -> String {
-    said.chars().take(MESSAGE_CHARS).collect()
+/// Truncates a worker's message to the stored length.
+pub(super) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
-/// Where a worker's published ports answer: where it says, or where its connection comes from. It may say any address but
-/// one at which another worker is reached, unless it is there itself.
-pub(super) fn address(
+/// Returns the address of a worker's published ports: the advertised address, or else the connection's source
+/// address. A worker may not advertise another worker's address unless it connects from that address.
+pub(super) fn validate_address(
     state: &State,
     node: NodeId,
-    said: &str,
-    seen: Option<IpAddr>,
-) -> Result<Option<IpAddr>, Foreign> {
-    let Ok(said) = said.parse::<IpAddr>() else {
-        return Ok(seen);
+    advertised: &str,
+    source: Option<IpAddr>,
+) -> Result<Option<IpAddr>, NotOwnerError> {
+    let Ok(advertised) = advertised.parse::<IpAddr>() else {
+        return Ok(source);
     };
-    let text = said.to_string();
+    let text = advertised.to_string();
     let taken =
         |other: &Node| other.role() == Role::Worker && other.id != node.as_bytes() && other.address == text;
-    match seen != Some(said) && state.nodes().any(taken) {
-        true => Err(Foreign::Address(said)),
-        false => Ok(Some(said)),
+    if source != Some(advertised) && state.nodes().any(taken) {
+        Err(NotOwnerError::Address(advertised))
+    } else {
+        Ok(Some(advertised))
     }
 }

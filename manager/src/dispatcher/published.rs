@@ -1,118 +1,127 @@
-//! The list that every worker gets: the published ports with the tasks behind them, and the nodes' addresses, which no task may call.
+//! Builds the list that every worker receives: the published ports with their endpoints, and the node
+//! addresses, which tasks may not connect to.
 //!
-//! It concerns all workers, so it is found once for all of them, and not for each commit: while a large service begins, each of its tasks
-//! changes it.
+//! The list is computed once for all workers, and not on every commit, because each task of a starting
+//! service changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::limits::CALLED_TASKS;
+use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::wire::{
-    CalledTask, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec,
+    Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, TaskEndpoint,
 };
-use bulkhead_raft::state::{Difference, State, newest};
+use bulkhead_raft::state::{Difference, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::calls::{address, called_task, host, ready, serving_changed};
+use super::calls::{mesh_address, node_ip, serving_changed, serving_tasks, task_endpoint};
 
-/// Between two lists. Workers ask for news with each beat of their session.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Bytes that all workers together are sent in a second. A list that is long for many workers changes less often.
-const BYTES: usize = 64 << 20;
-/// Tasks of one list: each service has the same share.
-const TASKS: usize = 8_192;
+/// Minimum time between two rebuilds. Each session checks for a new list on every heartbeat.
+const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
+/// Total send rate to all workers. A long list for many workers is rebuilt less often.
+const MAX_BYTES_PER_SECOND: usize = 64 << 20;
+/// Maximum number of endpoints in the list, divided equally among the services.
+const MAX_ENDPOINTS: usize = 8_192;
 
-/// The list, and whether something of it changed since it was found.
+/// The cached list, and whether it is outdated.
 #[derive(Debug, Default)]
-pub(super) struct Publishing {
+pub(super) struct PublishedCache {
     list: Arc<Published>,
-    found: Option<Instant>,
+    built_at: Option<Instant>,
     outdated: bool,
 }
 
-impl Publishing {
-    /// Takes note of a change.
-    pub(super) fn note(&mut self, state: &State, difference: &Difference<'_>) {
-        self.outdated |= concerns(state, difference);
+impl PublishedCache {
+    /// Marks the list as outdated if the change affects it.
+    pub(super) fn observe(&mut self, state: &State, difference: &Difference<'_>) {
+        self.outdated |= affects_list(state, difference);
     }
 
-    /// The list as it is now, or was a moment ago, for so many workers.
+    /// Returns the list, rebuilding it if it is outdated and the rate limit for this many workers allows it.
     pub(super) fn list(&mut self, state: &State, workers: usize) -> Arc<Published> {
-        let seconds = self.list.encoded_len().saturating_mul(workers) / BYTES;
-        let pause = PAUSE.max(Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX)));
-        if self.outdated && self.found.is_none_or(|at| at.elapsed() >= pause) {
-            let list = list(state);
+        let seconds = self.list.encoded_len().saturating_mul(workers) / MAX_BYTES_PER_SECOND;
+        let pause = MIN_REBUILD_INTERVAL.max(Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX)));
+        if self.outdated && self.built_at.is_none_or(|at| at.elapsed() >= pause) {
+            let list = build_list(state);
             if *self.list != list {
                 self.list = Arc::new(list);
             }
-            (self.outdated, self.found) = (false, Some(Instant::now()));
+            (self.outdated, self.built_at) = (false, Some(Instant::now()));
         }
         self.list.clone()
     }
 }
 
-/// The ports of a service that every worker has.
-fn everywhere(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
+/// Returns the ports that a service publishes on every worker.
+fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
     let ports = spec.ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
-fn list(state: &State) -> Published {
-    let publishes = |service: &&Service| newest(service).is_some_and(is_published);
+fn build_list(state: &State) -> Published {
+    let publishes = |service: &&Service| current_spec(service).is_some_and(is_published);
     let services: Vec<&Service> = state.services().filter(publishes).collect();
-    let share = (TASKS / services.len().max(1)).clamp(1, CALLED_TASKS);
-    let mut specs = state.services().filter_map(newest);
-    let calls_out = specs.any(|spec| !spec.egress.is_empty());
-    let nodes: BTreeSet<IpAddr> = match calls_out {
+    let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
+    let mut specs = state.services().filter_map(current_spec);
+    let has_egress = specs.any(|spec| !spec.egress.is_empty());
+    let nodes: BTreeSet<IpAddr> = match has_egress {
         true => state.nodes().flat_map(hosts).collect(),
         false => BTreeSet::new(),
     };
     Published {
-        services: services.iter().flat_map(|it| entries(state, it, share)).collect(),
+        services: services
+            .iter()
+            .flat_map(|service| entries(state, service, share))
+            .collect(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
     }
 }
 
-/// A service's ports with the tasks that have them: while it is updated, not all tasks have the same.
+/// Returns a service's ports and endpoints per spec version, because tasks can have different ports during an
+/// update.
 fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item = PublishedService> {
-    let mut tasks: BTreeMap<u64, Vec<CalledTask>> = BTreeMap::new();
-    let ready = ready(state, service, &[]).filter_map(|task| Some((task, called_task(state, task)?)));
-    for (task, called) in ready.take(share) {
-        tasks.entry(task.spec_version).or_default().push(called);
+    let mut tasks: BTreeMap<u64, Vec<TaskEndpoint>> = BTreeMap::new();
+    let ready =
+        serving_tasks(state, service, &[]).filter_map(|task| Some((task, task_endpoint(state, task)?)));
+    for (task, endpoint) in ready.take(share) {
+        tasks.entry(task.spec_version).or_default().push(endpoint);
     }
     tasks.into_iter().filter_map(|(number, tasks)| {
-        let ports: Vec<PublishedPort> = everywhere(service.spec(number)?).cloned().collect();
+        let ports: Vec<PublishedPort> = ingress_ports(service.spec(number)?).cloned().collect();
         (!ports.is_empty()).then(|| PublishedService {
-            name: newest(service).map_or_else(String::new, |spec| spec.name.clone()),
+            name: current_spec(service).map_or_else(String::new, |spec| spec.name.clone()),
             ports,
             tasks,
         })
     })
 }
 
-/// Where a node is: as others reach it, and from where it came.
+/// Returns a node's advertised address and the source address of its session.
 fn hosts(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let session = node.session.as_ref().and_then(|it| it.address.parse().ok());
-    host(node).into_iter().chain(session)
+    let session = node
+        .session
+        .as_ref()
+        .and_then(|session| session.address.parse().ok());
+    node_ip(node).into_iter().chain(session)
 }
 
 fn is_published(spec: &ServiceSpec) -> bool {
-    everywhere(spec).next().is_some()
+    ingress_ports(spec).next().is_some()
 }
 
-fn concerns(state: &State, difference: &Difference<'_>) -> bool {
+fn affects_list(state: &State, difference: &Difference<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
-        let at = |node: &Node| (address(node), hosts(node).collect::<Vec<_>>());
+        let at = |node: &Node| (mesh_address(node), hosts(node).collect::<Vec<_>>());
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
-        let said = |service: Option<&Service>| {
-            let spec = service.and_then(newest)?;
+        let listed_fields = |service: Option<&Service>| {
+            let spec = service.and_then(current_spec)?;
             Some((spec.name.clone(), spec.ports.clone(), spec.egress.is_empty()))
         };
-        said(old) != said(new)
+        listed_fields(old) != listed_fields(new)
     } else {
         serving_changed(state, difference).is_some_and(is_published)
     }
@@ -138,7 +147,7 @@ mod tests {
         service
     }
 
-    fn wanted(n: u8, desired: DesiredState) -> Task {
+    fn task_with_desired(n: u8, desired: DesiredState) -> Task {
         Task {
             desired: desired.into(),
             ..task(n, 11, 1, TaskState::Running)
@@ -146,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn workers_hear_of_ready_tasks_and_not_of_every_commit() {
+    async fn list_has_serving_tasks_and_rebuilds_are_rate_limited() {
         let mut state = State::default();
         commit(
             &mut state,
@@ -156,30 +165,39 @@ mod tests {
                 create(publishing(12, "own", PublishMode::Host)),
                 create(task(21, 11, 1, TaskState::Running)),
                 create(task(22, 12, 1, TaskState::Running)),
-                create(wanted(23, DesiredState::Ready)),
+                create(task_with_desired(23, DesiredState::Ready)),
             ],
         );
-        let mut publishing = Publishing::default();
+        let mut publishing = PublishedCache::default();
         let mut follow = |state: &mut State, changes| {
             let before = state.clone();
             commit(state, changes);
-            state.since(&before).for_each(|it| publishing.note(state, &it));
+            state
+                .since(&before)
+                .for_each(|difference| publishing.observe(state, &difference));
             let list = publishing.list(state, 1);
-            let shown = list.services.iter().map(|it| (it.name.clone(), it.tasks.len()));
+            let shown = list
+                .services
+                .iter()
+                .map(|service| (service.name.clone(), service.tasks.len()));
             shown.collect::<Vec<_>>()
         };
         let one = [("web".to_owned(), 1)];
-        assert_eq!(follow(&mut state, vec![]), [], "nothing was said to have changed");
-        let ends = vec![replace(wanted(21, DesiredState::Shutdown))];
+        assert_eq!(follow(&mut state, vec![]), [], "no change was observed");
+        let ends = vec![replace(task_with_desired(21, DesiredState::Shutdown))];
         assert_eq!(follow(&mut state, ends), []);
-        let begins = vec![replace(wanted(23, DesiredState::Running))];
-        assert_eq!(follow(&mut state, begins), [], "a moment ago it was looked for");
-        tokio::time::advance(PAUSE).await;
+        let begins = vec![replace(task_with_desired(23, DesiredState::Running))];
+        assert_eq!(
+            follow(&mut state, begins),
+            [],
+            "the list was rebuilt too recently"
+        );
+        tokio::time::advance(MIN_REBUILD_INTERVAL).await;
         assert_eq!(follow(&mut state, vec![]), one);
     }
 
     #[test]
-    fn each_task_has_the_ports_of_its_own_spec_and_nodes_are_told_where_services_call_outwards() {
+    fn list_has_ports_per_spec_version_and_node_addresses_for_egress() {
         let mut web = publishing(11, "web", PublishMode::Unspecified);
         let mut newer = web.versions[0].clone();
         let spec = newer.spec.as_mut().expect("one");
@@ -195,11 +213,11 @@ mod tests {
         let tasks = [create(task(21, 11, 1, TaskState::Running)), create(second)];
         let world = [create(node(1)), create(node(2)), create(web)].into_iter();
         commit(&mut state, world.chain(tasks).collect());
-        let list = list(&state);
+        let list = build_list(&state);
         let ports = list
             .services
             .iter()
-            .map(|it| (it.ports[0].target, it.tasks[0].task_id[0]));
+            .map(|service| (service.ports[0].target, service.tasks[0].task_id[0]));
         assert_eq!(ports.collect::<Vec<_>>(), [(80, 21), (90, 22)]);
         assert_eq!(list.nodes, ["10.0.0.1", "10.0.0.2"]);
     }

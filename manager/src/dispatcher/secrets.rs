@@ -6,8 +6,8 @@ use bulkhead_raft::state::{Key, State};
 
 use crate::key_ring::KeyRing;
 
-/// Opens a secret, or copies a config; nothing where it is gone, or cannot be opened now.
-pub(super) fn opened(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {
+/// Decrypts a secret or copies a config. Returns `None` if it no longer exists or cannot be decrypted now.
+pub(super) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {
     if let Some(config) = state.by_id::<Config>(id.as_bytes()) {
         return Some(AssignedSecret {
             id: id.to_wire(),
@@ -16,15 +16,15 @@ pub(super) fn opened(state: &State, ring: &KeyRing, id: SecretId) -> Option<Assi
         });
     }
     let secret = state.secret(id)?;
-    let place = Key::new(Kind::Secret, *id.as_bytes());
-    match ring.open(state.cluster()?, place, secret.value.as_ref()?) {
+    let key = Key::new(Kind::Secret, *id.as_bytes());
+    match ring.open(state.cluster()?, key, secret.value.as_ref()?) {
         Ok(mut value) => Some(AssignedSecret {
             id: id.to_wire(),
             name: secret.name.clone(),
-            value: std::mem::take(&mut *value), // wiped by whoever holds the message; no second copy here
+            value: std::mem::take(&mut *value), // moved to avoid a copy; the message's owner zeroizes it
         }),
         Err(error) => {
-            tracing::error!(secret = %id, %error, "a secret cannot be opened");
+            tracing::error!(secret = %id, %error, "cannot decrypt secret");
             None
         }
     }

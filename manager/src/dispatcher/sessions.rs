@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bulkhead_proto::wire::{
-    Cluster, LogRequest, LogUp, Managers, Node, Published, Role, ServesWorkerRequest, Task, Volume,
+    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Role, Task, Volume,
     session_down::Message as Down,
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
@@ -19,52 +19,52 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::assignments::wanted;
+use super::assignments::task_intent;
 use super::calls;
-use super::execs::{Waiting, holding};
-use super::intake::Allowances;
-use super::published::Publishing;
-use super::sole::{ON_ITS_WAY, SIGN};
+use super::execs::{PendingExec, with_guard};
+use super::intake::ReportRateLimiter;
+use super::published::PublishedCache;
+use super::sole::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use crate::ca::{manager_addresses, trust};
-use crate::looks::follow;
+use crate::looks::watch_state;
 use crate::peers::Peers;
 
-/// Parts of a log that wait for their reader. A slow reader slows the worker's sending, nothing else.
-const PARTS: usize = 8;
-/// Messages beside assignments that wait for a session.
-const ASIDE: usize = 64;
-/// While it is found out whether a worker goes on with a session, it is looked this often.
-const LOOK: Duration = Duration::from_millis(25);
-/// Logs read through this manager at once.
-const LOGS: usize = 1_024;
+/// Number of log chunks queued for a reader. A slow reader slows down only the worker's log stream.
+const LOG_QUEUE_CAPACITY: usize = 8;
+/// Capacity of a session's queue of log and exec requests.
+const REQUEST_QUEUE_CAPACITY: usize = 64;
+/// Poll interval while checking whether a session is still in use.
+const ACTIVITY_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Maximum number of concurrent log streams through this manager.
+const MAX_LOG_STREAMS: usize = 1_024;
 
-/// The sessions of this manager. Clones share them.
+/// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
 pub struct Sessions(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     next: AtomicU64,
-    open: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    logs: Mutex<BTreeMap<u64, Log>>,
-    execs: Mutex<BTreeMap<u64, Waiting>>,
-    allowances: Mutex<Allowances>,
+    open: Mutex<BTreeMap<NodeId, Arc<SessionLink>>>,
+    logs: Mutex<BTreeMap<u64, LogStream>>,
+    execs: Mutex<BTreeMap<u64, PendingExec>>,
+    rate_limiter: Mutex<ReportRateLimiter>,
     peers: OnceLock<Peers>,
     managers: Mutex<Option<Arc<Managers>>>,
-    publishing: Mutex<Publishing>,
+    published_cache: Mutex<PublishedCache>,
 }
 
-/// What a session has in common with those who reach it from outside.
-pub(super) struct Link {
-    /// Something that the worker has to hear of has changed.
+/// State shared between a session and the session table.
+pub(super) struct SessionLink {
+    /// Signaled when the worker's assignments may have changed.
     pub(super) wake: Notify,
-    /// The worker opened another session.
+    /// Canceled when the worker opens another session.
     pub(super) replaced: CancellationToken,
-    aside: mpsc::Sender<Down>,
-    heard: Mutex<Instant>,
+    requests: mpsc::Sender<Down>,
+    last_received: Mutex<Instant>,
 }
 
-struct Log {
+struct LogStream {
     node: NodeId,
     task: TaskId,
     parts: mpsc::Sender<LogUp>,
@@ -78,176 +78,188 @@ impl fmt::Debug for Sessions {
     }
 }
 
-/// A session's end of its entry; dropping it takes the entry away.
-pub(super) struct Entry {
+/// A session's registration in the table. Dropping it removes the entry.
+pub(super) struct SessionEntry {
     sessions: Sessions,
     node: NodeId,
-    pub(super) link: Arc<Link>,
-    pub(super) aside: mpsc::Receiver<Down>,
+    pub(super) link: Arc<SessionLink>,
+    pub(super) requests: mpsc::Receiver<Down>,
 }
 
-impl Entry {
-    /// The worker said something.
-    pub(super) fn heard(&self) {
-        *locked(&self.link.heard) = Instant::now();
+impl SessionEntry {
+    /// Records that a message was received from the worker.
+    pub(super) fn record_activity(&self) {
+        *locked(&self.link.last_received) = Instant::now();
     }
 }
 
-impl Drop for Entry {
+impl Drop for SessionEntry {
     fn drop(&mut self) {
         let mut open = self.sessions.open();
-        if open.get(&self.node).is_some_and(|it| Arc::ptr_eq(it, &self.link)) {
+        if open
+            .get(&self.node)
+            .is_some_and(|link| Arc::ptr_eq(link, &self.link))
+        {
             open.remove(&self.node);
             drop(open);
-            // Nobody will answer these any more.
+            // The worker can no longer serve these log streams.
             locked(&self.sessions.0.logs).retain(|_, log| log.node != self.node);
         }
     }
 }
 
 impl Sessions {
-    /// Enters a worker. Its former session ends: a worker keeps one stream.
-    pub(super) fn enter(&self, node: NodeId) -> Entry {
-        let (sender, aside) = mpsc::channel(ASIDE);
-        let link = Arc::new(Link {
+    /// Registers a worker's session. A worker has only one session, so the previous one is closed.
+    pub(super) fn register(&self, node: NodeId) -> SessionEntry {
+        let (sender, aside) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        let link = Arc::new(SessionLink {
             wake: Notify::new(),
             replaced: CancellationToken::new(),
-            aside: sender,
-            heard: Mutex::new(Instant::now()),
+            requests: sender,
+            last_received: Mutex::new(Instant::now()),
         });
-        if let Some(former) = self.open().insert(node, link.clone()) {
-            former.replaced.cancel();
+        if let Some(previous) = self.open().insert(node, link.clone()) {
+            previous.replaced.cancel();
         }
-        Entry {
+        SessionEntry {
             sessions: self.clone(),
             node,
             link,
-            aside,
+            requests: aside,
         }
     }
 
-    /// Asks these for sessions that end at another manager, from now on.
-    pub(crate) fn ask(&self, peers: Peers) {
+    /// Sets the peers to query about sessions on other managers.
+    pub(crate) fn set_peers(&self, peers: Peers) {
         let first = self.0.peers.set(peers);
         debug_assert!(first.is_ok(), "a manager has one set of peers");
     }
 
-    /// Whether the worker has a session here and goes on with it. One that moved is gone from here at once, or silent.
-    pub async fn goes_on(&self, node: NodeId) -> bool {
-        let begun = Instant::now();
+    /// Returns whether the worker is still using a session on this manager. The session of a worker that has
+    /// moved is closed or silent.
+    pub async fn is_active(&self, node: NodeId) -> bool {
+        let started = Instant::now();
         loop {
-            let heard = self.open().get(&node).map(|it| *locked(&it.heard));
-            let Some(heard) = heard else { return false };
-            if heard > begun + ON_ITS_WAY {
+            let last_received = self.open().get(&node).map(|link| *locked(&link.last_received));
+            let Some(last_received) = last_received else {
+                return false;
+            };
+            if last_received > started + IN_FLIGHT_GRACE {
                 return true;
             }
-            if begun.elapsed() > ON_ITS_WAY + SIGN {
+            if started.elapsed() > IN_FLIGHT_GRACE + ACTIVITY_TIMEOUT {
                 return false;
             }
-            sleep(LOOK).await;
+            sleep(ACTIVITY_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether that manager says the same of a session of its own. One that does not answer serves nobody.
-    pub(super) async fn goes_on_at(&self, member: u64, node: NodeId) -> bool {
+    /// Asks another manager whether the worker is still using a session there. Returns `false` if it does not
+    /// respond.
+    pub(super) async fn is_active_on_peer(&self, member: u64, node: NodeId) -> bool {
         let client = self.0.peers.get().and_then(|peers| peers.client(member));
         let Some(mut client) = client else { return false };
-        let request = ServesWorkerRequest {
+        let request = HasSessionRequest {
             node_id: node.to_wire(),
         };
-        let answer = timeout(2 * (ON_ITS_WAY + SIGN), client.serves_worker(request)).await;
-        matches!(answer, Ok(Ok(answer)) if answer.get_ref().serves)
+        let response = timeout(
+            2 * (IN_FLIGHT_GRACE + ACTIVITY_TIMEOUT),
+            client.has_session(request),
+        )
+        .await;
+        matches!(response, Ok(Ok(response)) if response.get_ref().serves)
     }
 
-    /// Whether the worker's stream ends here.
+    /// Returns whether the worker has a session on this manager.
     pub fn has(&self, node: NodeId) -> bool {
         self.open().contains_key(&node)
     }
 
-    /// Asks a worker for a task's log. Nothing where its stream does not end here, or too much is asked. The request's
-    /// stream number is chosen here. Dropping what is returned tells the worker that nobody reads.
+    /// Requests a task's log from a worker, and assigns the stream id. Returns `None` if the worker has no
+    /// session here or a limit is reached. Dropping the returned stream cancels the request.
     pub(crate) fn logs(&self, node: NodeId, request: LogRequest) -> Option<BoxStream<'static, LogUp>> {
         let task = TaskId::try_from(request.task_id.as_slice()).ok()?;
-        let (stream, asking) = self.begin_asking();
-        let (parts, receiver) = mpsc::channel(PARTS);
+        let (stream, guard) = self.allocate_stream();
+        let (parts, receiver) = mpsc::channel(LOG_QUEUE_CAPACITY);
         match locked(&self.0.logs) {
-            logs if logs.len() >= LOGS => return None,
-            mut logs => logs.insert(stream, Log { node, task, parts }),
+            logs if logs.len() >= MAX_LOG_STREAMS => return None,
+            mut logs => logs.insert(stream, LogStream { node, task, parts }),
         };
-        let asked = self.tell(node, Down::Logs(LogRequest { stream, ..request }));
-        asked.then(|| holding(ReceiverStream::new(receiver), asking))
+        let sent = self.try_send(node, Down::Logs(LogRequest { stream, ..request }));
+        sent.then(|| with_guard(ReceiverStream::new(receiver), guard))
     }
 
-    /// A number for a stream that a worker is asked to open, and what forgets the question when it is dropped.
-    pub(super) fn begin_asking(&self) -> (u64, Asking) {
+    /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
+    /// dropped.
+    pub(super) fn allocate_stream(&self) -> (u64, StreamGuard) {
         let stream = self.0.next.fetch_add(1, Ordering::Relaxed);
-        (stream, Asking(self.clone(), stream))
+        (stream, StreamGuard(self.clone(), stream))
     }
 
-    /// Says something to a worker beside its assignments. Whether there was room, and a session at all.
-    pub(super) fn tell(&self, node: NodeId, message: Down) -> bool {
+    /// Queues a request to a worker. Returns `false` if it has no session here or its queue is full.
+    pub(super) fn try_send(&self, node: NodeId, message: Down) -> bool {
         let open = self.open();
         open.get(&node)
-            .is_some_and(|it| it.aside.try_send(message).is_ok())
+            .is_some_and(|link| link.requests.try_send(message).is_ok())
     }
 
-    /// Programs beside tasks whose workers have not come for them yet.
-    pub(super) fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
+    /// Locks the table of execs whose workers have not opened their stream yet.
+    pub(super) fn pending_execs(&self) -> MutexGuard<'_, BTreeMap<u64, PendingExec>> {
         locked(&self.0.execs)
     }
 
-    /// Of which task a worker was asked for this stream, if it was, and where its answer goes.
-    pub(super) fn answered(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
+    /// Returns the task and the reader's channel, if this log stream was requested from this worker.
+    pub(super) fn requested_log(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
         let logs = locked(&self.0.logs);
-        let log = logs.get(&stream).filter(|it| it.node == node)?;
+        let log = logs.get(&stream).filter(|log| log.node == node)?;
         Some((log.task, log.parts.clone()))
     }
 
-    /// The answer is complete: the reader sees its end.
-    pub(super) fn ended(&self, stream: u64) {
+    /// Closes a log stream, which signals the end to the reader.
+    pub(super) fn close_log(&self, stream: u64) {
         locked(&self.0.logs).remove(&stream);
     }
 
-    /// What every worker is told of the managers and their roots; nothing before there are any.
+    /// Returns the manager list and root certificates for workers, or `None` if there are no managers yet.
     pub(super) fn managers(&self) -> Option<Arc<Managers>> {
         locked(&self.0.managers).clone()
     }
 
-    /// What every worker is told of published ports.
+    /// Returns the published ports list for workers.
     pub(super) fn published(&self, state: &State) -> Arc<Published> {
         let workers = self.open().len();
-        locked(&self.0.publishing).list(state, workers)
+        locked(&self.0.published_cache).list(state, workers)
     }
 
-    /// Wakes the sessions whose worker a commit concerns, and keeps what all are told.
+    /// Follows commits, wakes the affected sessions, and updates the data that all workers receive.
     pub async fn run(self, replica: Replica, stop: CancellationToken) {
-        follow(&replica, &stop, |state, seen| self.follow(state, seen)).await;
+        watch_state(&replica, &stop, |state, seen| self.follow(state, seen)).await;
     }
 
     fn follow(&self, state: &State, seen: &State) {
-        if state.since(seen).any(|it| tells_of_managers(&it)) {
+        if state.since(seen).any(|difference| affects_managers(&difference)) {
             *locked(&self.0.managers) = managers(state).map(Arc::new);
         }
         let open = self.open();
-        let wake = |node: &NodeId| open.get(node).into_iter().for_each(|it| it.wake.notify_one());
-        let mut called = BTreeSet::new();
-        let mut publishing = locked(&self.0.publishing);
+        let wake = |node: &NodeId| open.get(node).into_iter().for_each(|link| link.wake.notify_one());
+        let mut affected = BTreeSet::new();
+        let mut publishing = locked(&self.0.published_cache);
         for difference in state.since(seen) {
-            let own = concerned(&difference).into_iter();
+            let own = affected_workers(&difference).into_iter();
             own.filter_map(|node| NodeId::try_from(node).ok())
                 .for_each(|node| wake(&node));
-            called.extend(calls::concerned(state, &difference));
-            publishing.note(state, &difference);
+            affected.extend(calls::affected_services(state, &difference));
+            publishing.observe(state, &difference);
         }
-        calls::nodes_of(state, &called).iter().for_each(wake);
+        calls::nodes_of(state, &affected).iter().for_each(wake);
     }
 
-    /// What workers may bring into the log. It outlives their sessions: who comes again has no more than before.
-    pub(super) fn allowances(&self) -> MutexGuard<'_, Allowances> {
-        locked(&self.0.allowances)
+    /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.
+    pub(super) fn rate_limiter(&self) -> MutexGuard<'_, ReportRateLimiter> {
+        locked(&self.0.rate_limiter)
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<SessionLink>>> {
         locked(&self.0.open)
     }
 }
@@ -263,40 +275,40 @@ fn managers(state: &State) -> Option<Managers> {
         managers,
         roots: trust::roots(cluster),
         issuer: issuer.map_or_else(|_| Vec::new(), KeyId::to_wire),
-        key_ring: cluster.key_ring.last().map_or(0, |it| it.epoch),
+        key_ring: cluster.key_ring.last().map_or(0, |entry| entry.epoch),
     })
 }
 
-fn tells_of_managers(difference: &Difference<'_>) -> bool {
+fn affects_managers(difference: &Difference<'_>) -> bool {
     let is_manager = |node: &Node| node.role() == Role::Manager;
     let of_node = difference.of::<Node>();
     of_node.is_some_and(|(old, new)| old.is_some_and(is_manager) || new.is_some_and(is_manager))
         || difference.of::<Cluster>().is_some()
 }
 
-/// The workers that have to hear of a change: its own reports tell nobody anything new.
-fn concerned<'a>(difference: &Difference<'a>) -> Vec<&'a [u8]> {
+/// Returns the workers to notify of a change. A worker's own status reports notify no worker.
+fn affected_workers<'a>(difference: &Difference<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
-        let moved = old.map(|it| &it.node_id) != new.map(|it| &it.node_id);
+        let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);
         return match (old, new) {
-            (Some(old), Some(new)) if !moved && wanted(old) == wanted(new) => Vec::new(),
-            (old, new) => old.into_iter().chain(new).map(|it| &it.node_id[..]).collect(),
+            (Some(old), Some(new)) if !moved && task_intent(old) == task_intent(new) => Vec::new(),
+            (old, new) => old.into_iter().chain(new).map(|task| &task.node_id[..]).collect(),
         };
     }
     if let Some((_, Some(volume))) = difference.of::<Volume>() {
-        return Vec::from_iter(volume.removing.then_some(&volume.node_id[..])); // it has to go
+        return Vec::from_iter(volume.removing.then_some(&volume.node_id[..])); // the node must delete the volume
     }
-    // Another session of it may count now.
+    // The node's current session may have changed.
     let node = difference.of::<Node>().and_then(|(old, new)| new.or(old));
-    node.map(|it| &it.id[..]).into_iter().collect()
+    node.map(|node| &node.id[..]).into_iter().collect()
 }
 
-/// Somebody waits for the stream of this number, or reads it.
-pub(super) struct Asking(Sessions, u64);
+/// Guard that keeps a requested log or exec stream registered.
+pub(super) struct StreamGuard(Sessions, u64);
 
-impl Drop for Asking {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
-        self.0.waiting().remove(&self.1);
-        self.0.ended(self.1); // whoever takes the worker's parts sees that nobody reads them, and ends its stream
+        self.0.pending_execs().remove(&self.1);
+        self.0.close_log(self.1); // the RPC handler sees that the reader is gone, and closes the worker's stream
     }
 }

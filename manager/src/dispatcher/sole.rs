@@ -1,60 +1,70 @@
 //! Ensures that a worker's key has only one session in the whole cluster. The worker's record names the valid
-//! session, and a session gets no assignments until that record is committed. A second session is refused
-//! while the first is in use. If the first session's manager cannot be reached, the second replaces the
-//! first, and that manager ends the first once it sees the change.
+//! session, and a session gets no assignments until that record is committed. A second session is rejected
+//! while the first is in use. If the first session's manager is unreachable, the second session replaces the
+//! first, and that manager closes the first once it sees the change.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{SessionUp, WorkerSession};
 use bulkhead_raft::state::State;
 use futures::{Stream, StreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-/// What a worker said before it gave a session up may still be on its way.
-pub(super) const ON_ITS_WAY: Duration = Duration::from_millis(300);
-/// A worker that still uses a session says so within this time: two signs of life.
-pub(super) const SIGN: Duration = bulkhead_proto::limits::WORKER_HEARTBEAT.saturating_mul(2);
+/// Time for which messages may still arrive after a worker has abandoned a session.
+pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
+/// Time within which a worker that still uses a session sends a message: two heartbeat intervals.
+pub(super) const ACTIVITY_TIMEOUT: Duration =
+    bulkhead_proto::limits::WORKER_HEARTBEAT_INTERVAL.saturating_mul(2);
 
-/// What the committed record says of a session.
+/// The state of a session according to the committed node record.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    /// It is the one.
-    Sole,
+pub(super) enum SessionState {
+    /// The worker's current session.
+    Current,
     /// Not committed yet.
-    Undecided,
-    /// Another one took its place, opened from this address.
-    Lost(String),
+    Uncommitted,
+    /// Replaced by a session that was opened from this address.
+    Replaced(String),
 }
 
-/// The place of the session `own`, which was committed before or not.
-pub(super) fn place(state: &State, worker: NodeId, own: &WorkerSession, was_sole: bool) -> Place {
-    let counts = state.node(worker).and_then(|node| node.session.as_ref());
-    match counts {
-        Some(counts) if counts.id == own.id || planted(Bug::ServesCopiedKeys) => Place::Sole,
-        Some(counts) if was_sole => Place::Lost(counts.address.clone()),
-        _ => Place::Undecided,
+/// Returns the state of the session `own`. `was_current` specifies whether it was committed earlier.
+pub(super) fn session_state(
+    state: &State,
+    worker: NodeId,
+    own: &WorkerSession,
+    was_current: bool,
+) -> SessionState {
+    let committed = state.node(worker).and_then(|node| node.session.as_ref());
+    match committed {
+        Some(committed) if committed.id == own.id || is_injected(Bug::ServesCopiedKeys) => {
+            SessionState::Current
+        }
+        Some(committed) if was_current => SessionState::Replaced(committed.address.clone()),
+        _ => SessionState::Uncommitted,
     }
 }
 
-/// Whether the worker goes on with a session that another one took the place of. One that moved to another manager does not:
-/// then two programs use its key.
-pub(super) async fn goes_on(up: &mut (impl Stream<Item = Result<SessionUp, Status>> + Unpin)) -> bool {
-    let passed_over = async { while let Some(Ok(_)) = up.next().await {} };
+/// Returns whether the peer keeps sending on a replaced session. A worker that moved to another manager does
+/// not, so `true` means that two processes use its key.
+pub(super) async fn is_still_sending(
+    up: &mut (impl Stream<Item = Result<SessionUp, Status>> + Unpin),
+) -> bool {
+    let drain = async { while let Some(Ok(_)) = up.next().await {} };
     tokio::select! {
         biased;
-        () = passed_over => return false,
-        () = sleep(ON_ITS_WAY) => {}
+        () = drain => return false,
+        () = sleep(IN_FLIGHT_GRACE) => {}
     }
-    matches!(timeout(SIGN, up.next()).await, Ok(Some(Ok(_))))
+    matches!(timeout(ACTIVITY_TIMEOUT, up.next()).await, Ok(Some(Ok(_))))
 }
 
-/// How an address is said in a record.
-pub(super) fn said(address: Option<IpAddr>) -> String {
-    address.map_or_else(String::new, |it| it.to_string())
+/// Formats an address for a node record.
+pub(super) fn format_address(address: Option<IpAddr>) -> String {
+    address.map_or_else(String::new, |ip| ip.to_string())
 }
 
 #[cfg(test)]
@@ -77,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_counts_once_it_is_committed_and_until_another_is() {
+    fn session_is_current_from_commit_until_replaced() {
         let committed = |session: Option<WorkerSession>| {
             let node = Node {
                 id: WORKER.to_wire(),
@@ -88,22 +98,22 @@ mod tests {
             };
             testing::state([create(node)])
         };
-        for (counts, was_sole, expected) in [
-            (None, false, Place::Undecided),
-            (Some(session(2)), false, Place::Undecided),
-            (Some(session(7)), false, Place::Sole),
-            (Some(session(7)), true, Place::Sole),
-            (Some(session(2)), true, Place::Lost("10.0.0.2".into())),
+        for (recorded, was_sole, expected) in [
+            (None, false, SessionState::Uncommitted),
+            (Some(session(2)), false, SessionState::Uncommitted),
+            (Some(session(7)), false, SessionState::Current),
+            (Some(session(7)), true, SessionState::Current),
+            (Some(session(2)), true, SessionState::Replaced("10.0.0.2".into())),
         ] {
-            let state = committed(counts);
-            assert_eq!(place(&state, WORKER, &session(7), was_sole), expected);
+            let state = committed(recorded);
+            assert_eq!(session_state(&state, WORKER, &session(7), was_sole), expected);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_speaks_on_after_a_while_is_a_second_program() {
-        let says = |after: Vec<u64>, ends: bool| {
-            let words = stream::iter(after).then(|millis| async move {
+    async fn only_messages_after_grace_period_indicate_second_process() {
+        let worker_stream = |after: Vec<u64>, ends: bool| {
+            let messages = stream::iter(after).then(|millis| async move {
                 sleep(Duration::from_millis(millis)).await;
                 Ok(SessionUp::default())
             });
@@ -111,7 +121,7 @@ mod tests {
                 true => stream::empty().boxed(),
                 false => stream::pending().boxed(),
             };
-            Box::pin(words.chain(end))
+            Box::pin(messages.chain(end))
         };
         for (after, ends, expected) in [
             (vec![0, 10], true, false),
@@ -120,7 +130,7 @@ mod tests {
             (vec![900], false, true),
         ] {
             assert_eq!(
-                goes_on(&mut says(after.clone(), ends)).await,
+                is_still_sending(&mut worker_stream(after.clone(), ends)).await,
                 expected,
                 "{after:?}"
             );

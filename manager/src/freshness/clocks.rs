@@ -1,12 +1,14 @@
-//! Compares the nodes' clocks. A manager whose clock is far off the median of all managers must not decide when tickets and
-//! certificates expire.
+//! Detects clock skew. A manager whose clock is far from the median of all managers must not decide when join
+//! tokens and certificates expire.
 //!
-//! A clock counts as off only if more than half of all managers, each heard lately, differ from it in the same direction. A silent
-//! manager counts as agreeing with the clock that is judged. So a minority never convicts a clock, however many managers are silent,
-//! and in whatever order they are heard.
+//! A clock counts as skewed only if recent samples from more than half of all managers differ from it in the
+//! same direction. A manager without a recent sample is assumed to agree with the clock being checked. A
+//! minority therefore never marks a clock as skewed, however many managers are silent and in whatever order
+//! samples arrive.
 //!
-//! The leader hears each manager's clock with its read-index requests, and each manager hears its own workers' on their streams. The
-//! readings are also kept in the node records, but only for people: no decision reads them there.
+//! The leader samples each manager's clock from its read index requests, and each manager samples its
+//! workers' clocks from their heartbeats. The samples are also stored in the node records, but only for
+//! display.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,49 +16,49 @@ use std::time::Duration;
 
 use bulkhead_proto::{NodeId, limits};
 
-/// A clock that was not heard of for so long does not count. Requests arrive at least once a second.
-const HEARD: Duration = Duration::from_secs(2);
-/// A leader with a wrong clock hands over at most this often: where all others are gone or wrong too, leading must not
-/// circle. And no manager says more often than this that its clock is wrong.
-const PAUSE: Duration = Duration::from_secs(30);
-/// Readings of one clock that are compared: what a message waits on its way makes a clock look behind, never ahead, so
-/// the one furthest ahead is the truest.
-const READINGS: usize = 4;
+/// Age at which a clock's samples expire. Requests arrive at least once a second.
+const SAMPLE_TTL: Duration = Duration::from_secs(2);
+/// Minimum interval between leadership transfers caused by clock skew, so that leadership does not circulate
+/// when all other managers are down or skewed too. Also limits how often skew is logged.
+const SKEW_ACTION_INTERVAL: Duration = Duration::from_secs(30);
+/// Number of samples kept per clock. Network delay only makes a clock appear behind, so the largest offset is
+/// the most accurate.
+const MAX_SAMPLES: usize = 4;
 
-/// The clocks that were heard of lately. Times are readings of this manager's monotonic clock.
+/// Recent clock samples of other nodes. Timestamps come from this manager's monotonic clock.
 #[derive(Debug, Default)]
-pub struct Clocks(Mutex<Inner>);
+pub struct ClockMonitor(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Every manager there is, this one included: more than half of them decide.
+    /// All managers, including this one. A majority of them decides.
     all: BTreeSet<NodeId>,
-    managers: BTreeMap<NodeId, Heard>,
-    /// Since when there has always been a manager that was heard.
+    managers: BTreeMap<NodeId, ClockSamples>,
+    /// Start of the current period in which there has always been a recent manager sample.
     listening_since: Duration,
-    workers: BTreeMap<NodeId, Heard>,
-    handed_over: Option<Duration>,
-    complained: Option<Duration>,
+    workers: BTreeMap<NodeId, ClockSamples>,
+    last_transfer: Option<Duration>,
+    last_logged: Option<Duration>,
 }
 
-/// What is known of one clock.
+/// The recent samples of one clock.
 #[derive(Debug, Default)]
-struct Heard {
+struct ClockSamples {
     ahead_ms: VecDeque<i64>,
     at: Duration,
 }
 
-impl Heard {
+impl ClockSamples {
     fn add(&mut self, ahead_ms: i64, now: Duration) {
-        if self.ahead_ms.len() == READINGS {
+        if self.ahead_ms.len() == MAX_SAMPLES {
             self.ahead_ms.pop_front();
         }
         self.ahead_ms.push_back(ahead_ms);
         self.at = now;
     }
 
-    fn counts(&self, now: Duration) -> bool {
-        now.saturating_sub(self.at) < HEARD
+    fn is_recent(&self, now: Duration) -> bool {
+        now.saturating_sub(self.at) < SAMPLE_TTL
     }
 
     fn newest(&self) -> i64 {
@@ -68,75 +70,88 @@ impl Heard {
     }
 }
 
-/// What the leader makes of a manager's question.
+/// The leader's evaluation of the clock sample in a manager's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Judgement {
-    /// How far the asker's clock is ahead of the median; none while that cannot be known yet.
-    pub asker_ahead_ms: Option<i64>,
-    /// This manager's own clock is too far off the median, which is so far ahead, and that was not said lately: it should
-    /// not lead.
-    pub hand_over: Option<i64>,
+pub struct SkewCheck {
+    /// Offset of the requesting manager's clock from the median, or `None` if it is not known yet.
+    pub peer_ahead_ms: Option<i64>,
+    /// Set if this manager's own clock is skewed and it should transfer leadership. Holds the median's offset
+    /// from this clock. Rate limited.
+    pub transfer_leadership: Option<i64>,
 }
 
-/// Whether a clock that is so far ahead of the median is too far off it to decide by.
-pub fn is_off(ahead_ms: i64) -> bool {
-    u128::from(ahead_ms.unsigned_abs()) > limits::CLOCK_SKEW.as_millis()
+/// Returns whether an offset from the median exceeds the allowed clock skew.
+pub fn is_skewed(ahead_ms: i64) -> bool {
+    u128::from(ahead_ms.unsigned_abs()) > limits::MAX_CLOCK_SKEW.as_millis()
 }
 
-impl Clocks {
-    /// A manager asked, and its clock was so far ahead of this one. `all` are the managers there are, this one included.
-    pub fn manager(&self, node: NodeId, ahead_ms: i64, all: BTreeSet<NodeId>, now: Duration) -> Judgement {
-        let mut inner = self.at(now);
+impl ClockMonitor {
+    /// Records a manager's clock offset from this clock, and checks both clocks. `all` is the set of all
+    /// managers, including this one.
+    pub fn record_manager(
+        &self,
+        node: NodeId,
+        ahead_ms: i64,
+        all: BTreeSet<NodeId>,
+        now: Duration,
+    ) -> SkewCheck {
+        let mut inner = self.lock_and_prune(now);
         if inner.managers.is_empty() {
             inner.listening_since = now;
         }
         inner.all = all;
         inner.managers.entry(node).or_default().add(ahead_ms, now);
         let median = inner.median_from(0);
-        let hand_over = (is_off(median) && is_time_again(&mut inner.handed_over, now)).then_some(median);
-        Judgement {
-            asker_ahead_ms: inner.judge(ahead_ms, now),
-            hand_over,
+        let hand_over =
+            (is_skewed(median) && check_interval(&mut inner.last_transfer, now)).then_some(median);
+        SkewCheck {
+            peer_ahead_ms: inner.offset_from_median(ahead_ms, now),
+            transfer_leadership: hand_over,
         }
     }
 
-    /// A worker whose stream ends here said what its clock says: so far ahead of this one.
-    pub fn worker(&self, node: NodeId, ahead_ms: i64, now: Duration) {
+    /// Records a connected worker's clock offset from this clock.
+    pub fn record_worker(&self, node: NodeId, ahead_ms: i64, now: Duration) {
         self.lock().workers.entry(node).or_default().add(ahead_ms, now);
     }
 
-    /// How far this manager's own clock is ahead of the median, as it knows while it leads; 0 where it cannot say.
+    /// Returns this manager's offset from the median, which it knows only while it is the leader. Returns 0
+    /// if it is unknown.
     pub fn own_ahead_ms(&self, now: Duration) -> i64 {
-        self.at(now).median_from(0).saturating_neg()
+        self.lock_and_prune(now).median_from(0).saturating_neg()
     }
 
-    /// How far a clock is ahead of the median that is so far ahead of this one; none while that cannot be known yet.
+    /// Converts an offset from this clock to an offset from the median. Returns `None` if that is not known
+    /// yet.
     pub fn ahead_of_median_ms(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
-        self.at(now).judge(ahead_ms, now)
+        self.lock_and_prune(now).offset_from_median(ahead_ms, now)
     }
 
-    /// Whether a wrong clock is to be complained of now: not each time that it is noticed.
-    pub fn complains(&self, now: Duration) -> bool {
-        is_time_again(&mut self.lock().complained, now)
+    /// Returns whether clock skew should be logged now. Rate limited.
+    pub fn should_log_skew(&self, now: Duration) -> bool {
+        check_interval(&mut self.lock().last_logged, now)
     }
 
-    /// How far each clock is ahead that was heard of lately: a manager's of the median of all, or of this one where there
-    /// is none; a worker's of this one.
+    /// Returns the offset of each recently sampled clock. A manager's offset is relative to the median (this
+    /// clock, if there is no majority), and a worker's to this clock.
     pub fn readings(&self, own: NodeId, now: Duration) -> BTreeMap<NodeId, i64> {
-        let mut inner = self.at(now);
+        let mut inner = self.lock_and_prune(now);
         let median = inner.median_from(0);
         let own = (!inner.managers.is_empty()).then_some((own, median.saturating_neg()));
-        inner.workers.retain(|_, heard| heard.counts(now));
-        let workers = inner.workers.iter().map(|(node, heard)| (*node, heard.best()));
+        inner.workers.retain(|_, samples| samples.is_recent(now));
+        let workers = inner
+            .workers
+            .iter()
+            .map(|(node, samples)| (*node, samples.best()));
         let managers = inner.managers.iter();
-        let managers = managers.map(|(node, heard)| (*node, heard.best().saturating_sub(median)));
+        let managers = managers.map(|(node, samples)| (*node, samples.best().saturating_sub(median)));
         workers.chain(managers).chain(own).collect()
     }
 
-    /// What is known now: managers that fell silent are forgotten.
-    fn at(&self, now: Duration) -> MutexGuard<'_, Inner> {
+    /// Locks the state and removes the expired samples of managers.
+    fn lock_and_prune(&self, now: Duration) -> MutexGuard<'_, Inner> {
         let mut inner = self.lock();
-        inner.managers.retain(|_, heard| heard.counts(now));
+        inner.managers.retain(|_, samples| samples.is_recent(now));
         inner
     }
 
@@ -145,9 +160,9 @@ impl Clocks {
     }
 }
 
-/// Whether what was done `last` may be done again now; if so, now is its last time.
-fn is_time_again(last: &mut Option<Duration>, now: Duration) -> bool {
-    let is_time = last.is_none_or(|at| now.saturating_sub(at) >= PAUSE);
+/// Returns whether [`SKEW_ACTION_INTERVAL`] has passed since `last`. If so, sets `last` to `now`.
+fn check_interval(last: &mut Option<Duration>, now: Duration) -> bool {
+    let is_time = last.is_none_or(|at| now.saturating_sub(at) >= SKEW_ACTION_INTERVAL);
     if is_time {
         *last = Some(now);
     }
@@ -155,34 +170,40 @@ fn is_time_again(last: &mut Option<Duration>, now: Duration) -> bool {
 }
 
 impl Inner {
-    /// How far each manager's clock that is known is ahead of one that is itself so far ahead of this manager's.
-    fn known_from(&self, ahead_ms: i64) -> Vec<i64> {
-        let heard = self.managers.iter().filter(|(node, _)| self.all.contains(node));
-        let heard = heard.map(|(_, heard)| heard.newest());
-        heard.chain([0]).map(|it| it.saturating_sub(ahead_ms)).collect()
+    /// Returns each known manager clock's offset from the clock that is `ahead_ms` ahead of this one.
+    fn offsets_from(&self, ahead_ms: i64) -> Vec<i64> {
+        let samples = self.managers.iter().filter(|(node, _)| self.all.contains(node));
+        let samples = samples.map(|(_, samples)| samples.newest());
+        samples
+            .chain([0])
+            .map(|offset| offset.saturating_sub(ahead_ms))
+            .collect()
     }
 
-    /// How far the median is ahead of that clock, with which every manager agrees that is not heard. Of an even number the
-    /// one of the two in the middle that is nearer to the clock: half of the managers are no majority.
+    /// Returns the median's offset from the clock that is `ahead_ms` ahead of this one. Managers without a
+    /// sample count as agreeing with that clock. For an even count, uses the middle value that is closer to
+    /// that clock, because half of the managers are not a majority.
     fn median_from(&self, ahead_ms: i64) -> i64 {
-        let mut all = self.known_from(ahead_ms);
+        let mut all = self.offsets_from(ahead_ms);
         all.resize(self.all.len().max(all.len()), 0);
         all.sort_unstable();
         0_i64.clamp(all[(all.len() - 1) / 2], all[all.len() / 2])
     }
 
-    /// How far the clock is ahead of the median. Where neither a majority agrees with it nor a majority says that it is off,
-    /// those that are missing could tell: that is waited for as long as it takes to be sure that they are silent. This
-    /// manager's own time is taken at once, since by it this manager decides anyway.
-    fn judge(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
+    /// Returns a clock's offset from the median.
+    ///
+    /// If no majority agrees or disagrees with the clock, the missing managers could decide, so this returns
+    /// `None` until they are known to be silent. A clock that matches this manager's is accepted immediately,
+    /// because this manager decides by its own clock anyway.
+    fn offset_from_median(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
         let off = self.median_from(ahead_ms).saturating_neg();
-        let known = self.known_from(ahead_ms);
-        let agree = known.iter().filter(|apart| !is_off(**apart)).count();
+        let known = self.offsets_from(ahead_ms);
+        let agree = known.iter().filter(|apart| !is_skewed(**apart)).count();
         let complete = known.len() >= self.all.len() && !self.managers.is_empty();
-        let waited = !self.managers.is_empty() && now.saturating_sub(self.listening_since) >= HEARD;
-        let majority = agree > self.all.len() / 2 || is_off(off);
+        let waited = !self.managers.is_empty() && now.saturating_sub(self.listening_since) >= SAMPLE_TTL;
+        let majority = agree > self.all.len() / 2 || is_skewed(off);
         let settled = !self.all.is_empty() && majority;
-        (settled || !is_off(ahead_ms) || complete || waited).then_some(off)
+        (settled || !is_skewed(ahead_ms) || complete || waited).then_some(off)
     }
 }
 
@@ -199,19 +220,27 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_is_found_on_its_own_manager_only_and_said_once() {
+    fn skewed_leader_transfers_leadership_once_per_interval() {
         let now = Duration::from_secs(100);
-        let check = |managers: usize, heard: &[i64], expected: Option<i64>| {
-            let clocks = Clocks::default();
-            let ask = |now| {
+        let check = |managers: usize, offsets: &[i64], expected: Option<i64>| {
+            let clocks = ClockMonitor::default();
+            let record = |now| {
                 (0..)
-                    .zip(heard)
-                    .filter_map(|(n, ahead)| clocks.manager(node(n), *ahead, nodes(managers), now).hand_over)
+                    .zip(offsets)
+                    .filter_map(|(n, ahead)| {
+                        clocks
+                            .record_manager(node(n), *ahead, nodes(managers), now)
+                            .transfer_leadership
+                    })
                     .last()
             };
-            assert_eq!(ask(now), expected, "{heard:?} of {managers}");
-            assert_eq!(ask(now + HEARD), None, "{heard:?} of {managers} again");
-            assert_eq!(ask(now + PAUSE), expected, "{heard:?} of {managers} later");
+            assert_eq!(record(now), expected, "{offsets:?} of {managers}");
+            assert_eq!(record(now + SAMPLE_TTL), None, "{offsets:?} of {managers} again");
+            assert_eq!(
+                record(now + SKEW_ACTION_INTERVAL),
+                expected,
+                "{offsets:?} of {managers} later"
+            );
         };
         check(2, &[60_000], None);
         check(3, &[60_000], None);
@@ -226,60 +255,65 @@ mod tests {
         check(5, &[60_000, 60_000], None);
         check(5, &[60_000, 60_000, 10], None);
         check(5, &[60_000, 10, 20, 60_000], None);
-        // Who is no manager has no say.
+        // Samples from nodes that are not managers are ignored.
         check(1, &[10, 60_000, 60_000], None);
     }
 
     #[test]
-    fn a_clock_that_was_not_heard_of_lately_does_not_count() {
-        let clocks = Clocks::default();
-        let ask = |n, at| {
+    fn expired_sample_is_ignored() {
+        let clocks = ClockMonitor::default();
+        let record = |n, at| {
             clocks
-                .manager(node(n), 60_000, nodes(3), Duration::from_secs(at))
-                .hand_over
+                .record_manager(node(n), 60_000, nodes(3), Duration::from_secs(at))
+                .transfer_leadership
         };
-        assert_eq!((ask(1, 10), ask(2, 13)), (None, None));
-        assert_eq!(ask(1, 14), Some(60_000));
+        assert_eq!((record(1, 10), record(2, 13)), (None, None));
+        assert_eq!(record(1, 14), Some(60_000));
     }
 
-    /// However a minority of the clocks is set, whoever of the others is silent and in whatever order they are heard: a
-    /// clock that is right is judged right, and one that is not is judged wrong as soon as a majority that is right is heard.
+    /// For any offset of a minority of clocks, any silent managers and any order of samples: a correct clock
+    /// is never reported as skewed, and a skewed clock is reported as soon as a correct majority has been
+    /// sampled.
     #[test]
-    fn a_step_of_a_minority_of_clocks_misjudges_nobody() {
+    fn skewed_minority_never_causes_false_positive() {
         const STEPS: [i64; 7] = [i64::MIN, -86_400_000, -60_000, 0, 60_000, 86_400_000, i64::MAX];
-        let mut convicted = 0;
+        let mut detected = 0;
         for managers in [2, 3, 4, 5, 6, 7] {
             for wrong in 1..=(managers - 1) / 2 {
                 for leader in [0, managers - 1] {
                     let others: Vec<usize> = (0..managers).filter(|n| *n != leader).collect();
                     let right = others.iter().filter(|n| **n >= wrong).count();
-                    for (step, silent) in STEPS.iter().flat_map(|it| (0..=right).map(move |n| (*it, n))) {
-                        // Those of one kind are alike: which of them is silent, and their own order, makes no difference.
-                        let askers = &others[..others.len() - silent];
-                        for order in orders(askers, wrong) {
+                    for (step, silent) in STEPS
+                        .iter()
+                        .flat_map(|offset| (0..=right).map(move |n| (*offset, n)))
+                    {
+                        // Managers with the same offset are interchangeable, so their order and which of them
+                        // is silent do not matter.
+                        let senders = &others[..others.len() - silent];
+                        for order in orders(senders, wrong) {
                             let cluster = Cluster {
                                 managers,
                                 wrong,
                                 step,
                                 leader,
                             };
-                            convicted += cluster.judge_all(&order);
+                            detected += cluster.check_all(&order);
                         }
                     }
                 }
             }
         }
-        assert!(convicted > 1_000, "{convicted}");
+        assert!(detected > 1_000, "{detected}");
     }
 
-    /// Every way to mix those that are wrong among the others.
-    fn orders(askers: &[usize], wrong: usize) -> Vec<Vec<usize>> {
-        let (bad, good): (Vec<usize>, Vec<usize>) = askers.iter().partition(|n| **n < wrong);
-        (0..1_u32 << askers.len())
+    /// Returns every interleaving of the skewed and the correct managers.
+    fn orders(senders: &[usize], wrong: usize) -> Vec<Vec<usize>> {
+        let (bad, good): (Vec<usize>, Vec<usize>) = senders.iter().partition(|n| **n < wrong);
+        (0..1_u32 << senders.len())
             .filter(|places| usize::try_from(places.count_ones()) == Ok(bad.len()))
             .map(|places| {
                 let (mut bad, mut good) = (bad.iter(), good.iter());
-                (0..askers.len())
+                (0..senders.len())
                     .filter_map(|n| match (places >> n) & 1 {
                         1 => bad.next(),
                         _ => good.next(),
@@ -290,7 +324,7 @@ mod tests {
             .collect()
     }
 
-    /// Clocks 0 up to `wrong` are set `step` ahead, the rest agree.
+    /// A cluster in which the clocks `0..wrong` are `step` ms ahead and the rest agree.
     #[derive(Debug)]
     struct Cluster {
         managers: usize,
@@ -300,86 +334,101 @@ mod tests {
     }
 
     impl Cluster {
-        /// Lets them ask in this order, again and again, and checks each judgement. Returns how many were judged wrong.
-        fn judge_all(&self, order: &[usize]) -> usize {
+        /// Records samples in this order for several rounds and checks each result. Returns how many results
+        /// reported skew.
+        fn check_all(&self, order: &[usize]) -> usize {
             let ahead = |n: usize| if n < self.wrong { self.step } else { 0 };
-            let is_wrong = |n: usize| n < self.wrong && is_off(self.step);
-            let clocks = Clocks::default();
-            let mut heard = BTreeSet::from([self.leader]);
-            let (mut handed_over, mut convicted) = (false, 0);
+            let is_wrong = |n: usize| n < self.wrong && is_skewed(self.step);
+            let clocks = ClockMonitor::default();
+            let mut sampled = BTreeSet::from([self.leader]);
+            let (mut handed_over, mut detected) = (false, 0);
             for second in 0..4 {
                 let now = Duration::from_secs(100 + second);
                 for n in order {
-                    heard.insert(*n);
+                    sampled.insert(*n);
                     let of_leader = ahead(*n).saturating_sub(ahead(self.leader));
-                    let judgement = clocks.manager(node(*n), of_leader, nodes(self.managers), now);
-                    let alike = |n: usize| heard.iter().filter(|it| is_wrong(**it) == is_wrong(n)).count();
+                    let judgement = clocks.record_manager(node(*n), of_leader, nodes(self.managers), now);
+                    let alike = |n: usize| {
+                        sampled
+                            .iter()
+                            .filter(|other| is_wrong(**other) == is_wrong(n))
+                            .count()
+                    };
                     let majority = self.managers / 2 + 1;
-                    let right = heard.iter().filter(|n| !is_wrong(**n)).count();
+                    let right = sampled.iter().filter(|n| !is_wrong(**n)).count();
                     let off = |n: usize| is_wrong(n) && right >= majority;
                     let unsettled = second < 2
-                        && heard.len() < self.managers
+                        && sampled.len() < self.managers
                         && is_wrong(*n) != is_wrong(self.leader)
                         && alike(*n) < majority
                         && !off(*n);
                     let expected = (!unsettled).then_some(off(*n));
-                    let context = || format!("{self:?}, {order:?}: clock {n} after {heard:?}");
-                    assert_eq!(judgement.asker_ahead_ms.map(is_off), expected, "{}", context());
+                    let context = || format!("{self:?}, {order:?}: clock {n} after {sampled:?}");
+                    assert_eq!(judgement.peer_ahead_ms.map(is_skewed), expected, "{}", context());
                     assert_eq!(
                         clocks.ahead_of_median_ms(of_leader, now),
-                        judgement.asker_ahead_ms,
+                        judgement.peer_ahead_ms,
                         "{}: a proposal",
                         context()
                     );
                     let hands_over = off(self.leader) && !handed_over;
-                    assert_eq!(judgement.hand_over.is_some(), hands_over, "{}", context());
                     assert_eq!(
-                        is_off(clocks.own_ahead_ms(now)),
+                        judgement.transfer_leadership.is_some(),
+                        hands_over,
+                        "{}",
+                        context()
+                    );
+                    assert_eq!(
+                        is_skewed(clocks.own_ahead_ms(now)),
                         off(self.leader),
                         "{}",
                         context()
                     );
                     handed_over |= hands_over;
-                    convicted += usize::from(off(*n));
+                    detected += usize::from(off(*n));
                 }
             }
-            convicted
+            detected
         }
     }
 
     #[test]
-    fn before_anybody_was_heard_only_this_managers_time_is_taken() {
-        let clocks = Clocks::default();
+    fn without_samples_only_local_time_is_accepted() {
+        let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         assert_eq!(clocks.ahead_of_median_ms(60_000, now), None);
-        assert_eq!(clocks.ahead_of_median_ms(20, now).map(is_off), Some(false));
+        assert_eq!(clocks.ahead_of_median_ms(20, now).map(is_skewed), Some(false));
     }
 
     #[test]
-    fn readings_are_of_the_median_and_a_late_message_moves_none() {
-        let clocks = Clocks::default();
+    fn readings_are_relative_to_median_and_ignore_delayed_samples() {
+        let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
         let managers = || [1, 2, 9].map(node).into();
-        clocks.manager(node(1), 5_000, managers(), now);
+        clocks.record_manager(node(1), 5_000, managers(), now);
         assert_eq!(
             clocks.readings(node(9), now),
             [(node(1), 5_000), (node(9), 0)].into()
         );
-        clocks.manager(node(2), 5_000, managers(), now);
+        clocks.record_manager(node(2), 5_000, managers(), now);
         for ahead in [-40, -3_000, -20] {
-            clocks.worker(node(7), ahead, now);
+            clocks.record_worker(node(7), ahead, now);
         }
         assert_eq!(
             clocks.readings(node(9), now),
             [(node(1), 0), (node(2), 0), (node(7), -20), (node(9), -5_000)].into()
         );
-        assert_eq!(clocks.readings(node(9), now + HEARD), BTreeMap::new());
+        assert_eq!(clocks.readings(node(9), now + SAMPLE_TTL), BTreeMap::new());
     }
 
     #[test]
-    fn a_wrong_clock_is_complained_of_now_and_then() {
-        let clocks = Clocks::default();
+    fn skew_logging_is_rate_limited() {
+        let clocks = ClockMonitor::default();
         let now = Duration::from_secs(100);
-        assert!(clocks.complains(now) && !clocks.complains(now + HEARD) && clocks.complains(now + PAUSE));
+        assert!(
+            clocks.should_log_skew(now)
+                && !clocks.should_log_skew(now + SAMPLE_TTL)
+                && clocks.should_log_skew(now + SKEW_ACTION_INTERVAL)
+        );
     }
 }

@@ -1,162 +1,166 @@
-//! The leader's list of work: the services that changed and have to be planned again, and whether waiting tasks may find a node now.
+//! The leader's work queue: the services that must be reconciled, and whether pending tasks should be
+//! scheduled again.
 //!
-//! It is found from how one state differs from the one before, so a decision costs what changed. The loop around it feeds it states
-//! and commits what it plans; whatever was not committed is planned again.
+//! Work is derived from the difference between two states, so the cost is proportional to what changed. The
+//! leader loop feeds in states and commits the plans. Anything that was not committed is planned again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use bulkhead_proto::grant::OfHost;
+use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
-use bulkhead_raft::state::{Difference, Key, State, Stored as _, newest};
+use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
 
-use crate::orchestrator::update::{is_under_way, policy};
-use crate::orchestrator::{self, Look, Plan};
-use crate::scheduler::{self, Board, is_alike, is_waiting};
+use crate::orchestrator::update::{is_in_progress, policy};
+use crate::orchestrator::{self, DirtySlots, Plan};
+use crate::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 
-/// No service is begun once a plan has so many steps; the next pass takes the rest. It bounds what a plan needs of memory, and how long
-/// nothing else runs meanwhile.
-const STEPS_PER_PASS: usize = 4_096;
-/// Services of one plan, most of which have no step where a new leader looks at all.
-const SERVICES_PER_PASS: usize = 256;
-/// Between looks at what ended, in milliseconds: tickets are kept for a day.
-const ENDED_EVERY_MS: i64 = 60_000;
+/// A pass starts no further service once its plan has this many steps. Bounds the memory of a plan and the
+/// time for which it blocks the loop.
+const MAX_STEPS_PER_PASS: usize = 4_096;
+/// Maximum number of services per pass. Needed when a new leader checks all services, most of which yield no
+/// step.
+const MAX_SERVICES_PER_PASS: usize = 256;
+/// Interval between sweeps for expired objects. It can be coarse, because expired join tokens are kept for a
+/// day.
+const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
 
-/// What is left to do, and the board that plans stand on.
+/// The leader's pending work, and the scheduler cache that plans are based on.
 #[derive(Debug, Default)]
-pub struct Agenda {
-    board: Board,
-    news: News,
-    /// Whom the last plan was about.
+pub struct WorkQueue {
+    cache: SchedulerCache,
+    changes: PendingChanges,
+    /// The services in the last plan.
     planned: BTreeSet<Key>,
-    /// The last one of them: the next plan begins after it, so that a large service holds up no other.
+    /// The last service planned. The next plan starts after it, so that a large service cannot starve others.
     last: Option<Key>,
-    /// Services that want another look at a time, in milliseconds since 1970.
-    times: BTreeMap<Key, i64>,
-    ended_at_ms: i64,
+    /// Times at which services must be reconciled again, in Unix milliseconds.
+    wake_times: BTreeMap<Key, i64>,
+    next_sweep_ms: i64,
 }
 
-/// What changed and was not looked at.
+/// Changes that have not been processed yet.
 #[derive(Debug, Default)]
-struct News {
-    /// Which of their slots, too.
-    services: BTreeMap<Key, Look>,
-    /// A task wants a node that nobody has looked for.
-    wish: bool,
-    /// Something changed by which a task may fit that did not before.
-    room: bool,
+struct PendingChanges {
+    /// The services to reconcile, with their dirty slots.
+    services: BTreeMap<Key, DirtySlots>,
+    /// There are pending tasks that the scheduler has not tried to place yet.
+    has_new_pending: bool,
+    /// A task that did not fit before may fit now.
+    capacity_changed: bool,
     /// A network may have lost its last service.
-    left: bool,
-    /// A grant came or went.
-    grants: bool,
-    /// Secrets and configs that others took the place of.
-    old: BTreeSet<Key>,
-    /// Something changed for those.
-    succession: bool,
+    networks_changed: bool,
+    /// A grant was added or removed.
+    grants_changed: bool,
+    /// Secrets and configs that have been replaced.
+    replaced_values: BTreeSet<Key>,
+    /// A replaced secret or config, or one of its users, changed.
+    rotation_due: bool,
 }
 
-impl Agenda {
-    /// Of who begins with this state, in which everything is news.
-    pub fn of(state: &State) -> Self {
-        let mut agenda = Self::default();
-        agenda.follow(state);
-        agenda
+impl WorkQueue {
+    /// Creates a queue in which every object of `state` counts as changed.
+    pub fn new(state: &State) -> Self {
+        let mut queue = Self::default();
+        queue.follow(state);
+        queue
     }
 
-    /// Goes on to a newer state.
+    /// Advances to a newer state, and records the differences.
     pub fn follow(&mut self, state: &State) {
-        let news = &mut self.news;
-        self.board
-            .follow(state.clone(), |difference| news.note(state, difference));
+        let changes = &mut self.changes;
+        self.cache
+            .follow(state.clone(), |difference| changes.record(state, difference));
     }
 
-    /// What tasks there should be, for the services that want a look.
+    /// Reconciles the dirty services, and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> Plan {
-        let due = self.times.extract_if(.., |_, at| *at <= now_ms);
-        self.news.look_at_all(due.map(|(service, _)| service));
+        let due = self.wake_times.extract_if(.., |_, at| *at <= now_ms);
+        self.changes.mark_services_dirty(due.map(|(service, _)| service));
         self.planned.clear();
-        let state = self.board.state();
+        let state = self.cache.state();
         let mut plan = Plan::default();
-        // Or further off than it can be: the clock was set back.
-        let is_later = (now_ms + 1..=now_ms + ENDED_EVERY_MS).contains(&self.ended_at_ms);
-        if std::mem::take(&mut self.news.grants) || !is_later {
-            plan = orchestrator::expired(state, now_ms);
-            let at_last = now_ms + ENDED_EVERY_MS;
-            self.ended_at_ms = plan.wake_at_ms.take().map_or(at_last, |at| at.min(at_last));
+        // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
+        let is_later = (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
+        if std::mem::take(&mut self.changes.grants_changed) || !is_later {
+            plan = orchestrator::delete_expired(state, now_ms);
+            let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
+            self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
         }
-        if std::mem::take(&mut self.news.left) {
-            plan.append(orchestrator::unused_networks(state));
+        if std::mem::take(&mut self.changes.networks_changed) {
+            plan.append(orchestrator::delete_unused_networks(state));
         }
-        if std::mem::take(&mut self.news.succession) {
-            let old = self.news.old.iter().copied();
+        if std::mem::take(&mut self.changes.rotation_due) {
+            let old = self.changes.replaced_values.iter().copied();
             plan.append(orchestrator::succession(state, old, now_ms));
         }
         let mut rest = Vec::new();
-        while plan.steps.len() < STEPS_PER_PASS
-            && self.planned.len() < SERVICES_PER_PASS
-            && let Some((key, mut look)) = self.news.next_service(self.last)
+        while plan.steps.len() < MAX_STEPS_PER_PASS
+            && self.planned.len() < MAX_SERVICES_PER_PASS
+            && let Some((key, mut dirty)) = self.changes.next_service(self.last)
         {
             let Some(service) = state.one::<Service>(key) else {
-                continue; // it is gone
+                continue; // the service was deleted
             };
-            let its = orchestrator::plan(&self.board, service, &mut look, now_ms);
-            plan.steps.extend(its.steps);
-            if !look.is_done() {
-                rest.push((key, look));
+            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, now_ms);
+            plan.steps.extend(service_plan.steps);
+            if !dirty.is_empty() {
+                rest.push((key, dirty));
             }
-            // A look at some of its slots knows nothing of what the others wait for.
-            if let Some(at) = its.wake_at_ms {
-                let known = self.times.entry(key).or_insert(at);
+            // A partial pass does not see the deadlines of the other slots, so keep the earlier time.
+            if let Some(at) = service_plan.wake_at_ms {
+                let known = self.wake_times.entry(key).or_insert(at);
                 *known = at.min(*known);
             }
             self.planned.insert(key);
             self.last = Some(key);
         }
-        self.news.services.extend(rest);
+        self.changes.services.extend(rest);
         plan
     }
 
-    /// Where tasks run that have no node, if there is a new one or something changed for those that are left.
-    pub fn place(&mut self, now_ms: i64) -> Plan {
-        let room = std::mem::take(&mut self.news.room);
-        if !std::mem::take(&mut self.news.wish) && !room {
+    /// Schedules pending tasks, if there are new ones or the capacity has changed.
+    pub fn schedule(&mut self, now_ms: i64) -> Plan {
+        let capacity_changed = std::mem::take(&mut self.changes.capacity_changed);
+        if !std::mem::take(&mut self.changes.has_new_pending) && !capacity_changed {
             return Plan::default();
         }
-        let plan = scheduler::plan(&self.board, now_ms);
-        self.news.wish = plan.is_part;
+        let plan = scheduler::plan(&self.cache, now_ms);
+        self.changes.has_new_pending = plan.is_partial;
         plan
     }
 
-    /// What was planned last did not come about, or not as a whole.
-    pub fn again(&mut self) {
-        self.news.look_at_all(std::mem::take(&mut self.planned));
-        self.news.wish = true;
-        self.news.left = true;
-        self.news.grants = true;
-        self.news.succession = true;
+    /// Requeues the last plan after it was not committed, or only partly.
+    pub fn requeue(&mut self) {
+        self.changes
+            .mark_services_dirty(std::mem::take(&mut self.planned));
+        self.changes.has_new_pending = true;
+        self.changes.networks_changed = true;
+        self.changes.grants_changed = true;
+        self.changes.rotation_due = true;
     }
 
-    /// Whether nothing is left but to wait.
+    /// Returns whether there is no work to do immediately.
     pub fn is_done(&self) -> bool {
-        self.news.services.is_empty() && !self.news.wish
+        self.changes.services.is_empty() && !self.changes.has_new_pending
     }
 
-    /// Until when nothing is due unless something changes, in milliseconds since 1970.
+    /// Returns the next time at which work is due without a state change, in Unix milliseconds.
     pub fn next_at_ms(&self) -> i64 {
-        let times = self.times.values().copied();
-        times.fold(self.ended_at_ms, i64::min)
+        let times = self.wake_times.values().copied();
+        times.fold(self.next_sweep_ms, i64::min)
     }
 
-    /// The board as it is.
+    /// Returns the scheduler cache.
     #[cfg(test)]
-    pub(crate) fn board(&self) -> &Board {
-        &self.board
+    pub(crate) fn cache(&self) -> &SchedulerCache {
+        &self.cache
     }
 }
 
-impl News {
-    /// Takes out the service that comes after this one, and after the last one the first.
-    fn next_service(&mut self, last: Option<Key>) -> Option<(Key, Look)> {
+impl PendingChanges {
+    /// Removes and returns the next dirty service after `last`, wrapping around.
+    fn next_service(&mut self, last: Option<Key>) -> Option<(Key, DirtySlots)> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         let after = self.services.range((from, Bound::Unbounded)).next();
         let (next, _) = after.or(self.services.first_key_value())?;
@@ -164,92 +168,109 @@ impl News {
         self.services.remove_entry(&next)
     }
 
-    /// A service wants a look at a task's slot. Whether a spec is still needed that is not the newest follows from all slots.
-    fn look_at(&mut self, state: &State, task: &Task) {
+    /// Marks a task's slot as dirty. For a task with an old spec, marks all slots, because they all determine
+    /// whether that spec is still needed.
+    fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
         let Some(key) = Key::parse(Kind::Service, &task.service_id) else {
             return;
         };
-        let newest = state.one::<Service>(key).and_then(|it| it.versions.last());
+        let newest = state
+            .one::<Service>(key)
+            .and_then(|service| service.versions.last());
         match newest.is_some_and(|newest| newest.number == task.spec_version) {
             true => self.services.entry(key).or_default().add(task.slot),
-            false => self.look_at_all(Some(key)),
+            false => self.mark_services_dirty(Some(key)),
         }
     }
 
-    /// Services move on from a value that another one took the place of, and tasks that end leave it.
-    fn note_old(&mut self, state: &State, difference: &Difference<'_>) {
+    /// Tracks replaced secrets and configs, and the service updates and task exits that release them.
+    fn track_replaced_values(&mut self, state: &State, difference: &Difference<'_>) {
         let object = difference.new.or(difference.old);
-        let key = object.and_then(|it| it.object.as_ref()?.key());
+        let key = object.and_then(|stored| stored.object.as_ref()?.key());
         if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
-            self.succession |= match orchestrator::is_old(state, key) {
-                true => self.old.insert(key),
-                false => self.old.remove(&key),
+            self.rotation_due |= match orchestrator::is_replaced(state, key) {
+                true => self.replaced_values.insert(key),
+                false => self.replaced_values.remove(&key),
             };
-        } else if !self.old.is_empty() {
+        } else if !self.replaced_values.is_empty() {
             let task = difference.of::<Task>();
             let ended = task
                 .is_some_and(|(old, new)| old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live));
-            self.succession |= ended || difference.of::<Service>().is_some();
+            self.rotation_due |= ended || difference.of::<Service>().is_some();
         }
     }
 
-    fn look_at_all(&mut self, services: impl IntoIterator<Item = Key>) {
+    fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = Key>) {
         let services = services.into_iter();
         self.services
-            .extend(services.map(|service| (service, Look::all())));
+            .extend(services.map(|service| (service, DirtySlots::all())));
     }
 
-    fn look_at_those(&mut self, state: &State, is_meant: impl Fn(&&Service) -> bool) {
-        self.look_at_all(state.services().filter(is_meant).filter_map(|it| it.key()));
+    fn mark_matching_dirty(&mut self, state: &State, predicate: impl Fn(&&Service) -> bool) {
+        self.mark_services_dirty(
+            state
+                .services()
+                .filter(predicate)
+                .filter_map(|service| service.key()),
+        );
     }
 
-    fn note<'a>(&mut self, state: &State, difference: &Difference<'a>) {
-        self.note_old(state, difference);
+    fn record<'a>(&mut self, state: &State, difference: &Difference<'a>) {
+        self.track_replaced_values(state, difference);
         if let Some((old, new)) = difference.of::<Task>() {
-            let quiet = old.zip(new).is_some_and(|(old, new)| is_quiet(state, old, new));
+            let quiet = old
+                .zip(new)
+                .is_some_and(|(old, new)| is_routine_progress(state, old, new));
             if let Some(task) = new.or(old).filter(|_| !quiet) {
-                self.look_at(state, task);
+                self.mark_slot_dirty(state, task);
             }
-            self.wish |= new.is_some_and(is_waiting) && !old.is_some_and(is_waiting);
-            self.room |= old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live);
+            self.has_new_pending |= new.is_some_and(needs_node) && !old.is_some_and(needs_node);
+            self.capacity_changed |= old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live);
         } else if let Some((old, new)) = difference.of::<Node>() {
-            if !old.zip(new).is_some_and(|(old, new)| is_alike(old, new)) {
+            if !old
+                .zip(new)
+                .is_some_and(|(old, new)| is_equivalent_for_scheduling(old, new))
+            {
                 let tasks = old.or(new).into_iter().flat_map(|node| state.users_of(node));
-                tasks.for_each(|task| self.look_at(state, task));
-                self.look_at_those(state, |it| newest(it).is_some_and(|spec| spec.global));
-                self.room = true;
+                tasks.for_each(|task| self.mark_slot_dirty(state, task));
+                self.mark_matching_dirty(state, |service| {
+                    current_spec(service).is_some_and(|spec| spec.global)
+                });
+                self.capacity_changed = true;
             }
         } else if let Some((old, new)) = difference.of::<Service>() {
-            self.look_at_all(old.or(new).and_then(|service| service.key()));
-            self.room = true; // it may ask for less of a node
-            let networks = |it: Option<&'a Service>| it.and_then(newest).map(|spec| &spec.networks);
-            self.left |= networks(old) != networks(new);
+            self.mark_services_dirty(old.or(new).and_then(|service| service.key()));
+            self.capacity_changed = true; // the service may request fewer resources
+            let networks =
+                |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
+            self.networks_changed |= networks(old) != networks(new);
         } else if difference.of::<Volume>().is_some() {
-            self.room = true;
+            self.capacity_changed = true;
         } else if difference.of::<Grant>().is_some() {
-            // Tasks of an older spec may still have one that the newest does not name.
-            self.look_at_those(state, |service| {
-                let mut specs = service.versions.iter().flat_map(|it| &it.spec);
-                specs.any(|spec| OfHost::of(spec).next().is_some())
+            // Tasks of an older spec may still use a grant that the latest spec does not need.
+            self.mark_matching_dirty(state, |service| {
+                let mut specs = service.versions.iter().flat_map(|version| &version.spec);
+                specs.any(|spec| HostAccess::of(spec).next().is_some())
             });
-            (self.grants, self.room) = (true, true);
+            (self.grants_changed, self.capacity_changed) = (true, true);
         } else if let Some((old, new)) = difference.of::<Cluster>() {
-            let history = |it: &Cluster| it.settings.as_ref().map(|it| it.task_history);
+            let history = |cluster: &Cluster| cluster.settings.as_ref().map(|settings| settings.task_history);
             if old.map(history) != new.map(history) {
-                self.look_at_those(state, |_| true);
+                self.mark_matching_dirty(state, |_| true);
             }
         }
     }
 }
 
-/// Whether a change of a task is only its way to running, which asks for no decision unless its service is being updated, or another task may wait
-/// for this one.
-fn is_quiet(state: &State, old: &Task, new: &Task) -> bool {
+/// Returns whether a task change is only progress toward running. That needs no reconciliation unless the
+/// service is being updated or another task may be waiting for this one.
+fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let service = state.by_id::<Service>(&new.service_id);
-    let starts_first = |it: &Service| newest(it).is_some_and(|spec| policy(it, spec).start_first);
+    let starts_first =
+        |candidate: &Service| current_spec(candidate).is_some_and(|spec| policy(candidate, spec).start_first);
     let follows = new.attempt > 1 && service.is_some_and(starts_first);
-    let is_same = (old.desired, &old.leaves) == (new.desired, &new.leaves);
-    old.is_live() && new.is_live() && is_same && !follows && !service.is_some_and(is_under_way)
+    let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
+    old.is_live() && new.is_live() && is_same && !follows && !service.is_some_and(is_in_progress)
 }
 
 #[cfg(test)]
@@ -263,8 +284,9 @@ mod tests {
     use super::*;
     use crate::testing::commit;
 
-    /// Services 1 to 3 with a task each, on the node of the same number; the third one is being updated.
-    fn world() -> State {
+    /// Returns services 1 to 3, each with one task on the node of the same number. Service 3 is being
+    /// updated.
+    fn fixture() -> State {
         let image = Image {
             id: vec![7; 16],
             name: "web:1".into(),
@@ -333,36 +355,39 @@ mod tests {
         Change { change }
     }
 
-    /// Which services want a look after a change, and whether places are looked for.
-    fn after(changes: Vec<Change>) -> (Vec<u8>, bool) {
-        let mut state = world();
-        let mut agenda = Agenda::of(&state);
-        agenda.news = News::default();
+    /// Returns the services that are dirty after `changes`, and whether the scheduler must run.
+    fn work_after(changes: Vec<Change>) -> (Vec<u8>, bool) {
+        let mut state = fixture();
+        let mut queue = WorkQueue::new(&state);
+        queue.changes = PendingChanges::default();
         commit(&mut state, changes);
-        agenda.follow(&state);
-        let services = agenda.news.services.keys().map(|key| key.id()[0]).collect();
-        (services, agenda.news.wish || agenda.news.room)
+        queue.follow(&state);
+        let services = queue.changes.services.keys().map(|key| key.id()[0]).collect();
+        (
+            services,
+            queue.changes.has_new_pending || queue.changes.capacity_changed,
+        )
     }
 
     #[test]
-    fn a_large_service_holds_up_no_other() {
-        let mut state = world();
+    fn large_service_does_not_starve_others() {
+        let mut state = fixture();
         let mut large = service(1);
         let spec = large.versions[0].spec.as_mut().expect("one");
         spec.replicas = 100_000;
         commit(&mut state, vec![replace(large)]);
-        let mut agenda = Agenda::of(&state);
+        let mut queue = WorkQueue::new(&state);
         let mut planned = || {
-            agenda.plan(0);
-            let planned = agenda.planned.iter().map(|key| key.id()[0]).collect::<Vec<_>>();
-            agenda.again(); // nothing was committed: all of it is still to be done
+            queue.plan(0);
+            let planned = queue.planned.iter().map(|key| key.id()[0]).collect::<Vec<_>>();
+            queue.requeue(); // nothing was committed: all of it is still to be done
             planned
         };
         assert_eq!([planned(), planned()], [vec![11], vec![11, 12, 13]]);
     }
 
     #[test]
-    fn a_pass_looks_at_what_a_change_concerns() {
+    fn change_marks_only_affected_services_dirty() {
         let drained = Node {
             availability: Availability::Drain.into(),
             ..node(2)
@@ -398,7 +423,7 @@ mod tests {
             ("a task failed", vec![observed(1, TaskState::Failed)], &[11], true),
             ("a task is new", vec![create(waiting)], &[11], true),
             (
-                "a task's record goes",
+                "a task is deleted",
                 vec![observed(2, TaskState::Failed), delete(&task(2))],
                 &[12],
                 true,
@@ -409,7 +434,7 @@ mod tests {
             ("a node is new", vec![create(node(4))], &[], true),
             ("a secret is new", vec![create(secret)], &[], false),
         ] {
-            assert_eq!(after(changes), (services.to_vec(), places), "{what}");
+            assert_eq!(work_after(changes), (services.to_vec(), places), "{what}");
         }
     }
 }

@@ -7,22 +7,31 @@ use prost::Message as _;
 
 use crate::orchestrator::Step;
 
-/// Changes of one transaction. While a manager applies one, it does nothing else for consensus: this many take it some 20 ms, and a heartbeat comes
-/// each 50.
-const CHANGES: usize = 512;
-/// Room for what a transaction carries besides changes and preconditions.
+/// Maximum number of changes per transaction. Applying one blocks consensus. This many take about 20 ms, and
+/// the heartbeat interval is 50 ms.
+const MAX_CHANGES: usize = 512;
+/// Space reserved for the fields of a transaction other than changes and preconditions.
 const ENVELOPE_BYTES: usize = 4 << 10;
 
-/// Steps in their order, as few transactions as hold them. A step is never divided, and each condition of a transaction is said once.
+/// Packs steps, in order, into as few transactions as possible. Never splits a step, and deduplicates
+/// preconditions.
 pub fn pack(steps: Vec<Step>) -> Vec<Step> {
     let mut batches = Vec::new();
-    let mut open = Open::default();
+    let mut open = OpenBatch::default();
     for step in steps {
-        let conditions: Vec<_> = step.preconditions.iter().map(|it| it.encode_to_vec()).collect();
-        // Five bytes: a field's tag and length in front of each.
-        let bytes = conditions.iter().map(|it| it.len() + 5).sum::<usize>()
-            + step.changes.iter().map(|it| it.encoded_len() + 5).sum::<usize>();
-        if !open.has_room(&step, bytes) {
+        let conditions: Vec<_> = step
+            .preconditions
+            .iter()
+            .map(|condition| condition.encode_to_vec())
+            .collect();
+        // Allow five bytes for each field's tag and length.
+        let bytes = conditions.iter().map(|encoded| encoded.len() + 5).sum::<usize>()
+            + step
+                .changes
+                .iter()
+                .map(|change| change.encoded_len() + 5)
+                .sum::<usize>();
+        if !open.fits(&step, bytes) {
             batches.push(std::mem::take(&mut open).batch);
         }
         open.bytes += bytes;
@@ -39,17 +48,17 @@ pub fn pack(steps: Vec<Step>) -> Vec<Step> {
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenBatch {
     batch: Step,
     known: BTreeSet<Vec<u8>>,
     bytes: usize,
 }
 
-impl Open {
-    fn has_room(&self, step: &Step, bytes: usize) -> bool {
-        self.batch.changes.len() + step.changes.len() <= CHANGES
-            && self.batch.preconditions.len() + step.preconditions.len() <= limits::PRECONDITIONS
-            && self.bytes + bytes <= limits::TRANSACTION_BYTES - ENVELOPE_BYTES
+impl OpenBatch {
+    fn fits(&self, step: &Step, bytes: usize) -> bool {
+        self.batch.changes.len() + step.changes.len() <= MAX_CHANGES
+            && self.batch.preconditions.len() + step.preconditions.len() <= limits::MAX_PRECONDITIONS
+            && self.bytes + bytes <= limits::MAX_TRANSACTION_BYTES - ENVELOPE_BYTES
     }
 }
 
@@ -62,7 +71,7 @@ mod tests {
     fn step(task: u8, message_bytes: usize) -> Step {
         let task = wire::Task {
             id: vec![task; 16],
-            refusals: vec!["x".repeat(message_bytes)],
+            pending_reasons: vec!["x".repeat(message_bytes)],
             ..Default::default()
         };
         let mut step = Step::default();
@@ -85,8 +94,8 @@ mod tests {
     }
 
     #[test]
-    fn no_transaction_is_over_its_limits() {
-        let many = (0..=CHANGES).map(|_| step(1, 10)).collect();
+    fn transactions_stay_within_limits() {
+        let many = (0..=MAX_CHANGES).map(|_| step(1, 10)).collect();
         let large = (0..30).map(|n| step(n, 100 << 10)).collect();
         for steps in [many, large] {
             let count: usize = Vec::len(&steps);
@@ -103,14 +112,14 @@ mod tests {
                     changes: batch.changes,
                     ..Default::default()
                 };
-                assert!(transaction.changes.len() <= limits::CHANGES);
-                assert!(transaction.encoded_len() <= limits::TRANSACTION_BYTES);
+                assert!(transaction.changes.len() <= limits::MAX_CHANGES);
+                assert!(transaction.encoded_len() <= limits::MAX_TRANSACTION_BYTES);
             }
         }
     }
 
     #[test]
-    fn nothing_to_do_is_no_transaction() {
+    fn empty_steps_produce_no_transaction() {
         assert_eq!(pack(Vec::new()), []);
         assert_eq!(pack(vec![Step::default()]), []);
     }

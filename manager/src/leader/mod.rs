@@ -1,8 +1,9 @@
-//! The loop that runs while this manager leads: it wakes, reads the newest state, and commits the plans that follow from it.
+//! The leader loop: it wakes up, reads the latest state, and commits the resulting plans.
 //!
-//! A wake-up carries no data, so a restart, a new leader and the normal case take one path. What a plan wants is
-//! committed only in the term it was planned in; whatever is refused or unknown is planned again from the state of
-//! then. All judgement is in [`crate::orchestrator`] and [`crate::scheduler`].
+//! A wake-up carries no data, so restart, failover and normal operation share one code path. A plan is
+//! committed only in the term in which it was made. If it is rejected or its outcome is unknown, the loop
+//! plans again from the current state. All decisions are made in [`crate::orchestrator`] and
+//! [`crate::scheduler`].
 
 mod agenda;
 mod batch;
@@ -21,30 +22,30 @@ use futures::stream::FuturesOrdered;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-pub use agenda::Agenda;
+pub use agenda::WorkQueue;
 pub use batch::pack;
-pub use signs::Signs;
-pub(crate) use upkeep::keep;
+pub use signs::WorkerHeartbeats;
+pub(crate) use upkeep::run_maintenance;
 
 use crate::context::Context;
-use crate::orchestrator::liveness::{Liveness, Verdict};
+use crate::orchestrator::liveness::{FailureDetector, LivenessVerdict};
 use crate::orchestrator::{self, Plan, Step};
 use crate::proposer::ProposeError;
 use crate::view;
 
-/// Workers are judged this often; it adds to the time until a lost one's tasks run elsewhere.
-const JUDGE_EVERY: Duration = Duration::from_millis(100);
-/// The longest wait for a time that a plan asked for: the clock may be set meanwhile.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
-/// From the end of a pass to the next: what changes meanwhile is planned together.
-const SPACING: Duration = Duration::from_millis(5);
-/// Transactions of one plan that are proposed at once: so replicas write one while they apply another. What clients write waits behind
-/// them.
-const UNDER_WAY: usize = 4;
-/// After a refused or failed proposal the next pass waits so long, doubled each time up to the second.
-const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum sleep until a plan's deadline, because the wall clock may be changed in the meantime.
+const MAX_SLEEP: Duration = Duration::from_secs(5);
+/// Delay between passes. Changes that arrive in this time are planned together.
+const PASS_DELAY: Duration = Duration::from_millis(5);
+/// Maximum number of a plan's transactions in flight. Pipelining lets replicas write one while they apply
+/// another, but client writes queue behind them.
+const MAX_IN_FLIGHT: usize = 4;
+/// Initial and maximum delay of the exponential backoff after a rejected or failed proposal.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// Runs until `stop`; acts only while this manager leads.
+/// Runs until `stop` is canceled. Acts only while this manager is the leader.
 pub async fn run(context: Arc<Context>, stop: CancellationToken) {
     let mut leadership = context.replica.leadership();
     loop {
@@ -56,17 +57,19 @@ pub async fn run(context: Arc<Context>, stop: CancellationToken) {
             tracing::info!(raft.term = term, "planning as leader");
             let context = &*context;
             let leader = Leader { context, term };
-            // Workers are judged beside the passes, so that a large one holds up no verdict. This ends only if the replica does.
+            // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
+            // returns only if the replica stops.
             tokio::select! {
-                biased; // a simulation is to go the same way each time
-                () = leader.keep_judging() => {}
-                () = leader.keep_planning() => {}
+                biased; // keeps simulations deterministic
+                () = leader.run_liveness_loop() => {}
+                () = leader.run_planning_loop() => {}
             }
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            // Dropping `lead` leaves some proposals without their answers; the next leader plans from their effects.
+            // Dropping `lead` abandons proposals in flight. The next leader plans from whatever they
+            // committed.
             changed = leadership.wait_for(|now| now.leading != leading) => if changed.is_err() { return },
             () = lead => return,
         }
@@ -78,116 +81,119 @@ struct Leader<'a> {
     term: u64,
 }
 
-/// Something was refused or not proposed: plan again a little later.
-struct Again;
+/// A proposal failed or was rejected, so the plan must be retried after a delay.
+struct RetryLater;
 
 impl Leader<'_> {
-    /// Writes which workers are ready or down.
-    async fn keep_judging(&self) {
+    /// Periodically commits which workers are ready or down.
+    async fn run_liveness_loop(&self) {
         let context = self.context;
-        // Streams end so long after a manager went stale: a longer silence means that no worker has a session.
-        let served = context.fresh.silence() <= limits::STREAM_GRACE;
+        // A stale manager closes its streams after this grace period, so after a longer outage no worker has
+        // a session.
+        let served = context.fresh.stale_duration() <= limits::STREAM_GRACE;
         let ready = ready_workers(&context.replica.state());
         let timeout = view::timeouts(&context.replica.state()).node;
-        let mut liveness = Liveness::of_new_leader(ready, context.clock.monotonic(), served, timeout);
+        let mut liveness = FailureDetector::for_new_leader(ready, context.clock.monotonic(), served, timeout);
         let mut was_frozen = false;
-        let mut judge = interval(JUDGE_EVERY);
-        judge.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(LIVENESS_CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            judge.tick().await;
+            ticks.tick().await;
             let now = context.clock.monotonic();
             let state = context.replica.state();
             liveness.timeout = view::timeouts(&state).node;
-            context.signs.feed(&mut liveness, now);
-            let alive = context.signs.alive(now, liveness.timeout);
+            context.heartbeats.feed(&mut liveness, now);
+            let alive = context.heartbeats.alive(now, liveness.timeout);
             liveness.retain(|node| {
-                // A manager that was a standby is judged by Raft.
-                let judged = state.node(node).filter(|it| it.role() != Role::Manager);
-                judged.is_some_and(|it| it.status() != NodeStatus::Down || alive.contains(&node))
+                // Raft tracks the liveness of a standby that was promoted to manager.
+                let tracked = state.node(node).filter(|record| record.role() != Role::Manager);
+                tracked.is_some_and(|record| record.status() != NodeStatus::Down || alive.contains(&node))
             });
             let verdict = liveness.verdict(now);
-            if let (Verdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
+            if let (LivenessVerdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
                 tracing::warn!(
                     ?silent,
-                    "many workers fell silent together; none of them counts as down until most are heard again"
+                    "many workers missed their heartbeats at the same time; none is marked as down until \
+                     most of them reconnect"
                 );
             }
-            was_frozen = matches!(verdict, Verdict::Frozen { .. });
-            let plan = orchestrator::node_status(&state, &alive, &verdict, context.now_ms());
+            was_frozen = matches!(verdict, LivenessVerdict::Frozen { .. });
+            let plan = orchestrator::plan_node_status(&state, &alive, &verdict, context.now_ms());
             drop(state);
-            // What was not committed is found again at the next tick.
+            // The next tick retries anything that was not committed.
             let _again = self.propose(plan).await;
         }
     }
 
-    async fn keep_planning(&self) {
+    async fn run_planning_loop(&self) {
         let mut applied = self.context.replica.applied();
-        // The first look is at all there is; a new leader's heartbeats must not wait for it.
+        // The first pass scans the whole state, and must not block the new leader's heartbeats.
         let state = self.context.replica.state();
-        let Ok(mut agenda) = blocking(move || Agenda::of(&state)).await else {
-            return; // the program ends
+        let Ok(mut queue) = blocking(move || WorkQueue::new(&state)).await else {
+            return; // the process is shutting down
         };
-        let mut retry = RETRY.0;
+        let mut retry = RETRY_BACKOFF.0;
         loop {
-            match self.pass(&mut agenda).await {
+            match self.pass(&mut queue).await {
                 Ok(()) => {
-                    retry = RETRY.0;
-                    sleep(SPACING).await;
+                    retry = RETRY_BACKOFF.0;
+                    sleep(PASS_DELAY).await;
                 }
-                Err(Again) => {
-                    agenda.again();
+                Err(RetryLater) => {
+                    queue.requeue();
                     sleep(retry).await;
-                    retry = (retry * 2).min(RETRY.1);
+                    retry = (retry * 2).min(RETRY_BACKOFF.1);
                 }
             }
-            if agenda.is_done() {
-                let wait = u64::try_from(agenda.next_at_ms() - self.context.now_ms()).unwrap_or(0);
+            if queue.is_done() {
+                let wait = u64::try_from(queue.next_at_ms() - self.context.now_ms()).unwrap_or(0);
                 tokio::select! {
                     biased;
                     changed = applied.changed() => if changed.is_err() { return },
-                    () = sleep(Duration::from_millis(wait).min(LONGEST_WAIT)) => {}
+                    () = sleep(Duration::from_millis(wait).min(MAX_SLEEP)) => {}
                 }
             }
         }
     }
 
-    /// Everything but liveness: first what tasks there should be, then where they run.
-    async fn pass(&self, agenda: &mut Agenda) -> Result<(), Again> {
-        agenda.follow(&self.context.replica.state());
-        self.propose(agenda.plan(self.context.now_ms())).await?;
-        // Tasks that were just made get their nodes at once.
-        agenda.follow(&self.context.replica.state());
-        self.propose(agenda.place(self.context.now_ms())).await
+    /// Runs one pass: reconciles the services' tasks, then schedules them.
+    async fn pass(&self, queue: &mut WorkQueue) -> Result<(), RetryLater> {
+        queue.follow(&self.context.replica.state());
+        self.propose(queue.plan(self.context.now_ms())).await?;
+        // Schedule the newly created tasks immediately.
+        queue.follow(&self.context.replica.state());
+        self.propose(queue.schedule(self.context.now_ms())).await
     }
 
-    /// Commits a plan, some transactions at a time. Each step holds by itself, so that it does no harm where one before it is refused;
-    /// then no more are begun, since most of them would be refused as well.
-    async fn propose(&self, plan: Plan) -> Result<(), Again> {
+    /// Commits a plan with several transactions in flight. Each step has its own preconditions, so it is safe
+    /// even if an earlier one is rejected. After a rejection no more are started, because most would be
+    /// rejected too.
+    async fn propose(&self, plan: Plan) -> Result<(), RetryLater> {
         let mut steps = pack(plan.steps).into_iter();
-        let mut under_way = FuturesOrdered::new();
+        let mut in_flight = FuturesOrdered::new();
         let mut outcome = Ok(());
         loop {
             if outcome.is_ok() {
-                let next = steps.by_ref().take(UNDER_WAY - under_way.len());
-                under_way.extend(next.map(|step| self.commit(step)));
+                let next = steps.by_ref().take(MAX_IN_FLIGHT - in_flight.len());
+                in_flight.extend(next.map(|step| self.commit(step)));
             }
-            match under_way.next().await {
+            match in_flight.next().await {
                 Some(committed) => outcome = outcome.and(committed),
                 None => return outcome,
             }
         }
     }
 
-    async fn commit(&self, step: Step) -> Result<(), Again> {
+    async fn commit(&self, step: Step) -> Result<(), RetryLater> {
         let changes = step.changes.len();
-        let proposed = self.context.proposer.controller(self.term, step).await;
+        let proposed = self.context.proposer.propose_in_term(self.term, step).await;
         let outcome = proposed.map_err(|error| {
             if matches!(error, ProposeError::Full | ProposeError::TooLarge { .. }) {
-                tracing::warn!(%error, "a plan could not be proposed; it is tried again");
+                tracing::warn!(%error, "failed to propose a plan; will retry");
             } else {
-                tracing::debug!(%error, "a plan could not be proposed; it is tried again");
+                tracing::debug!(%error, "failed to propose a plan; will retry");
             }
-            Again
+            RetryLater
         })?;
         self.context.replica.wait_applied(outcome.index).await;
         let Some(rejection) = outcome.rejection else {
@@ -195,22 +201,22 @@ impl Leader<'_> {
             return Ok(());
         };
         match rejection.code() {
-            // The state moved on between plan and commit, which is what preconditions are for.
+            // Expected: the state changed between planning and commit, and a precondition caught it.
             RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
                 tracing::debug!(detail = rejection.detail, "a plan was out of date");
             }
-            code => tracing::warn!(detail = rejection.detail, ?code, "a plan was refused"),
+            code => tracing::warn!(detail = rejection.detail, ?code, "a plan was rejected"),
         }
-        Err(Again)
+        Err(RetryLater)
     }
 }
 
 fn ready_workers(state: &State) -> Vec<NodeId> {
-    let judged = state
+    let tracked = state
         .nodes()
-        .filter(|it| matches!(it.role(), Role::Worker | Role::Standby));
-    let ready = judged.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
-    ready.filter_map(|it| it.id[..].try_into().ok()).collect()
+        .filter(|node| matches!(node.role(), Role::Worker | Role::Standby));
+    let ready = tracked.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
+    ready.filter_map(|node| node.id[..].try_into().ok()).collect()
 }
 
 #[cfg(test)]

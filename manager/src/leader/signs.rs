@@ -1,4 +1,4 @@
-//! Signs of life of the workers, as this manager's dispatcher hears them and as other managers report them.
+//! Tracks worker heartbeats, both those received by this manager and those reported by other managers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,74 +6,89 @@ use std::time::Duration;
 
 use bulkhead_proto::NodeId;
 
-use crate::orchestrator::liveness::Liveness;
+use crate::orchestrator::liveness::FailureDetector;
 
-/// A manager that reported nothing for this long is lost as a reporter: twice what managers take between reports.
-const REPORTER_SILENT: Duration = Duration::from_secs(1);
-/// Signs older than this say nothing any more.
-const FORGET: Duration = Duration::from_secs(30);
+/// Time without a liveness report after which a manager counts as lost. Spans several report intervals.
+const REPORTER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Age at which a heartbeat is discarded.
+const HEARTBEAT_RETENTION: Duration = Duration::from_secs(30);
 
-/// Where signs of life are collected. Clones share everything; times are this manager's monotonic clock.
+/// The time of each worker's last heartbeat, on this manager's monotonic clock. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct Signs(Arc<Mutex<Inner>>);
+pub struct WorkerHeartbeats(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    own: BTreeMap<NodeId, Duration>,
+    local: BTreeMap<NodeId, Duration>,
     reports: BTreeMap<u64, Report>,
 }
 
 #[derive(Debug)]
 struct Report {
     at: Duration,
-    heard: BTreeMap<NodeId, Duration>,
+    last_seen: BTreeMap<NodeId, Duration>,
 }
 
-impl Signs {
-    /// The worker spoke on a stream that ends here.
-    pub fn heard(&self, node: NodeId, now: Duration) {
-        self.inner().own.insert(node, now);
+impl WorkerHeartbeats {
+    /// Records a message from a worker that is connected to this manager.
+    pub fn record(&self, node: NodeId, now: Duration) {
+        self.inner().local.insert(node, now);
     }
 
-    /// Another manager's whole report: how long ago it heard from each worker whose stream it serves.
-    pub fn reported(&self, member: u64, ages: impl IntoIterator<Item = (NodeId, Duration)>, now: Duration) {
+    /// Records another manager's full report: the age of the last heartbeat of each of its workers.
+    pub fn record_report(
+        &self,
+        member: u64,
+        ages: impl IntoIterator<Item = (NodeId, Duration)>,
+        now: Duration,
+    ) {
         let ages = ages.into_iter();
-        let heard = ages.map(|(node, age)| (node, now.saturating_sub(age))).collect();
-        self.inner().reports.insert(member, Report { at: now, heard });
+        let last_seen = ages.map(|(node, age)| (node, now.saturating_sub(age))).collect();
+        self.inner().reports.insert(
+            member,
+            Report {
+                at: now,
+                last_seen: last_seen,
+            },
+        );
     }
 
-    /// What this manager itself heard and when, for its report to the leader.
+    /// Returns the age of each local worker's last heartbeat, for the report to the leader.
     pub fn ages(&self, now: Duration) -> Vec<(NodeId, Duration)> {
         let mut inner = self.inner();
-        inner.own.retain(|_, heard| *heard + FORGET > now);
-        let age = |(node, heard): (&NodeId, &Duration)| (*node, now.saturating_sub(*heard));
-        inner.own.iter().map(age).collect()
+        inner
+            .local
+            .retain(|_, last_seen| *last_seen + HEARTBEAT_RETENTION > now);
+        let age = |(node, last_seen): (&NodeId, &Duration)| (*node, now.saturating_sub(*last_seen));
+        inner.local.iter().map(age).collect()
     }
 
-    /// Workers that somebody heard within their time.
+    /// Returns the workers from which any manager received a heartbeat within `timeout`.
     pub fn alive(&self, now: Duration, timeout: Duration) -> BTreeSet<NodeId> {
         let inner = self.inner();
-        let reported = inner.reports.values().flat_map(|report| &report.heard);
-        let recent = inner.own.iter().chain(reported);
+        let reported = inner.reports.values().flat_map(|report| &report.last_seen);
+        let recent = inner.local.iter().chain(reported);
         recent
-            .filter(|(_, heard)| **heard + timeout > now)
+            .filter(|(_, last_seen)| **last_seen + timeout > now)
             .map(|(node, _)| *node)
             .collect()
     }
 
-    /// Tells the leader's judgement all that is known.
-    pub(crate) fn feed(&self, liveness: &mut Liveness, now: Duration) {
+    /// Passes all known heartbeats and lost reporters to the leader's failure detector.
+    pub(crate) fn feed(&self, liveness: &mut FailureDetector, now: Duration) {
         let mut inner = self.inner();
-        inner.own.retain(|_, heard| *heard + FORGET > now);
-        let reported = inner.reports.values().flat_map(|report| &report.heard);
-        for (node, heard) in inner.own.iter().chain(reported) {
-            liveness.heard(*node, now.saturating_sub(*heard), now);
+        inner
+            .local
+            .retain(|_, last_seen| *last_seen + HEARTBEAT_RETENTION > now);
+        let reported = inner.reports.values().flat_map(|report| &report.last_seen);
+        for (node, last_seen) in inner.local.iter().chain(reported) {
+            liveness.record_heartbeat(*node, now.saturating_sub(*last_seen), now);
         }
         let silent = inner
             .reports
-            .extract_if(.., |_, report| report.at + REPORTER_SILENT <= now);
+            .extract_if(.., |_, report| report.at + REPORTER_TIMEOUT <= now);
         for (_, report) in silent {
-            liveness.reporter_lost(report.heard.into_keys(), now);
+            liveness.reporter_lost(report.last_seen.into_keys(), now);
         }
     }
 
@@ -85,7 +100,7 @@ impl Signs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::orchestrator::liveness::Verdict;
+    use crate::orchestrator::liveness::LivenessVerdict;
 
     const TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -97,37 +112,37 @@ mod tests {
         Duration::from_secs(100) + Duration::from_millis(ms)
     }
 
-    fn down(signs: &Signs, liveness: &mut Liveness, ms: u64) -> Vec<NodeId> {
-        signs.feed(liveness, at(ms));
+    fn down(heartbeats: &WorkerHeartbeats, liveness: &mut FailureDetector, ms: u64) -> Vec<NodeId> {
+        heartbeats.feed(liveness, at(ms));
         match liveness.verdict(at(ms)) {
-            Verdict::Down(down) => down.into_iter().collect(),
+            LivenessVerdict::Down(down) => down.into_iter().collect(),
             frozen => panic!("{frozen:?}"),
         }
     }
 
     #[test]
-    fn own_signs_and_reports_count_alike() {
-        let signs = Signs::default();
-        let mut liveness = Liveness::of_new_leader([], at(0), true, TIMEOUT);
-        signs.heard(id(1), at(0));
-        signs.reported(7, [(id(2), Duration::from_millis(500))], at(500));
-        assert_eq!(signs.alive(at(2_499), TIMEOUT), [id(1), id(2)].into());
-        assert_eq!(signs.alive(at(2_500), TIMEOUT), [].into());
-        assert_eq!(signs.ages(at(400)), [(id(1), Duration::from_millis(400))]);
-        signs.feed(&mut liveness, at(500));
-        signs.reported(7, [], at(1_400));
-        assert_eq!(down(&signs, &mut liveness, 2_300), []);
-        assert_eq!(down(&signs, &mut liveness, 2_500), [id(1), id(2)]);
+    fn local_and_reported_heartbeats_are_equivalent() {
+        let heartbeats = WorkerHeartbeats::default();
+        let mut liveness = FailureDetector::for_new_leader([], at(0), true, TIMEOUT);
+        heartbeats.record(id(1), at(0));
+        heartbeats.record_report(7, [(id(2), Duration::from_millis(500))], at(500));
+        assert_eq!(heartbeats.alive(at(2_499), TIMEOUT), [id(1), id(2)].into());
+        assert_eq!(heartbeats.alive(at(2_500), TIMEOUT), [].into());
+        assert_eq!(heartbeats.ages(at(400)), [(id(1), Duration::from_millis(400))]);
+        heartbeats.feed(&mut liveness, at(500));
+        heartbeats.record_report(7, [], at(1_400));
+        assert_eq!(down(&heartbeats, &mut liveness, 2_300), []);
+        assert_eq!(down(&heartbeats, &mut liveness, 2_500), [id(1), id(2)]);
     }
 
     #[test]
-    fn the_workers_of_a_silent_reporter_get_time_once() {
-        let signs = Signs::default();
-        let mut liveness = Liveness::of_new_leader([], at(0), true, TIMEOUT);
-        signs.reported(7, [(id(2), Duration::ZERO)], at(0));
-        assert_eq!(down(&signs, &mut liveness, 999), []);
-        assert_eq!(down(&signs, &mut liveness, 1_000), []); // extended to 3,000
-        assert_eq!(down(&signs, &mut liveness, 2_999), []);
-        assert_eq!(down(&signs, &mut liveness, 3_000), [id(2)]);
+    fn lost_reporter_extends_worker_deadlines_once() {
+        let heartbeats = WorkerHeartbeats::default();
+        let mut liveness = FailureDetector::for_new_leader([], at(0), true, TIMEOUT);
+        heartbeats.record_report(7, [(id(2), Duration::ZERO)], at(0));
+        assert_eq!(down(&heartbeats, &mut liveness, 999), []);
+        assert_eq!(down(&heartbeats, &mut liveness, 1_000), []); // extended to 3,000
+        assert_eq!(down(&heartbeats, &mut liveness, 2_999), []);
+        assert_eq!(down(&heartbeats, &mut liveness, 3_000), [id(2)]);
     }
 }

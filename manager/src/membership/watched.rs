@@ -1,5 +1,5 @@
-//! Watches the managers over time. The leader marks a silent manager as down, and removes a demoted manager
-//! from the quorum if it does not leave by itself.
+//! Monitors the managers. The leader marks an unreachable manager as down, and removes a demoted manager from
+//! the quorum if it does not leave on its own.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,22 @@ use bulkhead_proto::wire::{Node, NodeStatus, Role};
 use bulkhead_raft::Members;
 use bulkhead_raft::state::State;
 
-use super::{leave, leaves, managers};
+use super::{is_leaving, leave, managers};
 use crate::orchestrator::Step;
 
-/// Looks in a row that a manager may miss before it is shown as down: a new leader has heard nobody at first.
-const SILENT: u32 = 4;
-/// Looks in a row at a manager that is asked to become a standby and stays. A willing one takes a standby's certificate and
-/// leaves within a second or two; half as many, and one that is short of time would be removed.
-const UNWILLING: u32 = 30;
+/// Consecutive checks that a manager must miss to be marked as down. A new leader initially has no heartbeats
+/// from any manager.
+const MAX_MISSED_CHECKS: u32 = 4;
+/// Consecutive checks after which a demoted manager that is still a voter is removed. A cooperative manager
+/// gets a standby certificate and leaves within a second or two; half this value would remove an overloaded
+/// one.
+const MAX_DEMOTION_CHECKS: u32 = 30;
 
-/// How often in a row each member was found so.
+/// Number of consecutive checks in which each member met a condition.
 #[derive(Debug, Default)]
-struct InARow(BTreeMap<u64, u32>);
+struct StreakCounter(BTreeMap<u64, u32>);
 
-impl InARow {
+impl StreakCounter {
     fn count(&mut self, found: impl Iterator<Item = u64>) {
         self.0 = found.map(|member| (member, self.of(member) + 1)).collect();
     }
@@ -30,48 +32,51 @@ impl InARow {
     }
 }
 
-/// What a leader saw of the managers.
+/// The leader's observations of the managers.
 #[derive(Debug, Default)]
-pub(super) struct Watched {
-    silent: InARow,
-    unwilling: InARow,
+pub(super) struct ManagerMonitor {
+    silent: StreakCounter,
+    demoting: StreakCounter,
 }
 
-impl Watched {
-    /// Takes note of one look.
-    pub(super) fn look(&mut self, state: &State, members: &Members) {
+impl ManagerMonitor {
+    /// Records one check.
+    pub(super) fn observe(&mut self, state: &State, members: &Members) {
         self.silent
             .count(members.voters.difference(&members.alive).copied());
-        let asked = managers(state).into_iter();
-        let asked = asked.filter(|(_, node)| node.wanted_role() == Role::Standby && !leaves(node));
-        self.unwilling.count(asked.map(|(member, _)| member));
+        let demoted = managers(state).into_iter();
+        let demoted = demoted.filter(|(_, node)| node.wanted_role() == Role::Standby && !is_leaving(node));
+        self.demoting.count(demoted.map(|(member, _)| member));
     }
 
-    /// The status of the first manager that is not shown as it is. Nothing is decided by it: Raft counts its own votes.
+    /// Returns an update for the first manager whose recorded status is outdated. The status is
+    /// informational: Raft counts its own votes.
     pub(super) fn status(&self, state: &State, members: &Members) -> Option<Step> {
         let voters = managers(state).into_iter();
         let mut voters = voters.filter(|(member, _)| members.voters.contains(member));
         voters.find_map(|(member, node)| {
             let (status, reason) = match self.silent.of(member) {
                 _ if members.alive.contains(&member) => (NodeStatus::Ready, ""),
-                missed if missed >= SILENT => (NodeStatus::Down, "the leader does not hear from it"),
+                missed if missed >= MAX_MISSED_CHECKS => {
+                    (NodeStatus::Down, "the leader receives no heartbeats from it")
+                }
                 _ => return None,
             };
-            let shown = Node {
+            let updated = Node {
                 status: status.into(),
                 status_reason: reason.to_owned(),
                 ..node.clone()
             };
-            (node.status() != status).then(|| Step::replacing(node, shown))
+            (node.status() != status).then(|| Step::replacing(node, updated))
         })
     }
 
-    /// Lets the first go that had its time, where the others can decide without it. `own` is the leader: it hands over first, as
-    /// every willing one does.
-    pub(super) fn let_go(&self, state: &State, own: u64, members: &Members) -> Option<Step> {
-        let mut late = self.unwilling.0.iter();
-        late.find_map(|(member, looks)| {
-            let late = *looks >= UNWILLING && *member != own;
+    /// Plans the removal of the first demoted manager that is overdue, if the others keep a quorum. Skips the
+    /// leader `own`, which must transfer leadership first.
+    pub(super) fn evict_overdue(&self, state: &State, own: u64, members: &Members) -> Option<Step> {
+        let mut late = self.demoting.0.iter();
+        late.find_map(|(member, checks)| {
+            let late = *checks >= MAX_DEMOTION_CHECKS && *member != own;
             let step = leave(state, *member, &members.alive).ok().filter(|_| late)?;
             tracing::warn!(
                 target: "audit",
@@ -91,7 +96,7 @@ mod tests {
     use super::*;
     use crate::testing::commit;
 
-    /// Three managers, of which the last is to be this.
+    /// Returns a state with three managers, the last of which has the desired role `wanted`.
     fn state(wanted: Role) -> State {
         let mut state = State::default();
         for n in 1..=3 {
@@ -122,35 +127,47 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_is_down_only_after_it_was_missed_for_a_while() {
-        let (mut state, mut watched) = (state(Role::Unspecified), Watched::default());
-        let mut settle = |alive: &[u64], looks: u32| {
+    fn manager_is_down_only_after_several_missed_checks() {
+        let (mut state, mut monitor) = (state(Role::Unspecified), ManagerMonitor::default());
+        let mut settle = |alive: &[u64], checks: u32| {
             let members = members(alive);
-            (0..looks).for_each(|_| watched.look(&state, &members));
-            while let Some(step) = watched.status(&state, &members) {
+            (0..checks).for_each(|_| monitor.observe(&state, &members));
+            while let Some(step) = monitor.status(&state, &members) {
                 commit(&mut state, step.changes);
             }
             managers(&state)[&3].status()
         };
         assert_eq!(settle(&[1, 2, 3], 1), NodeStatus::Ready);
-        assert_eq!(settle(&[1, 2], SILENT - 1), NodeStatus::Ready);
+        assert_eq!(settle(&[1, 2], MAX_MISSED_CHECKS - 1), NodeStatus::Ready);
         assert_eq!(settle(&[1, 2], 1), NodeStatus::Down);
         assert_eq!(settle(&[1, 2, 3], 1), NodeStatus::Ready);
     }
 
     #[test]
-    fn who_is_asked_to_go_and_stays_is_let_go_after_its_time() {
-        let (asked, all) = (state(Role::Standby), members(&[1, 2, 3]));
-        let mut watched = Watched::default();
-        for _ in 1..UNWILLING {
-            watched.look(&asked, &all);
-            assert_eq!(watched.let_go(&asked, 1, &all), None);
+    fn demoted_manager_is_evicted_after_deadline() {
+        let (demoted, all) = (state(Role::Standby), members(&[1, 2, 3]));
+        let mut monitor = ManagerMonitor::default();
+        for _ in 1..MAX_DEMOTION_CHECKS {
+            monitor.observe(&demoted, &all);
+            assert_eq!(monitor.evict_overdue(&demoted, 1, &all), None);
         }
-        watched.look(&asked, &all);
-        assert!(watched.let_go(&asked, 1, &all).is_some());
-        assert_eq!(watched.let_go(&asked, 3, &all), None, "it leads");
-        assert_eq!(watched.let_go(&asked, 1, &members(&[1])), None, "it is needed");
-        watched.look(&state(Role::Unspecified), &all);
-        assert_eq!(watched.let_go(&asked, 1, &all), None, "nobody wants it any more");
+        monitor.observe(&demoted, &all);
+        assert!(monitor.evict_overdue(&demoted, 1, &all).is_some());
+        assert_eq!(
+            monitor.evict_overdue(&demoted, 3, &all),
+            None,
+            "the leader is not evicted"
+        );
+        assert_eq!(
+            monitor.evict_overdue(&demoted, 1, &members(&[1])),
+            None,
+            "the quorum needs it"
+        );
+        monitor.observe(&state(Role::Unspecified), &all);
+        assert_eq!(
+            monitor.evict_overdue(&demoted, 1, &all),
+            None,
+            "the demotion was canceled"
+        );
     }
 }

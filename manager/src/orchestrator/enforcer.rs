@@ -1,47 +1,50 @@
-//! Which running tasks may no longer stay where they are.
+//! Decides which tasks must be evicted from their nodes.
 
 use bulkhead_proto::wire::{Availability, DesiredState, Node, Service, Task};
 use bulkhead_raft::state::State;
 
-use crate::scheduler::Request;
+use crate::scheduler::PlacementRequest;
 
-/// Whether a task may stay on its node.
+/// Whether and how a task must leave its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leaves {
-    /// It may.
+pub(super) enum Eviction {
+    /// The task may stay.
     No,
-    /// It is to run elsewhere, and its service decides whether the next one runs first.
-    Soon,
-    /// It may run there no longer.
-    Now,
+    /// The task must move. Its service's policy decides whether the replacement starts first.
+    Graceful,
+    /// The task is no longer allowed on the node, and must stop immediately.
+    Immediate,
 }
 
-/// What the specs of a service ask of a node, each read once for all of its tasks.
+/// The node requirements of each spec version of a service, parsed once for all of its tasks.
 #[derive(Debug)]
-pub(super) struct Rules<'a>(Vec<(u64, Request<'a>)>);
+pub(super) struct PlacementRules<'a>(Vec<(u64, PlacementRequest<'a>)>);
 
-impl<'a> Rules<'a> {
-    /// Of every spec that the service has.
+impl<'a> PlacementRules<'a> {
+    /// Parses the requirements of every spec version.
     pub(super) fn of(state: &State, service: &'a Service) -> Self {
         let rules = service.versions.iter().filter_map(|version| {
-            let request = Request::new(state, &service.id, version.spec.as_ref()?)?;
+            let request = PlacementRequest::new(state, &service.id, version.spec.as_ref()?)?;
             Some((version.number, request))
         });
         Self(rules.collect())
     }
 
-    /// It leaves a node that is drained, at once one that its constraints no longer allow, or that may not give it what it has of the host.
-    pub(super) fn leaves(&self, state: &State, task: &Task) -> Leaves {
+    /// Returns whether a task must leave its node: gracefully if the node is drained or the task is marked
+    /// for eviction, and immediately if the node no longer satisfies its constraints or host access.
+    pub(super) fn eviction(&self, state: &State, task: &Task) -> Eviction {
         let Some(node) = state.by_id::<Node>(&task.node_id) else {
-            return Leaves::No;
+            return Eviction::No;
         };
         let rule = self.0.iter().find(|(number, _)| *number == task.spec_version);
         match rule.is_none_or(|(_, rule)| rule.allows(node)) {
-            false => Leaves::Now,
-            // Who was asked to end is on the way.
-            true if task.desired() >= DesiredState::Shutdown => Leaves::No,
-            true if node.availability() == Availability::Drain || !task.leaves.is_empty() => Leaves::Soon,
-            true => Leaves::No,
+            false => Eviction::Immediate,
+            // The task is already shutting down.
+            true if task.desired() >= DesiredState::Shutdown => Eviction::No,
+            true if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() => {
+                Eviction::Graceful
+            }
+            true => Eviction::No,
         }
     }
 }

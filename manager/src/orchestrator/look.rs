@@ -1,16 +1,18 @@
-//! The slots of a service that a pass has to examine, so that a change of one replica costs the same however many there are.
+//! Tracks the slots of a service that a pass must reconcile, so that the cost of one replica's change does
+//! not depend on the replica count.
 
 use std::collections::BTreeSet;
 
-/// Slots that want a look: single ones, and all from one on. Those beyond what the service asks for are looked at in any case.
+/// The slots to reconcile: individual slots, plus all slots from a given one on. Slots above the replica
+/// count are always reconciled.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct DirtySlots {
     slots: BTreeSet<u32>,
     from: Option<u32>,
 }
 
-impl Look {
-    /// At the whole service.
+impl DirtySlots {
+    /// Returns a set in which all slots are dirty.
     pub(crate) fn all() -> Self {
         Self {
             slots: BTreeSet::new(),
@@ -18,41 +20,41 @@ impl Look {
         }
     }
 
-    /// At one slot more.
+    /// Marks a slot as dirty.
     pub(crate) fn add(&mut self, slot: u32) {
         if self.from.is_none_or(|from| slot < from) {
             self.slots.insert(slot);
         }
     }
 
-    /// Whether it is at the whole service.
-    pub(super) fn is_whole(&self) -> bool {
+    /// Returns whether all slots are dirty.
+    pub(super) fn is_all(&self) -> bool {
         self.from == Some(1)
     }
 
-    /// The single slots.
+    /// Returns the individually marked slots.
     pub(super) fn single(&self) -> impl Iterator<Item = u32> {
         self.slots.iter().copied()
     }
 
-    /// All slots from this one on; none where there are only single ones.
+    /// Returns the first slot of the open-ended dirty range, if there is one.
     pub(super) fn from(&self) -> Option<u32> {
         self.from
     }
 
-    /// Takes out the next slot, of a service that asks for so many.
+    /// Removes and returns the next dirty slot up to `replicas`.
     pub(super) fn next(&mut self, replicas: u32) -> Option<u32> {
         if let Some(slot) = self.slots.pop_first().filter(|slot| *slot <= replicas) {
             return Some(slot);
         }
-        self.slots.clear(); // what follows is beyond what is asked for
+        self.slots.clear(); // the remaining slots exceed the replica count
         let slot = self.from.take().filter(|slot| *slot <= replicas)?;
         self.from = Some(slot + 1);
         Some(slot)
     }
 
-    /// Whether there is nothing left to look at.
-    pub(crate) fn is_done(&self) -> bool {
+    /// Returns whether no dirty slots remain.
+    pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty() && self.from.is_none()
     }
 }
@@ -62,21 +64,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_slot_that_is_asked_for_comes_once() {
-        let mut look = Look::default();
-        assert!(look.is_done());
-        [7, 2, 9, 2].into_iter().for_each(|slot| look.add(slot));
-        let mut next = |replicas| std::iter::from_fn(|| look.next(replicas)).collect::<Vec<_>>();
+    fn each_dirty_slot_is_returned_once() {
+        let mut dirty = DirtySlots::default();
+        assert!(dirty.is_empty());
+        [7, 2, 9, 2].into_iter().for_each(|slot| dirty.add(slot));
+        let mut next = |replicas| std::iter::from_fn(|| dirty.next(replicas)).collect::<Vec<_>>();
         assert_eq!((next(8), next(8)), (vec![2, 7], vec![]));
-        let mut all = Look::all();
+        let mut all = DirtySlots::all();
         all.add(2);
-        assert_eq!(
-            (all.is_whole(), all.next(3), all.is_whole()),
-            (true, Some(1), false)
-        );
+        assert_eq!((all.is_all(), all.next(3), all.is_all()), (true, Some(1), false));
         all.add(1);
         all.add(3);
         let rest: Vec<_> = std::iter::from_fn(|| all.next(3)).collect();
-        assert_eq!((rest, all.is_done()), (vec![1, 2, 3], true));
+        assert_eq!((rest, all.is_empty()), (vec![1, 2, 3], true));
     }
 }

@@ -1,211 +1,232 @@
-//! Compares the slots that each service asks for with the tasks that fill them.
+//! Reconciles the desired slots of each service with the tasks that fill them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{self, newest, with_tasks_of};
+use bulkhead_proto::object::{self, current_spec, with_task_template};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::{State, replace, unchanged};
 
-use super::Look;
-use super::enforcer::{Leaves, Rules};
+use super::DirtySlots;
+use super::enforcer::{Eviction, PlacementRules};
 use super::plan::{Plan, Step};
-use super::restart::{self, Next};
-use super::schedule::Due;
-use super::wanted::{Wanted, waits_until};
+use super::restart::{self, RestartDecision};
+use super::schedule::DueRuns;
+use super::wanted::{DesiredSlots, next_dependency_check};
 use super::{revision, task, update};
-use crate::scheduler::Board;
-use crate::view::taken_port;
+use crate::scheduler::SchedulerCache;
+use crate::view::find_port_conflict;
 
 /// The tasks of a service by slot, oldest attempt first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
 
-/// Tasks that are to be deleted, by id.
-type Gone<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
+/// Tasks to delete, by id.
+type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
 
-/// Slots of one service that one pass changes; the next takes the rest.
-const SLOTS_PER_PASS: usize = 4_096;
-/// Tasks of given-up slots that one pass deletes, all in one step: their service is written with them.
-const GONE_PER_PASS: usize = 500;
+/// Maximum number of slots of one service to change per pass.
+const MAX_SLOTS_PER_PASS: usize = 4_096;
+/// Maximum number of tasks of surplus slots to delete per pass. They share one step, because the service is
+/// updated with them.
+const MAX_DELETIONS_PER_PASS: usize = 500;
 
-/// The tasks that a look is at. While a service is updated or removed, what becomes of one slot follows from all of them.
-fn slots<'a>(board: &'a Board, service: &wire::Service, look: &mut Look) -> Slots<'a> {
-    let updating = update::is_under_way(service);
-    let asked = newest(service);
-    if service.removing || updating || asked.is_some_and(|spec| spec.global) {
-        *look = Look::all();
+/// Returns the tasks of the dirty and surplus slots. Marks all slots as dirty for a service that is global,
+/// updating or being removed, because each slot then depends on the others.
+fn collect_slots<'a>(
+    cache: &'a SchedulerCache,
+    service: &wire::Service,
+    dirty: &mut DirtySlots,
+) -> Slots<'a> {
+    let updating = update::is_in_progress(service);
+    let latest = current_spec(service);
+    if service.removing || updating || latest.is_some_and(|spec| spec.global) {
+        *dirty = DirtySlots::all();
     }
-    let surplus = asked.map_or(0, |spec| spec.replicas).saturating_add(1);
-    let from = look.from().map_or(surplus, |from| from.min(surplus));
+    let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
+    let from = dirty.from().map_or(surplus, |from| from.min(surplus));
     let mut slots = Slots::new();
-    let single = look.single().filter(|slot| *slot < from);
-    let single = single.flat_map(|slot| board.tasks_of(service, slot..=slot));
-    for task in single.chain(board.tasks_of(service, from..=u32::MAX)) {
+    let single = dirty.single().filter(|slot| *slot < from);
+    let single = single.flat_map(|slot| cache.tasks_of(service, slot..=slot));
+    for task in single.chain(cache.tasks_of(service, from..=u32::MAX)) {
         slots.entry(task.slot).or_default().push(task);
     }
     slots
 }
 
-/// What is to become of one service and its tasks, but for where they run, as of `now_ms` (milliseconds since 1970): it fills, replaces, empties and
-/// cleans the slots that `look` is at. Afterwards `look` is what this plan had no room for.
-pub(crate) fn plan(board: &Board, service: &wire::Service, look: &mut Look, now_ms: i64) -> Plan {
-    let state = board.state();
-    let slots = slots(board, service, look);
+/// Reconciles one service at `now_ms` (Unix milliseconds): fills, replaces, empties and cleans up its dirty
+/// slots. Placement is left to the scheduler. On return, `dirty` holds the slots that did not fit in this
+/// plan.
+pub(crate) fn plan(
+    cache: &SchedulerCache,
+    service: &wire::Service,
+    dirty: &mut DirtySlots,
+    now_ms: i64,
+) -> Plan {
+    let state = cache.state();
+    let slots = collect_slots(cache, service, dirty);
     let tasks = slots.values().flatten();
-    let mut plan: Plan = tasks.filter_map(|task| lost(state, task, now_ms)).collect();
-    match Pass::new(state, service, now_ms) {
-        Some(pass) => plan.append(pass.run(&slots, look)),
-        None => *look = Look::default(), // it never had a spec
+    let mut plan: Plan = tasks.filter_map(|task| mark_lost(state, task, now_ms)).collect();
+    match ReconcilePass::new(state, service, now_ms) {
+        Some(pass) => plan.append(pass.run(&slots, dirty)),
+        None => *dirty = DirtySlots::default(), // the service has no spec
     }
     plan
 }
 
-/// Calls a live task lost whose node is down: its slot is filled elsewhere then.
-fn lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
+/// Marks a live task as lost if its node is down, so that its slot is refilled elsewhere.
+fn mark_lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
     let node = task
         .is_live()
         .then(|| state.by_id::<wire::Node>(&task.node_id))??;
     (node.status() == wire::NodeStatus::Down).then(|| {
         let why = format!("node {} is down: {}", node.name, node.status_reason);
         Step {
-            // A node that came back meanwhile has lost nothing.
+            // Do not apply if the node has reconnected in the meantime.
             preconditions: vec![unchanged(node)],
             changes: vec![replace(task::lost(task, &why, now_ms))],
         }
     })
 }
 
-/// One pass over one service.
-struct Pass<'a> {
+/// One reconciliation pass over one service.
+struct ReconcilePass<'a> {
     state: &'a State,
     service: &'a wire::Service,
-    /// The newest spec's number.
-    number: u64,
+    /// Version number of the latest spec.
+    latest_version: u64,
     spec: &'a wire::ServiceSpec,
-    /// How its tasks are replaced.
+    /// The effective update policy.
     policy: wire::UpdatePolicy,
-    rules: Rules<'a>,
+    rules: PlacementRules<'a>,
     now_ms: i64,
-    /// Ended tasks to keep for each slot.
+    /// Number of terminated tasks to keep per slot.
     history: usize,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> ReconcilePass<'a> {
     fn new(state: &'a State, service: &'a wire::Service, now_ms: i64) -> Option<Self> {
         let newest = service.versions.last()?;
-        let settings = state.cluster().and_then(|it| it.settings.as_ref());
-        let history = settings.map_or(0, |it| it.task_history);
+        let settings = state.cluster().and_then(|cluster| cluster.settings.as_ref());
+        let history = settings.map_or(0, |settings| settings.task_history);
         let spec = newest.spec.as_ref()?;
         Some(Self {
             state,
             service,
-            number: newest.number,
+            latest_version: newest.number,
             spec,
             policy: update::policy(service, spec),
-            rules: Rules::of(state, service),
+            rules: PlacementRules::of(state, service),
             now_ms,
             history: match usize::try_from(history).unwrap_or(usize::MAX) {
                 0 => limits::TASK_HISTORY,
-                asked => asked,
+                configured => configured,
             },
         })
     }
 
-    fn run(&self, slots: &Slots<'_>, look: &mut Look) -> Plan {
+    fn run(&self, slots: &Slots<'_>, dirty: &mut DirtySlots) -> Plan {
         let mut plan = Plan::default();
         if self.service.removing && slots.is_empty() {
             plan.steps.push(Step::deleting(self.service));
-            *look = Look::default();
+            *dirty = DirtySlots::default();
             return plan;
         }
         let is_new = slots.is_empty() && self.service.attempt_floor == 0;
         if is_new
             && !self.service.removing
-            && let Some(at) = waits_until(self.state, self.service, self.spec, self.now_ms)
+            && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
         {
             plan.wake_at(at);
-            *look = Look::default();
+            *dirty = DirtySlots::default();
             return plan;
         }
-        let mut wanted = Wanted::of(self.state, self.service, self.spec, slots);
+        let mut desired = DesiredSlots::of(self.state, self.service, self.spec, slots);
         let schedule = self.spec.schedule.as_ref().filter(|_| !self.service.removing);
-        let due = schedule.map(|it| Due::of(it, self.service, self.now_ms));
+        let due = schedule.map(|schedule| DueRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {
-            _ if self.service.removing => update::Update::default(),
-            Some(due) => update::at_times(self.service, due, slots, self.now_ms),
-            None => update::plan(self.service, self.number, self.spec, &wanted, slots, self.now_ms),
+            _ if self.service.removing => update::UpdateDecision::default(),
+            Some(due) => update::plan_scheduled(self.service, due, slots, self.now_ms),
+            None => update::plan(
+                self.service,
+                self.latest_version,
+                self.spec,
+                &desired,
+                slots,
+                self.now_ms,
+            ),
         };
         let wakes = [update.wake_at_ms, self.takes_over_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
-        // Surplus first: what is given up frees resources for what is wanted.
+        // Handle surplus slots first, to free resources for the desired ones.
         let surplus = || {
-            let surplus = slots.iter().filter(|(slot, _)| !wanted.has(**slot));
+            let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
             surplus.map(|(_, tasks)| tasks)
         };
         let kept = match self.service.removing {
             true => 0,
-            false => limits::SLOTS_GIVEN_UP,
+            false => limits::MAX_RETAINED_SLOTS,
         };
-        let gone = used_up(surplus(), kept);
-        let given_up = surplus().filter_map(|tasks| self.give_up(tasks, &gone));
-        plan.steps.extend(given_up.take(SLOTS_PER_PASS));
-        let kept = look
-            .is_whole()
-            .then(|| kept_versions(self.service, self.number, slots));
-        // Everybody else goes by the number, as of any other service.
-        let replicas = self.spec.global.then(|| wanted.count());
+        let to_delete = deletable_tasks(surplus(), kept);
+        let retired = surplus().filter_map(|tasks| self.retire_slot(tasks, &to_delete));
+        plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
+        let kept = dirty
+            .is_all()
+            .then(|| kept_versions(self.service, self.latest_version, slots));
+        // Store a global service's slot count as its replica count, so that other components need no special
+        // case.
+        let replicas = self.spec.global.then(|| desired.count());
         let replicas = replicas.filter(|count| !self.service.removing && *count != self.spec.replicas);
-        let (status, back) = match (update.status, update.goes_back.then(|| self.before())) {
+        let (status, back) = match (update.status, update.roll_back.then(|| self.rollback_spec())) {
             (status, None) => (status, None),
             (status, Some(Ok(back))) => (status, Some(back)),
-            (status, Some(Err(why))) => (status.map(|it| update::stays(it, &why)), None),
+            (status, Some(Err(why))) => (status.map(|status| update::rollback_failed(status, &why)), None),
         };
-        let moves_on = back.is_some(); // what is planned for this spec has no sense any more
+        let rolls_back = back.is_some(); // further planning for this spec would be obsolete
         plan.steps
-            .extend(self.record(kept, &gone, status, replicas, back));
-        if moves_on {
+            .extend(self.update_service(kept, &to_delete, status, replicas, back));
+        if rolls_back {
             return plan;
         }
-        while plan.steps.len() < SLOTS_PER_PASS
-            && let Some(slot) = wanted.next(look)
+        while plan.steps.len() < MAX_SLOTS_PER_PASS
+            && let Some(slot) = desired.next(dirty)
         {
             plan.steps.extend(match slots.get(&slot) {
-                Some(tasks) => self.keep(tasks, update.renew.contains(&slot)),
-                None if due.as_ref().is_some_and(|due| !due.begins(None)) => None,
+                Some(tasks) => self.reconcile_slot(tasks, update.renew.contains(&slot)),
+                None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
                 None => Some(self.fill(slot)),
             });
         }
         plan
     }
 
-    /// The spec that brings back the tasks of before, unless one of its ports is another service's by now.
-    fn before(&self) -> Result<wire::ServiceSpec, String> {
-        let older = object::before(self.service).and_then(|it| it.spec.as_ref());
-        let back = with_tasks_of(self.spec, older.ok_or("nothing is left of what it was before")?);
-        let others = self.state.services().filter_map(newest);
-        let others = others.filter(|it| it.name != self.spec.name);
-        match taken_port(others, &back, &self.spec.ports) {
+    /// Returns the spec to roll back to. Fails if there is none, or if another service now publishes one of
+    /// its ports.
+    fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
+        let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
+        let back = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
+        let others = self.state.services().filter_map(current_spec);
+        let others = others.filter(|other| other.name != self.spec.name);
+        match find_port_conflict(others, &back, &self.spec.ports) {
             None => Ok(back),
-            Some((other, port)) => Err(format!("its port {port} is {}'s by now", other.name)),
+            Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
         }
     }
 
-    /// Every step was planned for the service as it is.
+    /// Returns an empty step that requires the service to be unchanged.
     fn step(&self) -> Step {
         let mut step = Step::default();
         step.unless_changed(self.service);
         step
     }
 
-    /// The first attempt of a slot that has none.
+    /// Creates the first attempt for an empty slot.
     fn fill(&self, slot: u32) -> Step {
         let mut step = self.step();
-        step.create(self.task(slot, self.service.attempt_floor + 1, self.number));
+        step.create(self.task(slot, self.service.attempt_floor + 1, self.latest_version));
         step
     }
 
-    /// A new task.
+    /// Builds a new task.
     fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
         wire::Task {
             id: task::id(&self.service.id, slot, attempt),
@@ -215,67 +236,71 @@ impl<'a> Pass<'a> {
             spec_version,
             desired: DesiredState::Running.into(),
             desired_since: self.now_ms,
-            // The earliest index at which the task can be committed: later starts have later ones.
+            // The earliest index at which the task can be committed, so later tasks get higher fences.
             fence: self.state.index() + 1,
             ..Default::default()
         }
     }
 
-    /// Tasks of a slot that is no longer wanted are to end. The newest one says so even if it has ended: should the slot be
-    /// wanted again, it is filled as if it had never been used.
-    fn give_up(&self, tasks: &[&wire::Task], gone: &Gone<'_>) -> Option<Step> {
+    /// Marks the tasks of a surplus slot for removal. The latest one is marked even if it has terminated, so
+    /// that the slot is refilled like a new one if it is needed again.
+    fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<Step> {
         let mut step = self.step();
         let (newest, older) = tasks.split_last()?;
         let live = older.iter().filter(|task| !task::is_over(task));
         for task in live.chain([newest]) {
-            if task.desired() < DesiredState::Remove && !gone.contains_key(&task.id[..]) {
-                step.replace(task::wanted(task, DesiredState::Remove, self.now_ms));
+            if task.desired() < DesiredState::Remove && !to_delete.contains_key(&task.id[..]) {
+                step.replace(task::with_desired_state(task, DesiredState::Remove, self.now_ms));
             }
         }
         step.if_any()
     }
 
-    /// The slot is wanted: its newest task stays, ends, or gets a successor; its history stays short.
-    fn keep(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
+    /// Reconciles a desired slot: keeps, stops or replaces its latest task, and trims its history.
+    fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
         let (head, older) = tasks.split_last()?;
         let mut step = self.step();
-        let leaves = self.rules.leaves(self.state, head);
-        let moves = renew || (leaves == Leaves::Soon && goes_on_elsewhere(self.spec));
+        let eviction = self.rules.eviction(self.state, head);
+        let moves = renew || (eviction == Eviction::Graceful && can_overlap_when_moved(self.spec));
         let (before, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
             older.iter().rev().partition(|old| !task::is_over(old));
-        // Since when one that leaves waits is known by the first that was to follow it.
+        // Keep the first replacement of an evicted task: it records when the wait began.
         let first = before
             .iter()
             .filter_map(|old| first_after(tasks, old))
-            .min_by_key(|it| it.attempt);
+            .min_by_key(|task| task.attempt);
         for old in history.into_iter().skip(self.history) {
             if first.is_none_or(|first| first.id != old.id) {
                 step.delete(old);
             }
         }
         if !before.is_empty() {
-            self.keep_beside(head, tasks, &before, renew, &mut step);
+            self.reconcile_overlapping(head, tasks, &before, renew, &mut step);
         } else if !head.is_live() {
-            let stood = older.iter().rev().copied().find(|old| outlived(old, head));
-            // What never took over is not to follow the one that did the work.
-            let like = stood.filter(|_| self.is_paused() && !renew && update::has_failed(head, self.spec));
-            self.succeed_ended(head, like.unwrap_or(head), renew, &mut step);
+            let survivor = older.iter().rev().copied().find(|old| outlived(old, head));
+            // If the failed replacement never took over, restart from the task that was serving.
+            let like = survivor.filter(|_| self.is_paused() && !renew && update::has_failed(head, self.spec));
+            self.replace_terminated(head, like.unwrap_or(head), renew, &mut step);
         } else if moves && head.state() == TaskState::Running && starts_first(self.spec, &self.policy) {
-            let number = if renew { self.number } else { head.spec_version };
+            let number = if renew {
+                self.latest_version
+            } else {
+                head.spec_version
+            };
             step.create(self.next(head, number));
         } else if renew && task::is_over(head) {
-            // No node had it when it was read; the scheduler may have been quicker.
+            // The task was unassigned when it was read, but the scheduler may have assigned it since.
             step.unless_changed(*head);
-            self.end_task(head, &mut step);
-            step.create(self.next(head, self.number));
-        } else if renew || leaves != Leaves::No {
-            self.end_task(head, &mut step);
+            self.shut_down(head, &mut step);
+            step.create(self.next(head, self.latest_version));
+        } else if renew || eviction != Eviction::No {
+            self.shut_down(head, &mut step);
         }
         step.if_any()
     }
 
-    /// A slot whose newest task started beside those that it replaces.
-    fn keep_beside(
+    /// Reconciles a slot whose latest task was started while its predecessors were still running.
+    fn reconcile_overlapping(
         &self,
         head: &wire::Task,
         tasks: &[&wire::Task],
@@ -283,36 +308,37 @@ impl<'a> Pass<'a> {
         renew: bool,
         step: &mut Step,
     ) {
-        let stands = before.iter().any(|old| old.desired() < DesiredState::Shutdown);
+        let predecessor_runs = before.iter().any(|old| old.desired() < DesiredState::Shutdown);
         let starts_first = starts_first(self.spec, &self.policy);
-        // One that only moves is started again as any other.
+        // A task that is only being moved is restarted normally.
         let is_update = before.iter().any(|old| old.spec_version != head.spec_version);
         let failed = update::has_failed(head, self.spec) && !renew && is_update;
         let is_ready = self.is_ready_at(head).is_some_and(|at| at <= self.now_ms);
-        let mut ends = is_ready && !renew;
+        let mut stop_predecessors = is_ready && !renew;
         if head.is_live() {
-            // One that alone does the work by now goes on until those before it have ended, and gets its successor beside it then.
-            let works = starts_first && !stands && head.state() == TaskState::Running;
-            let leaves = self.rules.leaves(self.state, head);
-            if ((renew || leaves == Leaves::Soon) && !works) || leaves == Leaves::Now {
-                self.end_task(head, step);
+            // If the latest task is already the only one serving, keep it until its predecessors have
+            // stopped. Its own replacement then starts alongside it.
+            let works = starts_first && !predecessor_runs && head.state() == TaskState::Running;
+            let eviction = self.rules.eviction(self.state, head);
+            if ((renew || eviction == Eviction::Graceful) && !works) || eviction == Eviction::Immediate {
+                self.shut_down(head, step);
             }
-        } else if failed && (stands || self.is_paused()) {
-            // The one before it still does the work, unless the update goes on whatever happens.
-            ends |= update::goes_on(&self.policy);
+        } else if failed && (predecessor_runs || self.is_paused()) {
+            // The predecessor keeps serving, unless the update policy continues on failure.
+            stop_predecessors |= update::continues_on_failure(&self.policy);
         } else if starts_first {
-            self.succeed_ended(head, head, renew, step);
+            self.replace_terminated(head, head, renew, step);
         } else {
-            ends = true; // before there is another one
+            stop_predecessors = true; // they must stop before the next attempt
         }
         for old in before {
-            let goes = match self.rules.leaves(self.state, old) {
-                Leaves::No => false,
-                Leaves::Soon => !starts_first || late_at(tasks, old) <= self.now_ms,
-                Leaves::Now => true,
+            let is_evicted = match self.rules.eviction(self.state, old) {
+                Eviction::No => false,
+                Eviction::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
+                Eviction::Immediate => true,
             };
-            if ends || goes {
-                self.end_task(old, step);
+            if stop_predecessors || is_evicted {
+                self.shut_down(old, step);
             }
         }
     }
@@ -321,78 +347,86 @@ impl<'a> Pass<'a> {
         self.service.update_state() == UpdateState::Paused
     }
 
-    fn end_task(&self, task: &wire::Task, step: &mut Step) {
+    fn shut_down(&self, task: &wire::Task, step: &mut Step) {
         if task.desired() < DesiredState::Shutdown {
-            step.replace(task::wanted(task, DesiredState::Shutdown, self.now_ms));
+            step.replace(task::with_desired_state(
+                task,
+                DesiredState::Shutdown,
+                self.now_ms,
+            ));
         }
     }
 
-    /// When a task that runs has stayed up for long enough to take over.
+    /// Returns the time at which a serving task has been up long enough to take over.
     fn is_ready_at(&self, head: &wire::Task) -> Option<i64> {
-        head.is_serving().then(|| update::stays_up_at(head, &self.policy))
+        head.is_serving()
+            .then(|| update::monitor_deadline(head, &self.policy))
     }
 
-    /// When the next task takes over from one that runs beside it, or that one waits no longer.
+    /// Returns the next time at which a replacement takes over from its predecessor, or an evicted task stops
+    /// waiting for its replacement.
     fn takes_over_at(&self, slots: &Slots<'_>) -> Option<i64> {
-        let beside = slots.values().flat_map(|tasks| {
+        let deadlines = slots.values().flat_map(|tasks| {
             let (head, older) = tasks.split_last()?;
             let mut before = older.iter().filter(|old| !task::is_over(old)).peekable();
             before.peek()?;
-            let mut leaving = before.filter(|old| self.rules.leaves(self.state, old) == Leaves::Soon);
+            let mut leaving = before.filter(|old| self.rules.eviction(self.state, old) == Eviction::Graceful);
             Some([
                 self.is_ready_at(head),
-                leaving.next().map(|old| late_at(tasks, old)),
+                leaving.next().map(|old| eviction_deadline(tasks, old)),
             ])
         });
-        let beside = beside.flatten().flatten();
-        beside.filter(|at| *at > self.now_ms).min()
+        let deadlines = deadlines.flatten().flatten();
+        deadlines.filter(|at| *at > self.now_ms).min()
     }
 
-    /// What follows an ended task, which `like` decides.
-    fn succeed_ended(&self, head: &wire::Task, like: &wire::Task, renew: bool, step: &mut Step) {
-        let mut next = self.next(head, self.number);
+    /// Creates the successor of a terminated task. `like` is the task that determines its spec version and
+    /// restart count.
+    fn replace_terminated(&self, head: &wire::Task, like: &wire::Task, renew: bool, step: &mut Step) {
+        let mut next = self.next(head, self.latest_version);
         if !renew && head.desired() != DesiredState::Remove {
-            // Only the updater moves a slot to another spec, unless the old one is gone.
+            // Only the updater moves a slot to another spec, unless the old spec no longer exists.
             if self
                 .service
                 .versions
                 .iter()
-                .any(|it| it.number == like.spec_version)
+                .any(|version| version.number == like.spec_version)
             {
                 next.spec_version = like.spec_version;
             }
-            match restart::next(like, self.spec) {
-                Next::Refill => next.restarts = like.restarts,
-                Next::Restart { delay_ms, restarts } => {
+            match restart::decide(like, self.spec) {
+                RestartDecision::Refill => next.restarts = like.restarts,
+                RestartDecision::Restart { delay_ms, restarts } => {
                     next.start_after = self.now_ms.saturating_add(delay_ms);
                     next.restarts = restarts;
                 }
-                Next::Nothing => return,
+                RestartDecision::Nothing => return,
             }
         }
-        self.end_task(head, step);
+        self.shut_down(head, step);
         step.create(next);
     }
 
-    /// The attempt after this one.
+    /// Builds the attempt that follows `head`.
     fn next(&self, head: &wire::Task, spec_version: u64) -> wire::Task {
         self.task(head.slot, head.attempt + 1, spec_version)
     }
 
-    /// What changes in the service itself, together with the slots that vanish by it. Which specs are kept is known after a look at all
-    /// slots only.
-    fn record(
+    /// Returns the step that updates the service itself and deletes the tasks of retired slots. `kept` lists
+    /// the spec versions to keep, and is known only after a pass over all slots.
+    fn update_service(
         &self,
         kept: Option<BTreeSet<u64>>,
-        gone: &Gone<'_>,
+        gone: &TasksToDelete<'_>,
         status: Option<wire::UpdateStatus>,
         replicas: Option<u32>,
         back: Option<wire::ServiceSpec>,
     ) -> Option<Step> {
-        // An attempt is never used twice, since its id is what a worker remembers.
+        // Never reuse an attempt number, because workers remember task ids.
         let used = gone.values().map(|task| task.attempt).max().unwrap_or(0);
         let floor = used.max(self.service.attempt_floor);
-        let is_kept = |it: &wire::ServiceVersion| kept.as_ref().is_none_or(|kept| kept.contains(&it.number));
+        let is_kept =
+            |version: &wire::ServiceVersion| kept.as_ref().is_none_or(|kept| kept.contains(&version.number));
         let same = self.service.versions.iter().all(is_kept) && floor == self.service.attempt_floor;
         if same && status.is_none() && gone.is_empty() && replicas.is_none() {
             return None;
@@ -400,27 +434,30 @@ impl<'a> Pass<'a> {
         let mut step = self.step();
         for task in gone.values() {
             if task.is_live() {
-                step.unless_changed(*task); // no node had it when it was read
+                step.unless_changed(*task); // the task was unassigned when it was read
             }
             step.delete(*task);
         }
         let mut service = self.service.clone();
         service.versions.retain(is_kept);
         service.attempt_floor = floor;
-        let newest = service.versions.last_mut().and_then(|it| it.spec.as_mut());
+        let newest = service
+            .versions
+            .last_mut()
+            .and_then(|version| version.spec.as_mut());
         if let Some((spec, replicas)) = newest.zip(replicas) {
             spec.replicas = replicas;
         }
         service.update = status.or(service.update);
-        let back = back.map(|spec| revision::version(self.number + 1, spec, self.now_ms));
+        let back = back.map(|spec| revision::version(self.latest_version + 1, spec, self.now_ms));
         service.versions.extend(back);
         step.replace(service);
         Some(step)
     }
 }
 
-/// Whether a task of another spec still did the work when the one that was to follow it had failed, or ended by itself beside it. Told by the
-/// log's indices, since clocks of managers differ.
+/// Returns whether `old`, a task of another spec, was still serving when its replacement failed, or exited on
+/// its own while the replacement existed. Compares log indexes, because the managers' clocks differ.
 fn outlived(old: &wire::Task, head: &wire::Task) -> bool {
     let (Some(old_meta), Some(meta)) = (&old.meta, &head.meta) else {
         return false;
@@ -429,49 +466,55 @@ fn outlived(old: &wire::Task, head: &wire::Task) -> bool {
     old.spec_version != head.spec_version && (by_itself || old_meta.version > meta.version)
 }
 
-/// Until when a task that is to leave waits for one that follows it, however often that is started again.
-fn late_at(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
-    let longest = millis(limits::MOVE_WAIT);
+/// Returns the time until which an evicted task waits for a replacement, regardless of how often the
+/// replacement restarts.
+fn eviction_deadline(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
+    let longest = millis(limits::MOVE_TIMEOUT);
     first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(longest))
 }
 
-/// The first attempt that was to follow a task, of those that are known.
+/// Returns the first known attempt after `old`.
 fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wire::Task> {
-    tasks.iter().copied().find(|it| it.attempt > old.attempt)
+    tasks.iter().copied().find(|task| task.attempt > old.attempt)
 }
 
-/// Whether a task that moves may be there twice for a while: work that ends would be done twice.
-pub(crate) fn goes_on_elsewhere(spec: &wire::ServiceSpec) -> bool {
+/// Returns whether a task may briefly run twice while it moves. False for jobs, whose work would be done
+/// twice.
+pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
     let ends = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
     !ends && !restart.once && spec.schedule.is_none()
 }
 
-/// Whether a new task may run beside the one that it replaces. Two programs that write to one volume would damage it, and where the number on a
-/// node is bounded, there may be no room for both.
+/// Returns whether a new task may run alongside the one that it replaces. Two writers would corrupt a volume,
+/// and a per-node replica limit may not allow both.
 fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     let mut volumes = spec.volumes.iter();
-    let writes = volumes.any(|it| !it.source.is_empty() && !it.read_only);
-    policy.start_first && !writes && !spec.global && spec.most_per_node == 0
+    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
+    policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
 }
 
-/// What goes of surplus slots of which nothing can be running. The last task of the slots that ended last stays: somebody may want to
-/// read its log.
-fn used_up<'t, 'a: 't>(surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>, kept: usize) -> Gone<'a> {
+/// Returns the tasks to delete from surplus slots in which nothing can be running. Keeps the last task of the
+/// `kept` most recently terminated slots, so that their logs stay readable.
+fn deletable_tasks<'t, 'a: 't>(
+    surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
+    kept: usize,
+) -> TasksToDelete<'a> {
     let over = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
     let over: Vec<_> = over.collect();
     let heads = over.iter().filter_map(|tasks| tasks.last().copied());
     let mut heads: Vec<&wire::Task> = heads.filter(|task| !task.node_id.is_empty()).collect();
-    heads.sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|it| it.at), task.slot)));
+    heads.sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
     let kept: BTreeSet<&[u8]> = heads.iter().take(kept).map(|task| &task.id[..]).collect();
     let gone = over.into_iter().flatten().map(|task| (&task.id[..], *task));
     gone.filter(|(id, _)| !kept.contains(id))
-        .take(GONE_PER_PASS)
+        .take(MAX_DELETIONS_PER_PASS)
         .collect()
 }
 
-/// The newest spec, those of each slot's newest task, and as many that only history points to as leave room for the next one. The last
-/// task of a slot that was given up is history.
+/// Returns the spec versions to keep: the latest, the rollback target, those of live tasks and of each slot's
+/// latest task, and as many versions of historical tasks as leave space for one more. The last task of a
+/// retired slot counts as history.
 fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
     let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
     let heads = slots.values().filter_map(|tasks| tasks.last());
@@ -479,10 +522,10 @@ fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTr
     let live = slots.values().flatten().filter(|task| task.is_live());
     let mut kept: BTreeSet<u64> = heads.chain(live).map(|task| task.spec_version).collect();
     kept.insert(newest);
-    kept.extend(object::before(service).map(|it| it.number));
+    kept.extend(object::rollback_target(service).map(|version| version.number));
     let history: BTreeSet<u64> = slots.values().flatten().map(|task| task.spec_version).collect();
     for number in history.into_iter().rev() {
-        if kept.len() + 1 < limits::SPEC_VERSIONS {
+        if kept.len() + 1 < limits::MAX_SPEC_VERSIONS {
             kept.insert(number);
         }
     }

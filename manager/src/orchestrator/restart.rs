@@ -1,65 +1,73 @@
-//! Whether a task that ended gets a successor, and when.
+//! Decides whether and when a terminated task is replaced.
 //!
-//! The policy is about ends of the program. A lost node and an end that the cluster asked for are none: the slot is
-//! filled again at once, whatever the policy says, and they do not count as attempts. The same holds for a task that its
-//! host stopped during a shutdown.
+//! The restart policy covers only exits of the application. If the node was lost or the cluster stopped the
+//! task, the slot is refilled immediately regardless of the restart condition, and no attempt is counted. The
+//! same holds for a task that its host stopped during a shutdown.
 
 use bulkhead_identity::seam::millis;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_proto::{limits, restart};
 
-/// No restart comes sooner, so that a program which ends at once does not fill the log.
-const SHORTEST_DELAY_MS: i64 = 100;
+/// Minimum restart delay, so that an application that exits immediately cannot flood the Raft log.
+const MIN_DELAY_MS: i64 = 100;
 
-/// What follows an ended task.
+/// The action to take after a task terminates.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// A successor at once, the count of restarts unchanged.
+pub(super) enum RestartDecision {
+    /// Replace the task immediately, without counting a restart.
     Refill,
-    /// A successor after the delay, in milliseconds, which is this restart of the slot.
+    /// Replace the task after `delay_ms`. `restarts` is the slot's new restart count.
     Restart { delay_ms: i64, restarts: u32 },
-    /// Nothing: the slot has done its work, or is given up.
+    /// Do not replace the task: it has completed, or the policy allows no more restarts.
     Nothing,
 }
 
-/// What follows this task, which is [over](super::task::is_over).
-pub(super) fn next(ended: &wire::Task, spec: &wire::ServiceSpec) -> Next {
+/// Decides what follows a task that [cannot be running](super::task::is_over).
+pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
     let state = ended.state();
     let policy = spec.restart.unwrap_or_default();
     let by_cluster = state == TaskState::Shutdown && ended.desired() >= DesiredState::Shutdown;
     if by_cluster || state == TaskState::Lost {
-        return if policy.once { Next::Nothing } else { Next::Refill };
+        return if policy.once {
+            RestartDecision::Nothing
+        } else {
+            RestartDecision::Refill
+        };
     }
     if state == TaskState::Shutdown {
         // Its host stopped it. The delay keeps a worker that reports this repeatedly from filling the log.
-        let replacement = Next::Restart {
-            delay_ms: SHORTEST_DELAY_MS,
+        let replacement = RestartDecision::Restart {
+            delay_ms: MIN_DELAY_MS,
             restarts: ended.restarts,
         };
-        return if policy.once { Next::Nothing } else { replacement };
+        return if policy.once {
+            RestartDecision::Nothing
+        } else {
+            replacement
+        };
     }
     if ended.is_live() {
-        return Next::Refill; // never placed: it has not ended by itself
+        return RestartDecision::Refill; // never assigned, so it did not exit on its own
     }
-    let restarts = match started_well(ended, policy.window_ms) {
+    let restarts = match outlasted_window(ended, policy.window_ms) {
         true => 0,
         false => ended.restarts,
     };
-    if !restart::follows(state, restarts, &policy) {
-        return Next::Nothing;
+    if !restart::should_restart(state, restarts, &policy) {
+        return RestartDecision::Nothing;
     }
     let delay = match spec.restart {
         Some(policy) => i64::try_from(policy.delay_ms).unwrap_or(i64::MAX),
         None => millis(limits::RESTART_DELAY),
     };
-    Next::Restart {
-        delay_ms: delay.max(SHORTEST_DELAY_MS),
+    RestartDecision::Restart {
+        delay_ms: delay.max(MIN_DELAY_MS),
         restarts: restarts + 1,
     }
 }
 
-/// Whether a task ran for as long as one has to that started well.
-fn started_well(ended: &wire::Task, window_ms: u64) -> bool {
+/// Returns whether the task ran for at least the policy's window, which resets the restart count.
+fn outlasted_window(ended: &wire::Task, window_ms: u64) -> bool {
     let began = ended.desired_since.max(ended.start_after);
     let ran = ended.meta.as_ref().map_or(0, |meta| meta.updated_at - began);
     window_ms > 0 && u64::try_from(ran).is_ok_and(|ran| ran >= window_ms)
@@ -71,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    const DELAY: Next = Next::Restart {
+    const DELAY: RestartDecision = RestartDecision::Restart {
         delay_ms: 7_000,
         restarts: 1,
     };
@@ -81,11 +89,11 @@ mod tests {
         condition: RestartCondition,
         max: u32,
         state: TaskState,
-        asked: bool,
+        shutdown_requested: bool,
         restarts: u32,
-        next: Next,
+        next: RestartDecision,
     ) {
-        let desired = if asked {
+        let desired = if shutdown_requested {
             DesiredState::Shutdown
         } else {
             DesiredState::Running
@@ -110,31 +118,31 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            super::next(&ended, &spec),
+            super::decide(&ended, &spec),
             next,
-            "{condition:?} {max} {state:?} {asked} {restarts}"
+            "{condition:?} {max} {state:?} {shutdown_requested} {restarts}"
         );
     }
 
     #[test]
-    fn the_condition_is_about_the_programs_own_end() {
+    fn restart_condition_applies_only_to_application_exits() {
         use RestartCondition::{Any, None, OnFailure, Unspecified};
         use TaskState::{Complete, Failed, Lost, Rejected, Shutdown};
         for (condition, state, expected) in [
             (Unspecified, Complete, DELAY),
             (Any, Complete, DELAY),
             (Any, Failed, DELAY),
-            (OnFailure, Complete, Next::Nothing),
+            (OnFailure, Complete, RestartDecision::Nothing),
             (OnFailure, Failed, DELAY),
             (OnFailure, Rejected, DELAY),
-            (None, Complete, Next::Nothing),
-            (None, Failed, Next::Nothing),
-            (None, Lost, Next::Refill),
+            (None, Complete, RestartDecision::Nothing),
+            (None, Failed, RestartDecision::Nothing),
+            (None, Lost, RestartDecision::Refill),
         ] {
             check(condition, 0, state, false, 0, expected);
         }
-        check(None, 0, Shutdown, true, 0, Next::Refill);
-        check(None, 0, Complete, true, 0, Next::Nothing);
+        check(None, 0, Shutdown, true, 0, RestartDecision::Refill);
+        check(None, 0, Complete, true, 0, RestartDecision::Nothing);
     }
 
     #[test]
@@ -144,8 +152,8 @@ mod tests {
             RestartCondition::OnFailure,
             RestartCondition::None,
         ] {
-            let replacement = Next::Restart {
-                delay_ms: SHORTEST_DELAY_MS,
+            let replacement = RestartDecision::Restart {
+                delay_ms: MIN_DELAY_MS,
                 restarts: 2,
             };
             check(condition, 2, TaskState::Shutdown, false, 2, replacement);
@@ -153,19 +161,19 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_counted_and_a_lost_node_is_none() {
+    fn lost_node_does_not_count_as_attempt() {
         use RestartCondition::Any;
-        let second = Next::Restart {
+        let second = RestartDecision::Restart {
             delay_ms: 7_000,
             restarts: 2,
         };
         check(Any, 2, TaskState::Failed, false, 1, second);
-        check(Any, 2, TaskState::Failed, false, 2, Next::Nothing);
-        check(Any, 2, TaskState::Lost, false, 2, Next::Refill);
+        check(Any, 2, TaskState::Failed, false, 2, RestartDecision::Nothing);
+        check(Any, 2, TaskState::Lost, false, 2, RestartDecision::Refill);
     }
 
     #[test]
-    fn a_task_that_ran_long_enough_begins_the_count_anew_and_one_for_once_has_no_successor() {
+    fn window_resets_restart_count_and_run_once_task_is_not_replaced() {
         let ended = |state: TaskState, ran_ms: i64| wire::Task {
             node_id: vec![1; 16],
             restarts: 2,
@@ -190,10 +198,10 @@ mod tests {
             }),
             ..Default::default()
         };
-        let next = |state, ran_ms, once| super::next(&ended(state, ran_ms), &policy(once));
-        assert_eq!(next(TaskState::Failed, 4_999, false), Next::Nothing);
+        let next = |state, ran_ms, once| super::decide(&ended(state, ran_ms), &policy(once));
+        assert_eq!(next(TaskState::Failed, 4_999, false), RestartDecision::Nothing);
         assert_eq!(next(TaskState::Failed, 5_000, false), DELAY);
-        assert_eq!(next(TaskState::Lost, 0, false), Next::Refill);
-        assert_eq!(next(TaskState::Lost, 0, true), Next::Nothing);
+        assert_eq!(next(TaskState::Lost, 0, false), RestartDecision::Refill);
+        assert_eq!(next(TaskState::Lost, 0, true), RestartDecision::Nothing);
     }
 }

@@ -1,38 +1,39 @@
-//! How a service is written when an operator creates, changes or removes it.
+//! Builds the service object when an operator creates, updates or removes a service.
 //!
-//! A version's number stands for what makes a task. So a change of that adds a version, and whatever else a spec
-//! says (replicas, labels, the restart and update policies) is changed in the newest version in place: a task is
-//! current if it points to the newest number, or to one that makes the same tasks: a service that went back has both.
+//! A version number identifies a task template, so changing the template adds a version. The other fields of
+//! a spec (replicas, labels, restart and update policies) are changed in place in the latest version. A task
+//! is up to date if its version is the latest or has the same template, which happens after a rollback.
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::object::{before, tasks_of};
+use bulkhead_proto::object::{rollback_target, task_template};
 use bulkhead_proto::wire::{self, UpdateState};
 use bulkhead_proto::{ServiceId, limits};
 
 /// Why a service cannot be changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReviseError {
-    /// Its removal was asked for.
-    #[error("the service is being removed; wait until it is gone, then create it anew")]
+    /// The service is being removed.
+    #[error("the service is being removed; wait until it is gone, then create it again")]
     Removing,
-    /// A name is a service's for its life.
+    /// A service's name is immutable.
     #[error("the service is named '{was}'; a service cannot be renamed, create another one")]
     Renamed {
-        /// The name it has.
+        /// The current name.
         was: String,
     },
-    /// Too many updates follow each other before their tasks could.
+    /// Updates were submitted faster than the tasks could follow.
     #[error(
-        "{} specs of the service are in use at once; wait until the update has moved its replicas on",
-        limits::SPEC_VERSIONS
+        "{} spec versions of the service are in use, which is the limit; wait until the update has \
+         replaced its tasks",
+        limits::MAX_SPEC_VERSIONS
     )]
     TooManyVersions,
 }
 
-/// A new service.
+/// Builds a new service.
 pub fn create(id: ServiceId, mut spec: wire::ServiceSpec, now_ms: i64) -> wire::Service {
-    begin_times(&mut spec, now_ms);
+    start_schedule(&mut spec, now_ms);
     wire::Service {
         id: id.to_wire(),
         versions: vec![version(1, spec, now_ms)],
@@ -40,13 +41,13 @@ pub fn create(id: ServiceId, mut spec: wire::ServiceSpec, now_ms: i64) -> wire::
     }
 }
 
-/// The service with another spec. The same spec again retries an update that was paused.
+/// Returns the service with a new spec. Submitting the same spec again retries a paused update.
 pub fn revise(
     service: &wire::Service,
     mut spec: wire::ServiceSpec,
     now_ms: i64,
 ) -> Result<wire::Service, ReviseError> {
-    begin_times(&mut spec, now_ms);
+    start_schedule(&mut spec, now_ms);
     if service.removing {
         return Err(ReviseError::Removing);
     }
@@ -59,7 +60,7 @@ pub fn revise(
                 return Err(ReviseError::Renamed { was: old.name });
             }
             let retried = paused && old == spec;
-            if tasks_of(&old) == tasks_of(&spec) && !retried {
+            if task_template(&old) == task_template(&spec) && !retried {
                 newest.spec = Some(spec);
                 return Ok(service);
             }
@@ -68,7 +69,7 @@ pub fn revise(
         }
         None => 1,
     };
-    if service.versions.len() >= limits::SPEC_VERSIONS {
+    if service.versions.len() >= limits::MAX_SPEC_VERSIONS {
         return Err(ReviseError::TooManyVersions);
     }
     service.versions.push(version(number, spec, now_ms));
@@ -80,13 +81,13 @@ pub fn revise(
     Ok(service)
 }
 
-/// New times count from now on.
-fn begin_times(spec: &mut wire::ServiceSpec, now_ms: i64) {
-    let new = spec.schedule.iter_mut().filter(|it| it.since == 0);
-    new.for_each(|it| it.since = now_ms);
+/// Makes a new schedule start at `now_ms`.
+fn start_schedule(spec: &mut wire::ServiceSpec, now_ms: i64) {
+    let new = spec.schedule.iter_mut().filter(|schedule| schedule.since == 0);
+    new.for_each(|schedule| schedule.since = now_ms);
 }
 
-/// The service with its removal asked for: the leader ends its tasks, then deletes it.
+/// Returns the service marked for removal. The leader stops its tasks, then deletes it.
 pub fn remove(service: &wire::Service) -> wire::Service {
     wire::Service {
         removing: true,
@@ -102,19 +103,20 @@ pub(super) fn version(number: u64, spec: wire::ServiceSpec, created_at: i64) -> 
     }
 }
 
-/// The versions that make the same tasks as the newest, which is one of them.
-pub(super) fn like_newest(service: &wire::Service) -> BTreeSet<u64> {
-    let of = |it: &wire::ServiceVersion| it.spec.as_ref().map(tasks_of);
+/// Returns the versions whose task template equals that of the latest version, including the latest.
+pub(super) fn up_to_date_versions(service: &wire::Service) -> BTreeSet<u64> {
+    let of = |version: &wire::ServiceVersion| version.spec.as_ref().map(task_template);
     let newest = service.versions.last().and_then(of);
-    let same = service.versions.iter().filter(|it| of(it) == newest);
-    same.map(|it| it.number).collect()
+    let same = service.versions.iter().filter(|version| of(version) == newest);
+    same.map(|version| version.number).collect()
 }
 
-/// Forgets versions that no task needs, but for the one that a service can go back to.
-pub fn shorten(service: &mut wire::Service, needed: &BTreeSet<u64>) {
-    let kept = [service.versions.last(), before(service)].map(|it| it.map(|it| it.number));
+/// Removes the versions that no task needs, except for the latest and the rollback target.
+pub fn prune_versions(service: &mut wire::Service, needed: &BTreeSet<u64>) {
+    let kept = [service.versions.last(), rollback_target(service)]
+        .map(|candidate| candidate.map(|version| version.number));
     let versions = &mut service.versions;
-    versions.retain(|it| kept.contains(&Some(it.number)) || needed.contains(&it.number));
+    versions.retain(|version| kept.contains(&Some(version.number)) || needed.contains(&version.number));
 }
 
 #[cfg(test)]
@@ -139,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn a_scale_changes_the_newest_version_in_place() {
+    fn scaling_changes_latest_version_in_place() {
         let scaled = revise(&service(), spec("web", 9, "a:1"), 6).expect("revised");
         assert_eq!((numbers(&scaled), scaled.update), (vec![1], None));
         assert_eq!(scaled.versions[0].spec, Some(spec("web", 9, "a:1")));
     }
 
     #[test]
-    fn what_makes_a_task_makes_a_version_and_starts_an_update() {
+    fn template_change_adds_version_and_starts_update() {
         let updated = revise(&service(), spec("web", 3, "a:2"), 6).expect("revised");
         assert_eq!(numbers(&updated), [1, 2]);
         let status = updated.update.expect("a status");
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_again_retries_only_a_paused_update() {
+    fn identical_spec_retries_only_a_paused_update() {
         assert_eq!(revise(&service(), spec("web", 3, "a:1"), 6), Ok(service()));
         let mut paused = service();
         paused.update = Some(wire::UpdateStatus {
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_revised_is_refused() {
+    fn invalid_revision_is_rejected() {
         let removing = remove(&service());
         assert_eq!(
             revise(&removing, spec("web", 1, "a:1"), 6),
@@ -179,7 +181,7 @@ mod tests {
             Err(ReviseError::Renamed { was: "web".into() })
         );
         let mut many = service();
-        for n in 2..=limits::SPEC_VERSIONS {
+        for n in 2..=limits::MAX_SPEC_VERSIONS {
             many = revise(&many, spec("web", 3, &format!("a:{n}")), 6).expect("revised");
         }
         assert_eq!(
@@ -187,8 +189,13 @@ mod tests {
             Err(ReviseError::TooManyVersions)
         );
         assert!(
-            revise(&many, spec("web", 9, &format!("a:{}", limits::SPEC_VERSIONS)), 6).is_ok(),
-            "a scale adds none"
+            revise(
+                &many,
+                spec("web", 9, &format!("a:{}", limits::MAX_SPEC_VERSIONS)),
+                6
+            )
+            .is_ok(),
+            "scaling adds no version"
         );
     }
 }

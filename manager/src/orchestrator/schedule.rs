@@ -1,40 +1,43 @@
 //! The schedules of services that run at set times. A schedule is written as in crontab(5), followed by a
 //! time zone: `0 3 * * * Europe/Berlin`.
 //!
-//! Which runs there were follows from the tasks: nothing is remembered that a new leader could miss, and no run begins twice. When the clocks
-//! change, a time that there is not that day is passed over, and one that comes twice is one run.
+//! Past runs are derived from the tasks, so a new leader needs no extra state and no run starts twice. On
+//! daylight saving changes, a skipped time has no run, and a repeated time has one run.
 
 use bulkhead_proto::wire::{self, Overlap, Schedule};
 use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
-/// A slot without any task, new or of a service that was scaled, begins with the next run, and not with one that began longer ago.
-const JUST_MS: i64 = 60_000;
-/// Back from now, where the latest time is looked for: in a minute, an hour, a day, a month, and in four years for a 29 February.
+/// A slot without any task, in a new or scaled-up service, starts a run only if the run became due within
+/// this time.
+const START_WINDOW_MS: i64 = 60_000;
+/// Windows in which to search backward for the latest run: a minute, an hour, a day, a month, and four years
+/// for February 29.
 const WINDOWS_MS: [i64; 5] = [60_000, 3_600_000, 86_400_000, 32 * 86_400_000, 1_462 * 86_400_000];
 
-/// Times, and whether they are of every hour: those come again when clocks are set back, and others do not.
+/// A parsed cron expression. Hourly schedules run again in the repeated hour when clocks are set back; others
+/// do not.
 #[derive(Debug)]
-pub(crate) struct Times {
+pub(crate) struct CronSchedule {
     crontab: Crontab,
-    of_each_hour: bool,
+    is_hourly: bool,
 }
 
-/// Reads the times. Without a zone they are those of UTC.
-pub(crate) fn parse(text: &str) -> Result<Times, String> {
+/// Parses a cron expression. The time zone defaults to UTC.
+pub(crate) fn parse(text: &str) -> Result<CronSchedule, String> {
     let mut options = ParseOptions::default();
     options.fallback_timezone_option = FallbackTimezoneOption::UTC;
     let crontab = cronexpr::parse_crontab_with(text, options).map_err(|error| error.to_string())?;
     let hour = text.split_whitespace().nth(1);
-    Ok(Times {
+    Ok(CronSchedule {
         crontab,
-        of_each_hour: hour.is_some_and(|hour| hour.starts_with('*')),
+        is_hourly: hour.is_some_and(|hour| hour.starts_with('*')),
     })
 }
 
-/// The first time after this one, in milliseconds since 1970.
-pub(crate) fn next(times: &Times, after_ms: i64) -> Option<i64> {
+/// Returns the first scheduled time after `after_ms`, in Unix milliseconds.
+pub(crate) fn next(times: &CronSchedule, after_ms: i64) -> Option<i64> {
     let after = MakeTimestamp::from_millisecond(after_ms).ok()?;
     let found = times.crontab.find_next(after).ok()?;
     let at_ms = found.timestamp().as_millisecond();
@@ -42,19 +45,20 @@ pub(crate) fn next(times: &Times, after_ms: i64) -> Option<i64> {
     let was_before = by_clock
         .earlier()
         .is_ok_and(|first| first.timestamp() < found.timestamp());
-    match was_before && !times.of_each_hour {
+    match was_before && !times.is_hourly {
         true => next(times, at_ms),
         false => Some(at_ms),
     }
 }
 
-/// The last time until now.
-fn latest(times: &Times, now_ms: i64) -> Option<i64> {
+/// Returns the latest scheduled time at or before `now_ms`.
+fn latest(times: &CronSchedule, now_ms: i64) -> Option<i64> {
     let in_window = |after| next(times, after).filter(|at| *at <= now_ms);
     let window = WINDOWS_MS
         .iter()
         .find(|window| in_window(now_ms - *window).is_some())?;
-    // The later one looks from, the later the time that is found: there may be as many as minutes in four years.
+    // Binary search: the next run is monotonic in the start time, and the window may contain a run for every
+    // minute of four years.
     let (mut before, mut after) = (now_ms - window, now_ms);
     while after - before > 1 {
         let middle = before + (after - before) / 2;
@@ -66,22 +70,22 @@ fn latest(times: &Times, now_ms: i64) -> Option<i64> {
     in_window(before)
 }
 
-/// What the schedule of a service asks for now.
+/// The runs that a service's schedule requires now.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Due {
-    /// The newest run that should have begun.
+pub(super) struct DueRuns {
+    /// Time of the latest run that should have started.
     run_at: Option<i64>,
-    /// Somebody asked for a run besides, with the spec of this number and at this time.
-    asked: Option<(u64, i64)>,
+    /// Spec version and time of a manually requested run.
+    manual_run: Option<(u64, i64)>,
     overlap: Overlap,
     now_ms: i64,
-    /// When the next one begins.
+    /// Time of the next run.
     pub(super) next_at: Option<i64>,
 }
 
-impl Due {
+impl DueRuns {
     pub(super) fn of(schedule: &Schedule, service: &wire::Service, now_ms: i64) -> Self {
-        let times = parse(&schedule.cron).ok(); // it was checked when it was accepted
+        let times = parse(&schedule.cron).ok(); // validated when the spec was accepted
         let in_time = |at: &i64| {
             let deadline = i64::try_from(schedule.deadline_ms).unwrap_or(i64::MAX);
             deadline == 0 || now_ms - at <= deadline
@@ -90,19 +94,19 @@ impl Due {
         let run_at = run_at.filter(|at| in_time(at) && *at >= schedule.since);
         Self {
             run_at,
-            asked: asked(service),
+            manual_run: requested_run(service),
             overlap: schedule.overlap(),
             now_ms,
             next_at: times.and_then(|times| next(&times, now_ms)),
         }
     }
 
-    /// Whether a slot begins with a run now, as the newest of its tasks is, if there is one.
-    pub(super) fn begins(&self, head: Option<&wire::Task>) -> bool {
-        if let Some((number, at)) = self.asked {
-            let is_just = self.now_ms - at < JUST_MS;
+    /// Returns whether a slot should start a run now, given its latest task.
+    pub(super) fn should_start(&self, head: Option<&wire::Task>) -> bool {
+        if let Some((number, at)) = self.manual_run {
+            let is_recent = self.now_ms - at < START_WINDOW_MS;
             match head {
-                None if is_just => return true,
+                None if is_recent => return true,
                 Some(head) if head.spec_version != number => {
                     return task::is_over(head) || self.overlap == Overlap::Replace;
                 }
@@ -111,7 +115,7 @@ impl Due {
         }
         let Some(run_at) = self.run_at else { return false };
         let Some((head, meta)) = head.and_then(|head| Some((head, head.meta.as_ref()?))) else {
-            return self.now_ms - run_at < JUST_MS;
+            return self.now_ms - run_at < START_WINDOW_MS;
         };
         let is_done = meta.created_at >= run_at;
         let is_free = match self.overlap {
@@ -123,10 +127,10 @@ impl Due {
     }
 }
 
-/// The spec with which somebody asked for a run besides, and when: a restart of such a service is one. Each task has the number of its spec, which
-/// tells better than clocks whether there was that run.
-fn asked(service: &wire::Service) -> Option<(u64, i64)> {
-    let forced = |it: &wire::ServiceVersion| it.spec.as_ref().map_or(0, |spec| spec.forced);
+/// Returns the spec version and time of a manually requested run, which is how restarting a scheduled service
+/// works. A task's spec version shows more reliably than a timestamp whether that run happened.
+fn requested_run(service: &wire::Service) -> Option<(u64, i64)> {
+    let forced = |version: &wire::ServiceVersion| version.spec.as_ref().map_or(0, |spec| spec.force_update);
     match &service.versions[..] {
         [.., before, newest] if forced(before) < forced(newest) => Some((newest.number, newest.created_at)),
         _ => None,
@@ -144,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn times_follow_the_clocks_of_their_zone() {
+    fn schedule_follows_its_time_zone() {
         for (cron, now, latest_at, next_at) in [
             (
                 "0 3 * * *",
@@ -176,14 +180,14 @@ mod tests {
                 "2026-01-05T02:00:00Z",
                 "2026-01-06T02:00:00Z",
             ),
-            // On 29 March there is no half past two.
+            // 02:30 does not exist on March 29.
             (
                 "30 2 * * * Europe/Berlin",
                 "2026-03-28T12:00:00Z",
                 "2026-03-28T01:30:00Z",
                 "2026-03-30T00:30:00Z",
             ),
-            // On 25 October there are two.
+            // 02:30 occurs twice on October 25.
             (
                 "30 2 * * * Europe/Berlin",
                 "2026-10-25T00:45:00Z",
@@ -198,8 +202,12 @@ mod tests {
             ),
         ] {
             let times = parse(cron).expect(cron);
-            let said = (latest(&times, at(now)), next(&times, at(now)));
-            assert_eq!(said, (Some(at(latest_at)), Some(at(next_at))), "{cron} at {now}");
+            let actual = (latest(&times, at(now)), next(&times, at(now)));
+            assert_eq!(
+                actual,
+                (Some(at(latest_at)), Some(at(next_at))),
+                "{cron} at {now}"
+            );
         }
         assert!(
             parse("0 3 * *").is_err()
@@ -209,10 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_begins_once_and_beside_another_as_it_is_said() {
-        let due = |overlap| Due {
+    fn run_starts_once_and_respects_overlap_policy() {
+        let due = |overlap| DueRuns {
             run_at: Some(100_000),
-            asked: None,
+            manual_run: None,
             overlap,
             now_ms: 110_000,
             next_at: None,
@@ -239,11 +247,11 @@ mod tests {
             (Overlap::Wait, [true, true, false, false]),
             (Overlap::Replace, [true, true, true, false]),
         ] {
-            let begins = [&ended, &late, &runs, &begun].map(|head| due(overlap).begins(Some(head)));
+            let begins = [&ended, &late, &runs, &begun].map(|head| due(overlap).should_start(Some(head)));
             assert_eq!(begins, expected, "{overlap:?}");
         }
-        let asked = Due {
-            asked: Some((2, 0)),
+        let manual = DueRuns {
+            manual_run: Some((2, 0)),
             run_at: None,
             ..due(Overlap::Unspecified)
         };
@@ -251,18 +259,18 @@ mod tests {
             spec_version: 2,
             ..begun.clone()
         };
-        let begins = [&ended, &runs, &newer].map(|head| asked.begins(Some(head)));
+        let begins = [&ended, &runs, &newer].map(|head| manual.should_start(Some(head)));
         assert_eq!(
             begins,
             [true, false, false],
-            "one that was asked for is one, whatever the clocks say"
+            "a manual run starts once, regardless of the clocks"
         );
-        assert!(!asked.begins(None), "a replica that is new much later");
-        assert!(due(Overlap::Wait).begins(None));
-        let long_ago = Due {
+        assert!(!manual.should_start(None), "a replica added much later");
+        assert!(due(Overlap::Wait).should_start(None));
+        let long_ago = DueRuns {
             now_ms: 900_000,
             ..due(Overlap::Wait)
         };
-        assert!(!long_ago.begins(None) && long_ago.begins(Some(&ended)));
+        assert!(!long_ago.should_start(None) && long_ago.should_start(Some(&ended)));
     }
 }

@@ -1,29 +1,33 @@
-//! Handles a secret or config that was replaced. The services that use it move to the new value under their own update policies, and
-//! the old one is deleted when nobody uses it any more.
+//! Handles replaced secrets and configs. Services move to the new value under their own update policies, and
+//! the old value is deleted when nothing uses it anymore.
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::object::{before, newest};
+use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{Key, State};
 
 use super::plan::{Plan, Step};
 use super::{revision, update};
 
-/// An older value and what follows it.
+/// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]
-struct Old<'a> {
+struct ReplacedValue<'a> {
     key: Key,
     successor: &'a [u8],
-    /// In milliseconds since 1970.
+    /// Time of the replacement, in Unix milliseconds.
     since: i64,
 }
 
-impl<'a> Old<'a> {
+impl<'a> ReplacedValue<'a> {
     fn of(state: &'a State, key: Key) -> Option<Self> {
         let (successor, meta) = match key.kind() {
-            Kind::Config => state.one::<Config>(key).map(|it| (&it.successor, &it.meta))?,
-            _ => state.one::<Secret>(key).map(|it| (&it.successor, &it.meta))?,
+            Kind::Config => state
+                .one::<Config>(key)
+                .map(|config| (&config.successor, &config.meta))?,
+            _ => state
+                .one::<Secret>(key)
+                .map(|secret| (&secret.successor, &secret.meta))?,
         };
         let since = meta.as_ref().map_or(0, |meta| meta.updated_at);
         let is_old = !successor.is_empty();
@@ -34,24 +38,24 @@ impl<'a> Old<'a> {
         })
     }
 
-    /// The newest value that follows it.
+    /// Returns the last replaced value in the chain, whose successor is the current value.
     fn last(self, state: &'a State) -> Self {
         let next = Key::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
         next.map_or(self, |next| next.last(state))
     }
 }
 
-/// Whether an object is a value that another one follows.
-pub(crate) fn is_old(state: &State, key: Key) -> bool {
-    Old::of(state, key).is_some()
+/// Returns whether `key` is a secret or config that has been replaced.
+pub(crate) fn is_replaced(state: &State, key: Key) -> bool {
+    ReplacedValue::of(state, key).is_some()
 }
 
-/// What becomes of these older values, and of the services that use them.
+/// Plans updating the services that use these replaced values, and deleting the unused values.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
-    for old in old.into_iter().filter_map(|key| Old::of(state, key)) {
+    for old in old.into_iter().filter_map(|key| ReplacedValue::of(state, key)) {
         let users: Vec<&Service> = state.users(old.key).collect();
-        // One that follows an older one still stays for that one's services.
+        // Keep a value that an even older one points to, because that one's services need the chain.
         let follows = state.referrers(old.key, old.key.kind()).next().is_some();
         if users.is_empty() && !follows {
             plan.steps
@@ -61,48 +65,64 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
         }
         let last = old.last(state);
         for service in users {
-            let moved = moved(state, service, old, last, now_ms);
+            let moved = with_new_value(state, service, old, last, now_ms);
             plan.steps.extend(moved.map(|new| Step::replacing(service, new)));
         }
     }
     plan
 }
 
-/// The service with the value that follows the `last` old one; nothing where it has to keep what it has for now.
-fn moved(state: &State, service: &Service, old: Old<'_>, last: Old<'_>, now_ms: i64) -> Option<Service> {
+/// Returns the service updated to use the successor of `last`, or `None` if it must stay unchanged for now.
+fn with_new_value(
+    state: &State,
+    service: &Service,
+    old: ReplacedValue<'_>,
+    last: ReplacedValue<'_>,
+    now_ms: i64,
+) -> Option<Service> {
     let update = service.update.clone().unwrap_or_default();
-    // One that went back since the newest value came does not stand it: that is for a person to look at.
-    let went_back = update.back && update.since >= last.since;
-    if service.removing || went_back {
+    // A rollback since the latest value arrived means that the service fails with it. An operator must
+    // investigate.
+    let rolled_back = update.is_rollback && update.since >= last.since;
+    if service.removing || rolled_back {
         return None;
     }
     let new = last.successor;
-    let live = state.users_of::<Task>(service).filter(|it| it.is_live());
-    let mut kept: BTreeSet<u64> = live.map(|it| it.spec_version).collect();
-    // An update may have to go back, with the value that did work.
-    let may_go_back = update::is_under_way(service);
-    kept.extend(before(service).filter(|_| may_go_back).map(|it| it.number));
+    let live = state.users_of::<Task>(service).filter(|task| task.is_live());
+    let mut kept: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
+    // An update in progress may have to roll back to the value that worked.
+    let may_roll_back = update::is_in_progress(service);
+    kept.extend(
+        rollback_target(service)
+            .filter(|_| may_roll_back)
+            .map(|version| version.number),
+    );
     let mut moved = service.clone();
-    // Whoever goes back to an older spec is not to go back to an old password. Tasks that run have the one that they began with.
-    let unused = moved.versions.iter_mut().filter(|it| !kept.contains(&it.number));
-    for spec in unused.filter_map(|it| it.spec.as_mut()) {
-        put(spec, old.key.id(), new);
+    // Rolling back to an older spec must not restore an old password. Running tasks keep the value that they
+    // started with.
+    let unused = moved
+        .versions
+        .iter_mut()
+        .filter(|version| !kept.contains(&version.number));
+    for spec in unused.filter_map(|version| version.spec.as_mut()) {
+        replace_references(spec, old.key.id(), new);
     }
-    let mut spec = newest(&moved)?.clone();
-    put(&mut spec, old.key.id(), new);
-    // A paused update is tried again with the new value, and once: the same spec again would be another try.
-    let is_other = Some(&spec) != newest(service);
+    let mut spec = current_spec(&moved)?.clone();
+    replace_references(&mut spec, old.key.id(), new);
+    // Retry a paused update only once, with the new value. Revising with an unchanged spec would retry it
+    // again.
+    let is_other = Some(&spec) != current_spec(service);
     if is_other && let Ok(revised) = revision::revise(&moved, spec, now_ms) {
         moved = revised;
     }
     (moved != *service).then_some(moved)
 }
 
-/// Uses the new value wherever the old one was used.
-fn put(spec: &mut ServiceSpec, old: &[u8], new: &[u8]) {
-    let secrets = spec.secrets.iter_mut().map(|it| &mut it.secret_id);
-    let configs = spec.configs.iter_mut().map(|it| &mut it.config_id);
-    for id in secrets.chain(configs).filter(|it| **it == old) {
+/// Replaces every reference to the old value with the new one.
+fn replace_references(spec: &mut ServiceSpec, old: &[u8], new: &[u8]) {
+    let secrets = spec.secrets.iter_mut().map(|secret| &mut secret.secret_id);
+    let configs = spec.configs.iter_mut().map(|config| &mut config.config_id);
+    for id in secrets.chain(configs).filter(|id| **id == old) {
         *id = new.to_vec();
     }
 }
@@ -175,43 +195,52 @@ mod tests {
         }
     }
 
-    /// Commits what is planned; the secrets that each version of the service uses afterwards, by the first byte of their ids.
+    /// Commits the plan. Returns each version of the service with the first byte of its secret's id.
     fn pass(state: &mut State) -> Vec<(u64, u8)> {
-        let keys: Vec<Key> = state.secrets().filter_map(|it| it.key()).collect();
+        let keys: Vec<Key> = state.secrets().filter_map(|secret| secret.key()).collect();
         let plan = plan(state, keys, 2_000);
-        let changes = plan.steps.into_iter().flat_map(|it| it.changes).collect();
+        let changes = plan.steps.into_iter().flat_map(|step| step.changes).collect();
         commit(state, changes);
         let service = state.services().next().expect("the service");
-        let used = |it: &ServiceVersion| (it.number, it.spec.as_ref().expect("one").secrets[0].secret_id[0]);
+        let used = |version: &ServiceVersion| {
+            (
+                version.number,
+                version.spec.as_ref().expect("one").secrets[0].secret_id[0],
+            )
+        };
         service.versions.iter().map(used).collect()
     }
 
     #[test]
-    fn a_service_moves_on_and_the_old_value_goes_with_its_last_task() {
+    fn service_adopts_new_secret_and_old_one_is_deleted_after_last_task() {
         let mut state = State::default();
         let (first, used) = (secret(1, 0), service(1));
         commit(&mut state, vec![create(first), create(used), create(task(false))]);
-        assert_eq!(pass(&mut state), [(1, 1)], "nothing follows");
+        assert_eq!(pass(&mut state), [(1, 1)], "the secret has no successor");
         commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
         assert_eq!(
             pass(&mut state),
             [(1, 1), (2, 2)],
             "the running task keeps what it has"
         );
-        // Twice in a row: what nobody uses is in nobody's way.
+        // Replace it again: the unused intermediate value needs no extra version.
         commit(&mut state, vec![replace(secret(2, 3)), create(secret(3, 0))]);
         assert_eq!(pass(&mut state), [(1, 1), (2, 3)]);
         commit(&mut state, vec![replace(task(true))]);
         assert_eq!(
             pass(&mut state),
             [(1, 1), (2, 3)],
-            "it may have to go back to what did work"
+            "the update may have to roll back"
         );
         let mut paused = state.services().next().expect("the service").clone();
-        let update = paused.update.as_mut().expect("it is under way");
+        let update = paused.update.as_mut().expect("an update is in progress");
         update.set_state(UpdateState::Paused);
         commit(&mut state, vec![replace(paused.clone())]);
-        assert_eq!(pass(&mut state), [(1, 1), (2, 3)], "nobody tries again by itself");
+        assert_eq!(
+            pass(&mut state),
+            [(1, 1), (2, 3)],
+            "a paused update is not retried automatically"
+        );
         let completed = Service {
             update: None,
             ..paused
@@ -220,29 +249,32 @@ mod tests {
         assert_eq!(
             pass(&mut state),
             [(1, 3), (2, 3)],
-            "nobody goes back to an old password"
+            "a rollback must not restore an old password"
         );
         for _ in 0..2 {
             pass(&mut state);
         }
-        assert_eq!(state.secrets().map(|it| it.id[0]).collect::<Vec<_>>(), [3]);
+        assert_eq!(
+            state.secrets().map(|secret| secret.id[0]).collect::<Vec<_>>(),
+            [3]
+        );
     }
 
     #[test]
-    fn a_service_that_did_not_stand_the_new_value_keeps_the_old_one() {
-        // Values come at 1,000 here. One that is newer than the way back is tried.
+    fn rolled_back_service_keeps_old_secret() {
+        // Secrets are replaced at time 1,000. A value that is newer than the rollback is tried.
         for (since, expected) in [(1_500, &[(1, 1)][..]), (500, &[(1, 1), (2, 2)])] {
             let mut state = State::default();
-            let went_back = Service {
+            let rolled_back = Service {
                 update: Some(UpdateStatus {
                     state: UpdateState::RolledBack.into(),
-                    back: true,
+                    is_rollback: true,
                     since,
                     ..Default::default()
                 }),
                 ..service(1)
             };
-            let objects = vec![create(secret(1, 0)), create(went_back), create(task(false))];
+            let objects = vec![create(secret(1, 0)), create(rolled_back), create(task(false))];
             commit(&mut state, objects);
             commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
             assert_eq!(pass(&mut state), expected);

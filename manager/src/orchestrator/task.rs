@@ -1,14 +1,15 @@
-//! The id of a task, and the few ways in which managers change a task.
+//! Derives task ids, and implements the task transitions that managers make.
 
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use sha2::{Digest as _, Sha256};
 
-/// Nothing of it can be running: it ended, or no node ever had it.
+/// Returns whether the task cannot be running: it has terminated or was never assigned.
 pub(super) fn is_over(task: &wire::Task) -> bool {
     !task.is_live() || task.node_id.is_empty()
 }
 
-/// The id follows from the place, so that two plans of the same attempt make one task, not two.
+/// Derives a task id from service, slot and attempt, so that planning the same attempt twice creates only one
+/// task.
 pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     let digest = Sha256::new()
         .chain_update(b"bulkhead task 1\0")
@@ -19,19 +20,20 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     digest[..16].to_vec()
 }
 
-/// The task, wanted less than before. One that no node has ends by this: there is nobody else to say so.
-pub(crate) fn wanted(task: &wire::Task, desired: DesiredState, now_ms: i64) -> wire::Task {
+/// Returns the task with a later desired state. An unassigned task is also marked as shut down, because no
+/// worker will report that.
+pub(crate) fn with_desired_state(task: &wire::Task, desired: DesiredState, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     task.desired = desired.into();
     task.desired_since = now_ms;
     if task.node_id.is_empty() && task.is_live() {
-        task.status = Some(status(TaskState::Shutdown, now_ms, "no longer wanted"));
-        task.refusals.clear();
+        task.status = Some(status(TaskState::Shutdown, now_ms, "no longer needed"));
+        task.pending_reasons.clear();
     }
     task
 }
 
-/// The task of a node that is gone. It may run there still, so the node is to stop it should it return.
+/// Returns the task marked as lost. It may still be running, so its node must stop it after reconnecting.
 pub(super) fn lost(task: &wire::Task, why: &str, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     if task.desired() < DesiredState::Shutdown {

@@ -1,8 +1,10 @@
-//! Moves a service's slots to its newest spec, a few at a time, and stops at the first failure.
+//! Rolling updates: moves a service's slots to its latest spec, a few at a time, and applies the failure
+//! policy.
 //!
-//! The old task ends before the new one is made, unless the service asks for the new one first. A slot counts as under way until its new task has run
-//! unchanged for the monitor period; the time is that of the record's last write, which managers' clocks give, never
-//! a worker's. While an update is paused the other slots keep, and restart with, the spec that they have.
+//! The old task stops before the new one is created, unless the policy is start-first. A slot is in progress
+//! until its new task has run unchanged for the monitor period. That period is measured from the task
+//! record's last write, which uses a manager's clock and never a worker's. While an update is paused, the
+//! other slots keep their current spec, also when they restart.
 
 use std::collections::BTreeSet;
 
@@ -13,120 +15,127 @@ use bulkhead_proto::wire::{
 };
 
 use super::replicated::Slots;
-use super::restart::{self, Next};
-use super::schedule::Due;
-use super::wanted::Wanted;
+use super::restart::{self, RestartDecision};
+use super::schedule::DueRuns;
+use super::wanted::DesiredSlots;
 use super::{revision, task};
 
-/// Whether what becomes of one slot follows from all of them. After a pause new tasks may still run beside old ones.
-pub(crate) fn is_under_way(service: &wire::Service) -> bool {
+/// Returns whether an update is running or paused, in which case each slot depends on the others. During a
+/// pause, new tasks may still run alongside old ones.
+pub(crate) fn is_in_progress(service: &wire::Service) -> bool {
     matches!(
         service.update_state(),
         UpdateState::Updating | UpdateState::Paused
     )
 }
 
-/// How the tasks of a service are replaced now, which may be another way back than there.
+/// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
+/// update policy.
 pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> UpdatePolicy {
-    let is_back = service.update.as_ref().is_some_and(|it| it.back);
-    let back = spec.rollback.filter(|_| is_back);
+    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
+    let back = spec.rollback.filter(|_| is_rollback);
     back.or(spec.update).unwrap_or_default()
 }
 
-/// Whether an update goes on over failures.
-pub(super) fn goes_on(policy: &UpdatePolicy) -> bool {
+/// Returns whether an update continues after failures.
+pub(super) fn continues_on_failure(policy: &UpdatePolicy) -> bool {
     policy.failure_action() == FailureAction::Continue
 }
 
-/// The status of an update that failed and cannot go back.
-pub(super) fn stays(failed: wire::UpdateStatus, why: &str) -> wire::UpdateStatus {
+/// Returns the status of an update that failed and cannot be rolled back.
+pub(super) fn rollback_failed(failed: wire::UpdateStatus, why: &str) -> wire::UpdateStatus {
     wire::UpdateStatus {
-        message: format!("{}; it does not go back: {why}", failed.message),
+        message: format!("{}; cannot roll back: {why}", failed.message),
         ..status(UpdateState::Paused, String::new(), failed.since)
     }
 }
 
-/// What the updater wants of one pass.
+/// The updater's decisions for one pass.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Update {
-    /// Slots to be moved to the newest spec now.
+pub(super) struct UpdateDecision {
+    /// Slots to move to the latest spec now.
     pub(super) renew: BTreeSet<u32>,
-    /// A new status of the update.
+    /// The new update status, if it changed.
     pub(super) status: Option<wire::UpdateStatus>,
-    /// When a monitor period ends.
+    /// Time of the next deadline, such as the end of a monitor period.
     pub(super) wake_at_ms: Option<i64>,
-    /// The service gets the spec of before again.
-    pub(super) goes_back: bool,
+    /// Whether to roll back to the previous spec.
+    pub(super) roll_back: bool,
 }
 
-/// What becomes of a service that runs at times: another spec is that of the next run, and nothing is replaced for it.
-pub(super) fn at_times(service: &wire::Service, due: &Due, slots: &Slots<'_>, now_ms: i64) -> Update {
+/// Plans a scheduled service. A new spec takes effect with the next run and replaces no running task.
+pub(super) fn plan_scheduled(
+    service: &wire::Service,
+    due: &DueRuns,
+    slots: &Slots<'_>,
+    now_ms: i64,
+) -> UpdateDecision {
     let begins = slots
         .iter()
-        .filter(|(_, tasks)| due.begins(tasks.last().copied()));
+        .filter(|(_, tasks)| due.should_start(tasks.last().copied()));
     let is_new = service.update_state() == UpdateState::Updating;
-    Update {
+    UpdateDecision {
         renew: begins.map(|(slot, _)| *slot).collect(),
         status: is_new.then(|| status(UpdateState::Completed, String::new(), now_ms)),
         wake_at_ms: due.next_at,
-        goes_back: false,
+        roll_back: false,
     }
 }
 
-/// Decides for a service whose newest spec has this number.
+/// Plans the update of a service whose latest spec has version `number`.
 pub(super) fn plan(
     service: &wire::Service,
     number: u64,
     spec: &wire::ServiceSpec,
-    wanted: &Wanted,
+    desired: &DesiredSlots,
     slots: &Slots<'_>,
     now_ms: i64,
-) -> Update {
-    let mut update = Update::default();
+) -> UpdateDecision {
+    let mut update = UpdateDecision::default();
     if service.update_state() != UpdateState::Updating {
         return update;
     }
     let policy = &policy(service, spec);
     let is_failed = |task: &&wire::Task| task.spec_version == number && has_failed(task, spec);
-    // Of each slot the first task of the newest spec that did not stay up.
-    let tasks = slots.iter().filter(|(slot, _)| wanted.has(**slot));
+    // For each slot, the first failed task of the latest spec.
+    let tasks = slots.iter().filter(|(slot, _)| desired.contains(**slot));
     let failed = tasks.filter_map(|(_, tasks)| tasks.iter().copied().find(is_failed));
     let failed: Vec<&wire::Task> = failed.collect();
-    // So many may fail, in thousandths of a replica.
-    let tolerated = u64::from(policy.tolerated) * u64::from(wanted.count());
-    let goes_on = goes_on(policy) || failed.len() as u64 * 1_000 <= tolerated;
-    let is_back = service.update.as_ref().is_some_and(|it| it.back);
-    if let Some(failed) = failed.first().filter(|_| !goes_on) {
-        return after_failure(failed, policy, is_back, now_ms);
+    // Number of tolerated failures, in thousandths of a replica.
+    let tolerated = u64::from(policy.max_failure_permille) * u64::from(desired.count());
+    let continues = continues_on_failure(policy) || failed.len() as u64 * 1_000 <= tolerated;
+    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
+    if let Some(failed) = failed.first().filter(|_| !continues) {
+        return after_failure(failed, policy, is_rollback, now_ms);
     }
-    let like_newest = revision::like_newest(service);
-    let mut under_way = 0;
+    let like_newest = revision::up_to_date_versions(service);
+    let mut in_progress = 0;
     let mut outdated = Vec::new();
     let mut wakes = Vec::new();
     let mut pauses_until = None;
-    for slot in wanted.iter() {
+    for slot in desired.iter() {
         let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
         let Some((head, older)) = tasks.split_last() else {
-            under_way += 1;
+            in_progress += 1;
             continue;
         };
-        // An update that goes on whatever happens waits for no replica that failed once.
-        if goes_on && tasks.iter().any(is_failed) {
+        // An update that continues after failures does not wait for a replica that has failed.
+        if continues && tasks.iter().any(is_failed) {
             continue;
         }
         if head.spec_version == number && older.iter().any(|old| !task::is_over(old)) {
-            under_way += 1; // the one before it has still to end
+            in_progress += 1; // its predecessor has not stopped yet
             continue;
         }
-        // After a way back many a task is what it is to be again.
+        // After a rollback, tasks that were never replaced are up to date again.
         let runs = head.desired() < DesiredState::Shutdown && head.state() == TaskState::Running;
         if head.spec_version != number && !(runs && like_newest.contains(&head.spec_version)) {
             if task::is_over(head) {
                 outdated.push((0, slot)); // empty anyway
             } else if head.desired() >= DesiredState::Shutdown {
-                under_way += 1;
+                in_progress += 1;
             } else {
-                // Slots that are under way to another spec are turned first.
+                // Slots that are still moving to another spec go first.
                 let is_alone = older.iter().all(|old| task::is_over(old));
                 let settled = head.state() == TaskState::Running && is_alone;
                 outdated.push((if settled { 2 } else { 1 }, slot));
@@ -134,27 +143,27 @@ pub(super) fn plan(
             continue;
         }
         if runs {
-            let settled_at = stays_up_at(head, policy);
-            // What comes after it has to wait a little longer.
+            let settled_at = monitor_deadline(head, policy);
+            // The next slot must also wait for the update delay.
             let next_at = settled_at.saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX));
             if settled_at > now_ms {
                 wakes.push(settled_at);
-                under_way += 1;
+                in_progress += 1;
             } else if next_at > now_ms {
                 pauses_until = pauses_until.max(Some(next_at));
             }
         } else if head.desired() >= DesiredState::Shutdown
             || head.is_live()
-            || restart::next(head, spec) != Next::Nothing
+            || restart::decide(head, spec) != RestartDecision::Nothing
         {
-            under_way += 1;
+            in_progress += 1;
         }
     }
-    if under_way == 0 && outdated.is_empty() {
+    if in_progress == 0 && outdated.is_empty() {
         let before = service.update.clone().unwrap_or_default();
-        update.status = Some(match is_back {
+        update.status = Some(match is_rollback {
             true => wire::UpdateStatus {
-                back: true,
+                is_rollback: true,
                 ..status(UpdateState::RolledBack, before.message, now_ms)
             },
             false => status(UpdateState::Completed, String::new(), now_ms),
@@ -164,39 +173,44 @@ pub(super) fn plan(
     let pauses_until = pauses_until.filter(|_| !outdated.is_empty());
     update.wake_at_ms = wakes.into_iter().chain(pauses_until).min();
     if pauses_until.is_none() {
-        let free = parallelism(policy).saturating_sub(under_way);
+        let free = parallelism(policy).saturating_sub(in_progress);
         update.renew = outdated.into_iter().map(|(_, slot)| slot).take(free).collect();
     }
     update
 }
 
-/// The update goes back, or pauses. What fails as well on the way back is for a person to look at.
-fn after_failure(failed: &wire::Task, policy: &UpdatePolicy, is_back: bool, now_ms: i64) -> Update {
+/// Rolls the update back or pauses it. A rollback that fails too is paused for an operator to investigate.
+fn after_failure(
+    failed: &wire::Task,
+    policy: &UpdatePolicy,
+    is_rollback: bool,
+    now_ms: i64,
+) -> UpdateDecision {
     let message = format!("replica {} {}", failed.slot, describe(failed));
-    let goes_back = policy.failure_action() == FailureAction::Rollback && !is_back;
-    let state = match goes_back {
+    let rolls_back = policy.failure_action() == FailureAction::Rollback && !is_rollback;
+    let state = match rolls_back {
         true => UpdateState::Updating,
         false => UpdateState::Paused,
     };
     let mut status = status(state, message, now_ms);
-    status.back = goes_back || is_back;
-    Update {
+    status.is_rollback = rolls_back || is_rollback;
+    UpdateDecision {
         status: Some(status),
-        goes_back,
-        ..Update::default()
+        roll_back: rolls_back,
+        ..UpdateDecision::default()
     }
 }
 
-/// When a task that runs has run unchanged for the monitor period.
-pub(super) fn stays_up_at(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
+/// Returns the time at which a running task completes the monitor period.
+pub(super) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     let since = running.meta.as_ref().map_or(0, |meta| meta.updated_at);
     since.saturating_add(match policy.monitor_ms {
         0 => millis(limits::UPDATE_MONITOR),
-        asked => i64::try_from(asked).unwrap_or(i64::MAX),
+        configured => i64::try_from(configured).unwrap_or(i64::MAX),
     })
 }
 
-/// Whether the task did not stay up.
+/// Returns whether the task counts as a failure of the update.
 pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
     match task.state() {
         TaskState::Failed | TaskState::Rejected => true,
@@ -218,10 +232,10 @@ fn describe(failed: &wire::Task) -> String {
     let status = failed.status.clone().unwrap_or_default();
     let word = match status.state() {
         TaskState::Rejected => "could not be started",
-        _ => "ended",
+        _ => "terminated",
     };
     let how = match (status.exit_code, status.signal) {
-        _ if status.out_of_memory => " out of memory".to_owned(),
+        _ if status.out_of_memory => " (out of memory)".to_owned(),
         (Some(code), _) => format!(" with exit code {code}"),
         (None, Some(signal)) => format!(" by signal {signal}"),
         (None, None) => String::new(),
@@ -237,15 +251,15 @@ fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatu
         state: state.into(),
         message,
         since: now_ms,
-        back: false,
+        is_rollback: false,
     }
 }
 
-/// How many tasks are replaced at once.
+/// Returns the number of tasks to replace concurrently.
 pub(crate) fn parallelism(policy: &UpdatePolicy) -> usize {
     match policy.parallelism {
         0 => limits::UPDATE_PARALLELISM as usize,
-        asked => asked as usize,
+        configured => configured as usize,
     }
 }
 
@@ -254,24 +268,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_back_goes_by_its_own_policy_if_there_is_one() {
-        let says = |parallelism| UpdatePolicy {
+    fn rollback_uses_its_own_policy_if_set() {
+        let with_parallelism = |parallelism| UpdatePolicy {
             parallelism,
             ..Default::default()
         };
         for (rollback, back, expected) in [
-            (Some(says(9)), true, 9),
-            (Some(says(9)), false, 2),
+            (Some(with_parallelism(9)), true, 9),
+            (Some(with_parallelism(9)), false, 2),
             (None, true, 2),
         ] {
             let spec = wire::ServiceSpec {
-                update: Some(says(2)),
+                update: Some(with_parallelism(2)),
                 rollback,
                 ..Default::default()
             };
             let service = wire::Service {
                 update: Some(wire::UpdateStatus {
-                    back,
+                    is_rollback: back,
                     ..Default::default()
                 }),
                 ..Default::default()

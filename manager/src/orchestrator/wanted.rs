@@ -1,4 +1,4 @@
-//! Which slots of a service are to have a task.
+//! Computes which slots of a service should have a task.
 
 use std::collections::BTreeSet;
 
@@ -9,59 +9,59 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::State;
 
-use super::Look;
+use super::DirtySlots;
 use super::replicated::Slots;
-use crate::scheduler::Request;
+use crate::scheduler::PlacementRequest;
 
-/// Those slots.
+/// The slots of a service that should have a task.
 #[derive(Debug, PartialEq)]
-pub(super) enum Wanted {
-    /// As many as there are replicas, from the first one on.
-    First(u32),
-    /// Of a global service: which number stands for which node follows from the tasks that it has.
-    These(BTreeSet<u32>),
+pub(super) enum DesiredSlots {
+    /// Slots 1 to the replica count.
+    Replicated(u32),
+    /// The slots of a global service. Its existing tasks determine which slot belongs to which node.
+    Global(BTreeSet<u32>),
 }
 
-impl Wanted {
+impl DesiredSlots {
     pub(super) fn of(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
         match spec.global {
-            _ if service.removing => Wanted::First(0),
-            true => Wanted::These(everywhere(state, service, spec, slots)),
-            false => Wanted::First(spec.replicas),
+            _ if service.removing => DesiredSlots::Replicated(0),
+            true => DesiredSlots::Global(global_slots(state, service, spec, slots)),
+            false => DesiredSlots::Replicated(spec.replicas),
         }
     }
 
-    /// How many they are.
+    /// Returns the number of slots.
     pub(super) fn count(&self) -> u32 {
         match self {
-            Wanted::First(count) => *count,
-            Wanted::These(slots) => u32::try_from(slots.len()).unwrap_or(u32::MAX),
+            DesiredSlots::Replicated(count) => *count,
+            DesiredSlots::Global(slots) => u32::try_from(slots.len()).unwrap_or(u32::MAX),
         }
     }
 
-    pub(super) fn has(&self, slot: u32) -> bool {
+    pub(super) fn contains(&self, slot: u32) -> bool {
         match self {
-            Wanted::First(count) => slot <= *count,
-            Wanted::These(slots) => slots.contains(&slot),
+            DesiredSlots::Replicated(count) => slot <= *count,
+            DesiredSlots::Global(slots) => slots.contains(&slot),
         }
     }
 
-    /// All of them in their order.
+    /// Iterates over the slots in ascending order.
     pub(super) fn iter(&self) -> Box<dyn Iterator<Item = u32> + '_> {
         match self {
-            Wanted::First(count) => Box::new(1..=*count),
-            Wanted::These(slots) => Box::new(slots.iter().copied()),
+            DesiredSlots::Replicated(count) => Box::new(1..=*count),
+            DesiredSlots::Global(slots) => Box::new(slots.iter().copied()),
         }
     }
 
-    /// The next one of a look, which has it no more then.
-    pub(super) fn next(&mut self, look: &mut Look) -> Option<u32> {
+    /// Removes and returns the next desired slot that must be reconciled.
+    pub(super) fn next(&mut self, dirty: &mut DirtySlots) -> Option<u32> {
         match self {
-            Wanted::First(count) => look.next(*count),
-            Wanted::These(slots) => {
+            DesiredSlots::Replicated(count) => dirty.next(*count),
+            DesiredSlots::Global(slots) => {
                 let next = slots.pop_first();
                 if next.is_none() {
-                    *look = Look::default();
+                    *dirty = DirtySlots::default();
                 }
                 next
             }
@@ -69,10 +69,10 @@ impl Wanted {
     }
 }
 
-/// One slot for each node that can run the service. A replica stays where it is for as long as that holds; one that ended is followed by
-/// another one, which finds no other free place than its own.
-fn everywhere(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> BTreeSet<u32> {
-    let Some(request) = Request::new(state, &service.id, spec) else {
+/// Returns one slot for each node that can run a global service. A slot stays on its node while the node is
+/// eligible. A terminated task's replacement lands on the same node, because no other node is free.
+fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> BTreeSet<u32> {
+    let Some(request) = PlacementRequest::new(state, &service.id, spec) else {
         return BTreeSet::new();
     };
     let workers = state.nodes().filter(|node| node.role() == Role::Worker);
@@ -85,39 +85,48 @@ fn everywhere(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slot
             Availability::Drain | Availability::Unspecified => {}
         }
     }
-    let mut wanted = BTreeSet::new();
+    let mut desired = BTreeSet::new();
     let mut waiting = Vec::new();
     for (slot, tasks) in slots {
         let Some(head) = tasks.last() else { continue };
         let is_placed = !head.node_id.is_empty();
         if is_placed && (free.remove(&*head.node_id) || (head.is_live() && paused.remove(&*head.node_id))) {
-            wanted.insert(*slot);
+            desired.insert(*slot);
         } else if !is_placed && head.is_live() {
             waiting.push(*slot);
         }
     }
     let unused = (1..).filter(|slot| !slots.contains_key(slot));
-    wanted.extend(waiting.into_iter().chain(unused).take(free.len()));
-    wanted
+    desired.extend(waiting.into_iter().chain(unused).take(free.len()));
+    desired
 }
 
-/// Until when the first tasks of a service wait for those of others, in milliseconds since 1970; nothing: they need not.
-pub(super) fn waits_until(state: &State, service: &Service, spec: &ServiceSpec, now_ms: i64) -> Option<i64> {
+/// If a new service must wait for its dependencies, returns the time of the next check in Unix milliseconds.
+pub(super) fn next_dependency_check(
+    state: &State,
+    service: &Service,
+    spec: &ServiceSpec,
+    now_ms: i64,
+) -> Option<i64> {
     let created = service.meta.as_ref().map_or(now_ms, |meta| meta.created_at);
-    let longest = millis(limits::DEPENDENCY_WAIT);
+    let longest = millis(limits::DEPENDENCY_TIMEOUT);
     let end = created.saturating_add(longest);
-    let is_there = |task: &Task, wanted| {
-        task.state() == TaskState::Complete || wanted == DependencyState::Unspecified && task.is_serving()
+    let is_satisfied = |task: &Task, condition| {
+        task.state() == TaskState::Complete || condition == DependencyState::Unspecified && task.is_serving()
     };
-    let is_missing = |name: &str, wanted| {
-        // Nobody waits for what is gone.
+    let is_missing = |name: &str, condition| {
+        // Do not wait for a service that no longer exists.
         let service = state.named::<Service>(name);
-        service.is_some_and(|it| !state.users_of(it).any(|task| is_there(task, wanted)))
+        service.is_some_and(|dependency| {
+            !state
+                .users_of(dependency)
+                .any(|task| is_satisfied(task, condition))
+        })
     };
     let mut others = spec.depends_on.iter();
-    let waits = now_ms < end && others.any(|it| is_missing(&it.service, it.state()));
-    let look = millis(limits::DEPENDENCY_LOOK);
-    waits.then(|| end.min(now_ms.saturating_add(look)))
+    let waits = now_ms < end && others.any(|dependency| is_missing(&dependency.service, dependency.state()));
+    let poll_interval = millis(limits::DEPENDENCY_POLL_INTERVAL);
+    waits.then(|| end.min(now_ms.saturating_add(poll_interval)))
 }
 
 #[cfg(test)]
@@ -158,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn first_tasks_wait_for_what_they_depend_on_and_not_for_ever() {
+    fn first_tasks_wait_for_dependencies_until_timeout() {
         let state = state([
             create(service(1, "db")),
             create(service(2, "job")),
@@ -174,27 +183,27 @@ mod tests {
             }),
             ..service(9, "web")
         };
-        let waits = |name: &str, wanted: DependencyState, now_ms| {
+        let waits = |name: &str, condition: DependencyState, now_ms| {
             let spec = ServiceSpec {
                 depends_on: vec![Dependency {
                     service: name.into(),
-                    state: wanted.into(),
+                    state: condition.into(),
                 }],
                 ..Default::default()
             };
-            waits_until(&state, &web, &spec, now_ms).is_some()
+            next_dependency_check(&state, &web, &spec, now_ms).is_some()
         };
         use DependencyState::{Completed, Unspecified};
-        for (name, wanted, expected) in [
+        for (name, condition, expected) in [
             ("db", Unspecified, false),
             ("db", Completed, true),
             ("job", Completed, false),
             ("new", Unspecified, true),
             ("gone", Unspecified, false),
         ] {
-            assert_eq!(waits(name, wanted, 2_000), expected, "{name} {wanted:?}");
+            assert_eq!(waits(name, condition, 2_000), expected, "{name} {condition:?}");
         }
-        let late = i64::try_from(limits::DEPENDENCY_WAIT.as_millis()).expect("small") + 1_000;
+        let late = i64::try_from(limits::DEPENDENCY_TIMEOUT.as_millis()).expect("small") + 1_000;
         assert!(waits("new", Unspecified, late - 1) && !waits("new", Unspecified, late));
     }
 }

@@ -1,17 +1,19 @@
-//! Decides which managers this one accepts in Raft and which it calls: those that the cluster lists, by their current keys.
+//! Decides which managers this one trusts as Raft peers: those that the cluster lists, identified by their
+//! current keys.
 //!
-//! While this manager is in touch with a quorum, its own state has that list. After a silence its state may be older than a removal,
-//! and an attacker may hold the removed manager's key. So it first asks the other managers for the present list, and accepts nobody
-//! until enough of them have answered. A new member, whose state is empty, uses the list that it got with its admission.
+//! While this manager is in contact with a quorum, the list comes from its own state. After losing contact,
+//! its state may predate a removal, and an attacker may hold the removed manager's key. It therefore first
+//! asks the other managers for the current list, and accepts no peer until enough of them have responded. A
+//! new member with an empty state uses the list that it received at admission.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bulkhead_identity::introduction::{Doubt, Quorum, ask, judge};
-use bulkhead_identity::known::has;
+use bulkhead_identity::introduction::{DiscoveryError, Quorum, query_managers, select_trusted};
+use bulkhead_identity::known::has_any_key;
 use bulkhead_identity::seam::Clock;
-use bulkhead_identity::{ConnectInfo, Identity, Known, Peer};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{ManagerAddress, Role as WireRole};
 use bulkhead_proto::{KeyId, NodeId, Role};
 use bulkhead_raft::Replica;
@@ -22,87 +24,90 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::ca::{self, clone};
-use crate::freshness::Fresh;
+use crate::freshness::FreshnessMonitor;
 
-/// For how long a state, or what the others said, tells who the managers are without a word from a quorum. Elections take less
-/// than a second, also on a machine that is short of time; a manager that is cut off hears one that is removed for as long.
-const GOOD_FOR: Duration = Duration::from_secs(30);
-/// What the others said is asked again after this, while there is no quorum.
-const AGAIN: Duration = Duration::from_secs(10);
-/// Between questions that were not answered, at first and at last.
-const RETRY: Duration = Duration::from_millis(250);
-const RETRY_AT_LAST: Duration = Duration::from_secs(2);
-/// How often a manager looks whether it is still in touch.
-const LOOK: Duration = Duration::from_secs(1);
+/// How long the local state or a discovered list stays valid without contact with a quorum. Well above an
+/// election, even on an overloaded machine. A partitioned manager accepts a removed manager for at most this
+/// long.
+const TRUST_TTL: Duration = Duration::from_secs(30);
+/// Interval at which the list is discovered again while there is no quorum.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Initial and maximum delay between failed discovery attempts.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Interval between checks for contact with a quorum.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The managers that this one knows.
+/// The managers that this manager trusts.
 #[derive(Debug)]
-pub(super) struct Acquaintances {
+pub(super) struct TrustedPeers {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// Set once the replica runs. Nothing more of this manager: its other parts know this one, and would never be let go of.
-    runs: OnceLock<(Replica, Fresh)>,
-    /// The managers that the key file names, for a member whose state is empty.
-    kept: Vec<ManagerAddress>,
-    told: Mutex<Option<Told>>,
-    /// A manager called that is not known here.
-    stranger: Notify,
+    /// Set once the replica runs. Holds no other components, because they refer to this one and would form a
+    /// reference cycle.
+    running: OnceLock<(Replica, FreshnessMonitor)>,
+    /// The managers listed in the key file, used while the state is empty.
+    from_key_file: Vec<ManagerAddress>,
+    discovered: Mutex<Option<DiscoveredList>>,
+    /// Signaled when an unknown manager connects.
+    unknown_peer: Notify,
 }
 
-/// Whom the others named, and when.
+/// The manager list that the other managers reported, and when it was received.
 #[derive(Debug)]
-struct Told {
+struct DiscoveredList {
     managers: Vec<ManagerAddress>,
     at: Duration,
 }
 
-impl Acquaintances {
-    /// Knows nobody until the replica runs.
+impl TrustedPeers {
+    /// Creates the set. It trusts no manager until the replica is attached.
     pub(super) fn new(identity: Identity, clock: Arc<dyn Clock>, kept: Vec<ManagerAddress>) -> Arc<Self> {
         Arc::new(Self {
             identity,
             clock,
-            runs: OnceLock::new(),
-            kept,
-            told: Mutex::default(),
-            stranger: Notify::new(),
+            running: OnceLock::new(),
+            from_key_file: kept,
+            discovered: Mutex::default(),
+            unknown_peer: Notify::new(),
         })
     }
 
-    /// From now on the state of this manager's replica counts, while it is fresh.
-    pub(super) fn runs(&self, replica: Replica, fresh: Fresh) {
-        let first = self.runs.set((replica, fresh));
+    /// Attaches the replica, whose state is used while it is recent.
+    pub(super) fn attach_replica(&self, replica: Replica, fresh: FreshnessMonitor) {
+        let first = self.running.set((replica, fresh));
         debug_assert!(first.is_ok(), "a member has one replica");
     }
 
-    /// What managers that this one calls must prove.
-    pub(super) fn known(self: &Arc<Self>) -> Known {
+    /// Returns the key check for outgoing connections to managers.
+    pub(super) fn known(self: &Arc<Self>) -> PinnedKeys {
         let own = self.clone();
-        Known::by(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
+        PinnedKeys::from_fn(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
     }
 
-    /// Asks the others after each silence, until stopped.
+    /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
     pub(super) async fn follow(self: Arc<Self>, stop: CancellationToken) {
-        let (mut told_of, mut retry) = (None, RETRY);
+        let (mut last_error, mut retry) = (None, INITIAL_RETRY_DELAY);
         loop {
-            let wait = match self.runs.get().map(|(_, fresh)| fresh.out_of_touch()) {
-                Some(Duration::ZERO) | None => LOOK,
-                Some(_) => match self.ask().await {
+            let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
+                Some(Duration::ZERO) | None => CHECK_INTERVAL,
+                Some(_) => match self.discover().await {
                     Ok(()) => {
-                        (told_of, retry) = (None, RETRY);
-                        AGAIN
+                        (last_error, retry) = (None, INITIAL_RETRY_DELAY);
+                        REFRESH_INTERVAL
                     }
-                    Err(doubt) => {
-                        if told_of.as_ref() != Some(&doubt) {
+                    Err(error) => {
+                        if last_error.as_ref() != Some(&error) {
                             tracing::warn!(
-                                %doubt,
-                                "this manager was out of touch and accepts no other manager until it knows who the managers are: start \
-                                 those that are off; if they are gone for ever, `bulkhead cluster recover` on the one with the \
-                                 newest state, and join the others again"
+                                %error,
+                                "this manager lost contact with the quorum and accepts no other manager \
+                                 until it has confirmed the list of managers: start those that are down; \
+                                 if they are lost permanently, run `bulkhead cluster recover` on the one \
+                                 with the newest state, and join the others again"
                             );
                         }
-                        told_of = Some(doubt);
-                        retry = (retry * 2).min(RETRY_AT_LAST);
+                        last_error = Some(error);
+                        retry = (retry * 2).min(MAX_RETRY_DELAY);
                         retry / 2
                     }
                 },
@@ -110,60 +115,73 @@ impl Acquaintances {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                // Not more often than it would ask a cluster that does not answer.
+                // An unknown peer wakes the loop early, but not more often than the initial retry delay.
                 () = async {
-                    sleep(wait.min(RETRY)).await;
-                    let _called = timeout(wait.saturating_sub(RETRY), self.stranger.notified()).await;
+                    sleep(wait.min(INITIAL_RETRY_DELAY)).await;
+                    let _called = timeout(wait.saturating_sub(INITIAL_RETRY_DELAY), self.unknown_peer.notified()).await;
                 } => {}
             }
         }
     }
 
-    async fn ask(&self) -> Result<(), Doubt> {
+    async fn discover(&self) -> Result<(), DiscoveryError> {
         let listed = self.listed();
         let current = self.identity.current();
-        let heard = ask(&current, &listed, &Known::of(listed.clone()), Quorum::WithOwn).await;
-        let managers = judge(self.identity.subject().node, &listed, &heard, Quorum::WithOwn)?;
-        *self.told() = Some(Told {
+        let responses = query_managers(
+            &current,
+            &listed,
+            &PinnedKeys::from_list(listed.clone()),
+            Quorum::IncludingSelf,
+        )
+        .await;
+        let managers = select_trusted(
+            self.identity.subject().node,
+            &listed,
+            &responses,
+            Quorum::IncludingSelf,
+        )?;
+        *self.lock_discovered() = Some(DiscoveredList {
             managers,
             at: self.clock.monotonic(),
         });
         Ok(())
     }
 
-    /// Those of the state, whatever its age, or of the admission.
+    /// Returns the managers in the local state, however old it is, or those from the key file if the state is
+    /// empty.
     fn listed(&self) -> Vec<ManagerAddress> {
-        let state = self.runs.get().map(|(replica, _)| replica.state());
+        let state = self.running.get().map(|(replica, _)| replica.state());
         match state {
             Some(state) if state.cluster().is_some() => ca::manager_addresses(&state),
-            _ => self.kept.clone(),
+            _ => self.from_key_file.clone(),
         }
     }
 
-    /// As which member this node is known, if its keys, newest first, prove it.
+    /// Returns the member id of `node` if its proven keys, newest first, identify a trusted manager.
     fn member(&self, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
-        let (replica, fresh) = self.runs.get()?;
-        let silence = fresh.out_of_touch();
+        let (replica, fresh) = self.running.get()?;
+        let silence = fresh.time_since_fresh();
         if !silence.is_zero()
-            && let Some(told) = &*self.told()
+            && let Some(discovered) = &*self.lock_discovered()
         {
-            let age = self.clock.monotonic().saturating_sub(told.at);
-            if age < silence.min(GOOD_FOR) {
-                let managers = told.managers.iter();
-                let mut known = managers.filter(|it| it.node_id == node.as_bytes() && has(it, keys));
-                return known.next().map(|it| it.member_id);
+            let age = self.clock.monotonic().saturating_sub(discovered.at);
+            if age < silence.min(TRUST_TTL) {
+                let managers = discovered.managers.iter();
+                let mut known = managers
+                    .filter(|manager| manager.node_id == node.as_bytes() && has_any_key(manager, keys));
+                return known.next().map(|manager| manager.member_id);
             }
         }
-        (silence < GOOD_FOR).then(|| listed(&replica.state(), node, keys, opened_ms))?
+        (silence < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
     }
 
-    fn told(&self) -> MutexGuard<'_, Option<Told>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredList>> {
+        self.discovered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl BindPeer for Acquaintances {
-    fn speaks_for(&self, extensions: &tonic::Extensions, member: u64) -> bool {
+impl BindPeer for TrustedPeers {
+    fn is_authenticated_as(&self, extensions: &tonic::Extensions, member: u64) -> bool {
         let Some(info) = extensions.get::<ConnectInfo>() else {
             return false;
         };
@@ -174,18 +192,18 @@ impl BindPeer for Acquaintances {
         if subject.role != Role::Manager {
             return false;
         }
-        let speaks = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
-            || planted(Bug::HearsAnyManager);
-        if !speaks {
-            self.stranger.notify_one();
+        let is_trusted = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
+            || is_injected(Bug::HearsAnyManager);
+        if !is_trusted {
+            self.unknown_peer.notify_one();
         }
-        speaks
+        is_trusted
     }
 }
 
-/// The member that a manager is in this state, if one of the keys that it proved is its current one. The newest that the state
-/// knows decides: those after it were taken since.
-fn listed(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
+/// Returns a manager's member id in `state` if it proved a current key. The newest key that the state knows
+/// decides; newer ones were issued after this state.
+fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
     let record = state.node(node)?;
     if record.role() != WireRole::Manager || record.quarantined_at != 0 {
         return None;
@@ -232,49 +250,55 @@ mod tests {
         };
         change(&mut node);
         let transaction = Transaction {
-            level: 1,
+            feature_version: 1,
             changes: vec![create(node)],
             ..Default::default()
         };
         let mut state = State::default();
         let applied = state.apply(7, 1, &transaction.encode_to_vec());
-        assert_eq!(applied.expect("a known level").outcome.rejection, None);
+        assert_eq!(
+            applied.expect("a supported feature version").outcome.rejection,
+            None
+        );
         state
     }
 
     #[test]
-    fn only_a_current_key_of_a_listed_manager_speaks_and_as_its_member_alone() {
+    fn only_current_key_of_listed_manager_is_trusted() {
         let after = 1_001 + i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
         let state = state(|_| {});
-        for (keys, opened_ms, speaks) in [
+        for (keys, opened_ms, is_trusted) in [
             (&[2][..], after, true),
             (&[3], after, true),
             (&[1], after, false),
-            (&[1], 1_000, true), // it was opened before the next key was in use
+            (&[1], 1_000, true), // the connection was opened before the next key was in use
             (&[9], after, false),
             (&[], after, false),
-            // A key that this state does not know yet, and the one that named it.
+            // A key that this state does not know yet, followed by its predecessor.
             (&[9, 3], after, true),
             (&[9, 8, 3], after, true),
             (&[9, 1], after, false),
             (&[9, 1, 3], after, false),
         ] {
             let proved: Vec<KeyId> = keys.iter().copied().map(key).collect();
-            let member = listed(&state, NODE, &proved, opened_ms);
-            assert_eq!(member, speaks.then_some(7), "{keys:?} at {opened_ms}");
+            let member = listed_member(&state, NODE, &proved, opened_ms);
+            assert_eq!(member, is_trusted.then_some(7), "{keys:?} at {opened_ms}");
         }
-        assert_eq!(listed(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0), None);
+        assert_eq!(
+            listed_member(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0),
+            None
+        );
     }
 
     #[test]
-    fn who_is_no_manager_any_more_speaks_for_nobody() {
+    fn former_manager_is_not_trusted() {
         for change in [
             (|node| node.set_role(WireRole::Standby)) as fn(&mut Node),
             |node| node.set_role(WireRole::Worker),
             |node| node.quarantined_at = 1,
             |node| node.keys.clear(),
         ] {
-            assert_eq!(listed(&state(change), NODE, &[key(2)], 0), None);
+            assert_eq!(listed_member(&state(change), NODE, &[key(2)], 0), None);
         }
     }
 }

@@ -1,70 +1,86 @@
-//! Calls from this node to the managers: whom to call, how to try one after another, and how to get a new certificate by key alone
-//! when they refuse the present one.
+//! Client helpers for RPCs from this node to the managers: choosing targets, trying them in turn, and
+//! re-enrolling with only the node's key when its certificate is rejected.
 
 use std::future::Future;
 use std::time::Duration;
 
-use bulkhead_identity::acquaintance::Believed;
-use bulkhead_identity::comeback::{self, ComebackError};
+use bulkhead_identity::acquaintance::TrustedManagers;
+use bulkhead_identity::comeback::{self, RenewError};
 use bulkhead_identity::seam::Entropy;
-use bulkhead_identity::tls::{self, Expect};
-use bulkhead_identity::{Credentials, Identity, Known};
+use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::{Credentials, Identity, PinnedKeys};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_raft::Members;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
-use super::keep::Keep;
-use crate::refusal::chain;
+use super::keep::KeyStore;
+use crate::refusal::format_error_chain;
 
-/// How long one manager may take to renew a certificate.
-pub(super) const RENEWAL: Duration = Duration::from_secs(15);
-/// A node that no manager takes for this long asks them whether its certificate is the reason.
-pub(super) const ALONE: Duration = Duration::from_secs(5);
-/// It asks again after this time where none of them could decide,
-const UNDECIDED: Duration = Duration::from_secs(2);
-/// or after this where one refused it: only an operator changes that.
-const REFUSED: Duration = Duration::from_secs(15);
+/// Timeout for a certificate renewal at one manager.
+pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time without acceptance by any manager after which a node tries to re-enroll, in case its certificate is
+/// the cause.
+pub(super) const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before the next re-enrollment attempt if no manager could decide.
+const UNDECIDED_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay before the next attempt after a denial, which only an operator can resolve.
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// Where a manager is, and what it must prove.
-pub(super) type Whom = (String, Expect);
+/// A manager's address and the identity that it must prove.
+pub(super) type ManagerTarget = (String, ExpectedServer);
 
-/// The other managers, as Raft knows them. A new member whose store is still empty knows none, and nobody fills it while they refuse its
-/// certificate: it knows those that are `kept` beside its key.
-pub(super) fn others(members: &Members, own: NodeId, kept: &[ManagerAddress], known: &Known) -> Vec<Whom> {
-    let mut all: Vec<(NodeId, &String)> = members.nodes.values().map(|it| (it.node, &it.address)).collect();
+/// Returns the other managers in the Raft configuration. A new member's store is empty, and stays empty while
+/// the others reject its certificate, so it falls back to `kept`, the managers in its key file.
+pub(super) fn other_managers(
+    members: &Members,
+    own: NodeId,
+    kept: &[ManagerAddress],
+    known: &PinnedKeys,
+) -> Vec<ManagerTarget> {
+    let mut all: Vec<(NodeId, &String)> = members
+        .nodes
+        .values()
+        .map(|member| (member.node, &member.address))
+        .collect();
     if all.is_empty() {
         let node = |manager: &ManagerAddress| NodeId::try_from(manager.node_id.as_slice()).ok();
-        all.extend(kept.iter().filter_map(|it| Some((node(it)?, &it.address))));
+        all.extend(
+            kept.iter()
+                .filter_map(|manager| Some((node(manager)?, &manager.address))),
+        );
     }
     all.retain(|(node, _)| *node != own);
-    let whom = |(node, address): (NodeId, &String)| (address.clone(), Expect::Manager(node, known.clone()));
-    all.into_iter().map(whom).collect()
+    let to_target =
+        |(node, address): (NodeId, &String)| (address.clone(), ExpectedServer::Manager(node, known.clone()));
+    all.into_iter().map(to_target).collect()
 }
 
-/// The managers that a standby believes.
-pub(super) fn believed(Believed { managers, expect }: Believed) -> Vec<Whom> {
+/// Returns the managers that a standby trusts.
+pub(super) fn trusted_targets(TrustedManagers { managers, expect }: TrustedManagers) -> Vec<ManagerTarget> {
     let managers = managers.into_iter();
-    managers.map(|it| (it.address, expect.clone())).collect()
+    managers
+        .map(|manager| (manager.address, expect.clone()))
+        .collect()
 }
 
-/// Connections to these managers, as this node.
-pub(super) fn channels(identity: &Identity, managers: Vec<Whom>) -> Vec<Channel> {
-    let channel = |(address, expect): Whom| tls::channel(identity, &address, expect).ok();
+/// Creates channels to these managers with this node's identity.
+pub(super) fn channels(identity: &Identity, managers: Vec<ManagerTarget>) -> Vec<Channel> {
+    let channel = |(address, expect): ManagerTarget| tls::channel(identity, &address, expect).ok();
     managers.into_iter().filter_map(channel).collect()
 }
 
-/// The answer of the first manager that gives one in time, or what the last one said.
-pub(super) async fn first_of<T, E: Into<anyhow::Error>, F: Future<Output = Result<T, E>>>(
+/// Tries each manager in turn. Returns the first successful response, or the last error.
+pub(super) async fn try_each<T, E: Into<anyhow::Error>, F: Future<Output = Result<T, E>>>(
     managers: Vec<Channel>,
-    patience: Duration,
-    ask: impl Fn(Channel) -> F,
+    attempt_timeout: Duration,
+    call: impl Fn(Channel) -> F,
 ) -> anyhow::Result<T> {
-    let mut last = anyhow::anyhow!("no manager answers");
+    let mut last = anyhow::anyhow!("no manager responded");
     for manager in managers {
-        match timeout(patience, ask(manager)).await {
-            Ok(Ok(answer)) => return Ok(answer),
+        match timeout(attempt_timeout, call(manager)).await {
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) => last = error.into(),
             Err(_) => {}
         }
@@ -72,57 +88,71 @@ pub(super) async fn first_of<T, E: Into<anyhow::Error>, F: Future<Output = Resul
     Err(last)
 }
 
-/// Nobody gave credentials.
+/// No manager issued new credentials.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotBack {
-    /// For how long nobody is to be asked again.
+pub(super) struct ReenrollFailedError {
+    /// Delay before the next attempt.
     wait: Duration,
-    /// What was said, or stood in the way, at the last one that was asked.
+    /// The most relevant error from the managers that were tried.
     pub(super) why: String,
 }
 
-/// When the managers may be asked by key again, after this came of it.
-pub(super) fn next_try<T>(back: &Result<T, NotBack>) -> Instant {
-    Instant::now() + back.as_ref().map_or_else(|not| not.wait, |_| UNDECIDED)
+/// Returns the earliest time for the next re-enrollment attempt after this result.
+pub(super) fn next_try<T>(result: &Result<T, ReenrollFailedError>) -> Instant {
+    Instant::now()
+        + result
+            .as_ref()
+            .map_or_else(|failure| failure.wait, |_| UNDECIDED_RETRY_DELAY)
 }
 
-/// Takes up the credentials that [`by_key`] gets.
-pub(super) async fn come_back(keep: &Keep, managers: &[Whom], entropy: &dyn Entropy) -> Result<(), NotBack> {
-    let _turn = keep.turn.lock().await;
-    match keep.renew(by_key(&keep.identity.current(), managers, entropy).await?) {
-        Ok(()) => tracing::info!(target: "audit", "this node came back by its committed key"),
-        Err(error) => tracing::error!(error = chain(&error), "new credentials could not be kept"),
+/// Re-enrolls with [`request_credentials`] and installs the new credentials.
+pub(super) async fn reenroll_and_store(
+    key_store: &KeyStore,
+    managers: &[ManagerTarget],
+    entropy: &dyn Entropy,
+) -> Result<(), ReenrollFailedError> {
+    let _turn = key_store.renewal_lock.lock().await;
+    match key_store.renew(request_credentials(&key_store.identity.current(), managers, entropy).await?) {
+        Ok(()) => tracing::info!(target: "audit", "this node re-enrolled with its committed key"),
+        Err(error) => tracing::error!(
+            error = format_error_chain(&error),
+            "failed to store the new credentials"
+        ),
     }
     Ok(())
 }
 
-/// New credentials, from the first manager that gives some, for a node whose certificate ended or is of a root that was rotated
-/// away: its committed key proves who it is.
-pub(super) async fn by_key(
+/// Requests new credentials from each manager in turn, for a node whose certificate has expired or whose root
+/// was rotated out. The node authenticates with its committed key.
+pub(super) async fn request_credentials(
     current: &Credentials,
-    managers: &[Whom],
+    managers: &[ManagerTarget],
     entropy: &dyn Entropy,
-) -> Result<Credentials, NotBack> {
-    let (mut wait, mut why) = (UNDECIDED, "it knows no other manager".to_owned());
+) -> Result<Credentials, ReenrollFailedError> {
+    let (mut wait, mut why) = (UNDECIDED_RETRY_DELAY, "no other manager is known".to_owned());
     for (manager, expect) in managers {
-        let error = match comeback::come_back(current, manager, expect.clone(), entropy).await {
+        let error = match comeback::reenroll(current, manager, expect.clone(), entropy).await {
             Ok(new) => return Ok(new),
             Err(error) => error,
         };
-        let said = match &error {
-            ComebackError::Refused(status) => status.message().to_owned(),
-            error => chain(error),
+        let message = match &error {
+            RenewError::Rpc(status) => status.message().to_owned(),
+            error => format_error_chain(error),
         };
-        tracing::debug!(manager, said, "this node was not taken back by its key");
-        // That one refused says more than that another one was not reached.
+        tracing::debug!(
+            manager,
+            reason = message,
+            "re-enrollment with this node's key failed"
+        );
+        // A denial is more informative than an unreachable manager.
         if !error.is_undecided() {
-            wait = REFUSED;
+            wait = DENIED_RETRY_DELAY;
         }
-        if !error.is_undecided() || wait == UNDECIDED {
-            why = format!("{manager}: {said}");
+        if !error.is_undecided() || wait == UNDECIDED_RETRY_DELAY {
+            why = format!("{manager}: {message}");
         }
     }
-    Err(NotBack { wait, why })
+    Err(ReenrollFailedError { wait, why })
 }
 
 #[cfg(test)]
@@ -134,25 +164,28 @@ mod tests {
     use crate::testing::Manager;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn it_asks_again_soon_where_nobody_could_decide_and_late_where_one_refused() {
+    async fn retry_delay_is_short_if_undecided_and_long_if_denied() {
         let manager = Manager::start().await;
-        let node = manager.admitted(Role::Worker, "worker-1").await;
-        let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr());
-        let at = |address: String| (address, Expect::AnyManager);
+        let node = manager.add_node(Role::Worker, "worker-1").await;
+        let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+        let at = |address: String| (address, ExpectedServer::AnyManager);
         let (gone, here) = (at(gone.expect("a port").to_string()), at(manager.address.clone()));
-        let ask = async |whom: &[Whom]| {
-            let new = by_key(&node.current(), whom, &SystemEntropy).await;
+        let attempt = async |targets: &[ManagerTarget]| {
+            let new = request_credentials(&node.current(), targets, &SystemEntropy).await;
             let new = new.map(|new| new.certificate.subject());
-            new.map_err(|not| (not.wait, not.why.contains("does not list this node")))
+            new.map_err(|failure| (failure.wait, failure.why.contains("does not list this node")))
         };
-        assert_eq!(ask(std::slice::from_ref(&gone)).await, Err((UNDECIDED, false)));
-        assert_eq!(ask(&[gone.clone(), here.clone()]).await, Ok(node.subject()));
+        assert_eq!(
+            attempt(std::slice::from_ref(&gone)).await,
+            Err((UNDECIDED_RETRY_DELAY, false))
+        );
+        assert_eq!(attempt(&[gone.clone(), here.clone()]).await, Ok(node.subject()));
         manager.remove(node.subject().node).await;
-        assert_eq!(ask(&[gone, here]).await, Err((REFUSED, true)));
+        assert_eq!(attempt(&[gone, here]).await, Err((DENIED_RETRY_DELAY, true)));
     }
 
     #[test]
-    fn a_new_member_with_an_empty_store_knows_those_beside_its_key() {
+    fn empty_store_falls_back_to_managers_in_key_file() {
         let node = |n: u8| NodeId::from_bytes([n; 16]);
         let address = |n: u8| format!("10.0.0.{n}:7443");
         let member = |n: u8| bulkhead_raft::Member {
@@ -169,7 +202,7 @@ mod tests {
                 nodes: nodes.iter().map(|n| (u64::from(*n), member(*n))).collect(),
                 ..Members::default()
             };
-            let others = others(&members, node(1), &kept, &Known::of(Vec::new()));
+            let others = other_managers(&members, node(1), &kept, &PinnedKeys::from_list(Vec::new()));
             others.into_iter().map(|(address, _)| address).collect::<Vec<_>>()
         };
         assert_eq!(known(&[1, 2, 3]), [address(2), address(3)]);

@@ -1,7 +1,8 @@
 //! Starts a cluster on this manager: a new one (init), or one from a backup (restore).
 //!
-//! After a restore this manager is the only voter of the next epoch. It has new keys, certified by the cluster's root, whose key is in
-//! the backup. The person who restores becomes an operator, because the former operators' keys may be lost.
+//! After a restore, this manager is the only voter of the next epoch. It has new keys, signed by the
+//! cluster's root, whose key is in the backup. The user who restores becomes an operator, because the
+//! previous operators' keys may be lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,69 +12,69 @@ use bulkhead_identity::backup::BackupError;
 use bulkhead_identity::csr::PublicKey;
 use bulkhead_identity::recovery::RecoveryKey;
 use bulkhead_identity::seam::random;
-use bulkhead_identity::store::{KeyFile, ManagerPart, StandbyPart};
+use bulkhead_identity::store::{KeyFile, ManagerPart, StandbyRecord};
 use bulkhead_identity::{Certificate, Credentials, Key};
 use bulkhead_proto::wire::restore_request::Message;
-use bulkhead_proto::wire::{EnrolResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
+use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
 use bulkhead_proto::{Code, MemberId, NodeId};
-use bulkhead_raft::state::{LEVEL, State};
+use bulkhead_raft::state::{FEATURE_VERSION, State};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::machine::describe;
+use super::machine::describe_host;
 use super::member::Member;
-use super::stage::{Entering, Stage};
-use super::{Program, election_timeout, voting};
+use super::stage::{Stage, StageGuard};
+use super::{ManagerDaemon, election_timeout, voting};
 use crate::backup::{Backup, ReadError, Reader};
-use crate::ca::genesis::{FirstOperator, Founders, Wishes};
+use crate::ca::genesis::{FirstOperator, InitOptions, InitialMembers};
 use crate::ca::{self, refound, trust};
 use crate::refusal::{invalid, malformed};
 use crate::{lock, loss, view};
 
 /// A single manager elects itself within one election timeout.
-const ELECTION: Duration = Duration::from_secs(20);
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// This manager, with new keys, about to be the only voter of a cluster.
-pub(super) struct Beginning {
-    program: Arc<Program>,
-    founders: Founders,
+/// A manager with new keys that is about to become the only voter of a cluster.
+pub(super) struct Bootstrap {
+    program: Arc<ManagerDaemon>,
+    initial_members: InitialMembers,
     key: Key,
-    /// Its member id and epoch are known once the first state is.
+    /// The manager's part of the key file. Its member id and epoch are set once the initial state exists.
     part: ManagerPart,
 }
 
-impl Beginning {
-    /// Draws the manager's node id and keys.
+impl Bootstrap {
+    /// Generates the manager's node id and keys.
     pub(super) fn new(
-        program: &Arc<Program>,
+        program: &Arc<ManagerDaemon>,
         name: String,
-        place: StandbyPart,
+        addresses: StandbyRecord,
         operator: Option<FirstOperator>,
     ) -> anyhow::Result<Self> {
         let machine = &program.machine;
         let key = Key::generate()?;
-        let part = machine.new_part(MemberId(0), 0, place)?;
-        let founders = Founders {
+        let part = machine.new_part(MemberId(0), 0, addresses)?;
+        let founders = InitialMembers {
             ring: machine.key_ring(NodeId::from_bytes(random(&*machine.entropy)?), &part),
             name,
             advertise: part.advertise.clone(),
             key: PublicKey::from_spki(&key.public())?,
-            description: describe(),
+            description: describe_host(),
             operator,
         };
         Ok(Self {
             program: program.clone(),
-            founders,
+            initial_members: founders,
             key,
             part,
         })
     }
 
-    /// Makes a cluster of this one manager.
+    /// Creates a new cluster with this manager as its only member.
     pub(super) async fn init(
         self,
-        entering: Entering,
-        wishes: Wishes,
+        entering: StageGuard,
+        options: InitOptions,
         actor: &str,
     ) -> anyhow::Result<InitResponse> {
         let (entropy, now) = (
@@ -81,48 +82,48 @@ impl Beginning {
             self.program.machine.clock.now_ms(),
         );
         let transaction = Transaction {
-            level: LEVEL,
+            feature_version: FEATURE_VERSION,
             at: now,
             actor: actor.to_owned(),
-            changes: self.founders.genesis(wishes, now, entropy)?,
+            changes: self.initial_members.bootstrap_changes(options, now, entropy)?,
             ..Default::default()
         };
         let mut state = State::default();
         loss::apply(&mut state, 1, &transaction)?;
         let (member, operator) = self.start(entering, state).await?;
-        let lock = member.keep.file().lock.clone();
+        let lock = member.key_store.file().lock.clone();
         Ok(InitResponse {
             operator,
             node_id: member.node.to_wire(),
-            name: member.keep.name(),
+            name: member.key_store.name(),
             unlock_key: lock.map_or_else(String::new, |key| key.to_text().to_string()),
         })
     }
 
-    /// Raises the cluster of a backup on this manager.
+    /// Restores the cluster from a backup on this manager.
     pub(super) async fn restore(
         mut self,
-        entering: Entering,
+        entering: StageGuard,
         backup: Backup,
         forget: &[String],
         actor: &str,
     ) -> anyhow::Result<RestoreResponse> {
-        self.founders.ring = self.founders.ring.with_keys(backup.keys);
-        let ring = &self.founders.ring;
+        self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
+        let ring = &self.initial_members.ring;
         let now_ms = self.program.machine.clock.now_ms();
         let before = backup.state.cluster();
-        let before = before.context("there is no cluster in the backup")?;
-        let mut cluster = refound::refounded(before, ring, now_ms)?;
-        cluster.key_ring = ring.enveloped_for(before, ring.node(), &ring.public())?;
-        let order = loss::Order {
+        let before = before.context("the backup contains no cluster")?;
+        let mut cluster = refound::with_local_root(before, ring, now_ms)?;
+        cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
+        let options = loss::NewEpochOptions {
             keep: None,
             forget,
             cluster: &cluster,
             now_ms,
             actor,
         };
-        let founders = |state: &State| self.founders.records(state, &cluster, now_ms);
-        let loss::Raised { state, report } = loss::raise(&backup.state, order, founders)?;
+        let founders = |state: &State| self.initial_members.records(state, &cluster, now_ms);
+        let loss::NewEpoch { state, report } = loss::start_new_epoch(&backup.state, options, founders)?;
         let (member, operator) = self.start(entering, state).await?;
         tracing::warn!(
             target: "audit",
@@ -136,25 +137,26 @@ impl Beginning {
         Ok(RestoreResponse {
             operator,
             node_id: member.node.to_wire(),
-            name: member.keep.name(),
+            name: member.key_store.name(),
             raised: Some(report),
         })
     }
 
-    /// Starts as the only voter of this state, and gives what the operator gets. Where that fails, what was written is removed again.
+    /// Starts this manager as the only voter of `state`, and returns the operator's credentials. On failure,
+    /// removes the files that it wrote.
     async fn start(
         mut self,
-        entering: Entering,
+        entering: StageGuard,
         state: State,
-    ) -> anyhow::Result<(Arc<Member>, Option<EnrolResponse>)> {
+    ) -> anyhow::Result<(Arc<Member>, Option<EnrollResponse>)> {
         let machine = &self.program.machine;
-        let ring = &self.founders.ring;
-        let operator = self.founders.operator.as_ref();
+        let ring = &self.initial_members.ring;
+        let operator = self.initial_members.operator.as_ref();
         let operator = operator
-            .map(|it| ca::hand_out(&state, it.node, &it.key))
+            .map(|first| ca::enrollment_response(&state, first.node, &first.key))
             .transpose()?;
-        let own = ca::hand_out(&state, ring.node(), &self.founders.key)?;
-        let cluster = state.cluster().context("it has no cluster")?;
+        let own = ca::enrollment_response(&state, ring.node(), &self.initial_members.key)?;
+        let cluster = state.cluster().context("the initial state contains no cluster")?;
         let mut keys = KeyFile {
             credentials: Arc::new(Credentials {
                 key: self.key,
@@ -165,25 +167,31 @@ impl Beginning {
             name: own.name,
             managers: Vec::new(),
             manager: None,
-            lock: lock::wanted(cluster, ring)?,
+            lock: lock::active_key(cluster, ring)?,
             standby: None,
         };
-        let begun = async {
+        let started = async {
             election_timeout::store(machine, view::timeouts(&state).election)?;
-            machine.plant(&mut self.part, ring.node(), state).await?;
+            machine
+                .bootstrap_store(&mut self.part, ring.node(), state)
+                .await?;
             keys.manager = Some(self.part);
-            keys.save(&machine.keys())?;
+            keys.save(&machine.key_file_path())?;
             let member = self.program.start(keys).await?;
             let mut leadership = member.replica.leadership();
-            let elected = timeout(ELECTION, leadership.wait_for(|now| now.leading.is_some()));
+            let elected = timeout(
+                SELF_ELECTION_TIMEOUT,
+                leadership.wait_for(|now| now.leading.is_some()),
+            );
             elected.await.context("the manager did not elect itself")??;
             voting::become_voter(&member).await;
-            member.until_fresh().await;
+            member.wait_until_fresh().await;
             anyhow::Ok(member)
         };
-        let member = begun.await.inspect_err(|_| {
-            // Nothing was handed out yet, so nothing is lost; what cannot be removed makes the next try say so.
-            let _ = std::fs::remove_file(machine.keys());
+        let member = started.await.inspect_err(|_| {
+            // No credentials were handed out yet, so nothing is lost. If a removal fails, the next attempt
+            // reports it.
+            let _ = std::fs::remove_file(machine.key_file_path());
             let _ = machine.remove_store(own.epoch);
         })?;
         entering.done(Stage::Member(member.clone()));
@@ -191,7 +199,7 @@ impl Beginning {
     }
 }
 
-/// Reads the backup that follows the order to restore it.
+/// Reads the backup data that follows the first message of a restore request.
 pub(super) async fn receive(
     messages: &mut Streaming<RestoreRequest>,
     key: &RecoveryKey,
@@ -199,28 +207,28 @@ pub(super) async fn receive(
     let mut reader = Reader::new(key);
     while let Some(message) = messages.message().await? {
         let Some(Message::Data(data)) = message.message else {
-            let why = "after the first message only the backup may follow";
-            return Err(invalid(why, "use the command of this version"));
+            let why = "only backup data may follow the first message";
+            return Err(invalid(why, "use a CLI version that matches the manager"));
         };
-        reader.push(&data).map_err(|error| refused(&error))?;
+        reader.push(&data).map_err(|error| invalid_backup(&error))?;
     }
-    reader.finish().map_err(|error| refused(&error))
+    reader.finish().map_err(|error| invalid_backup(&error))
 }
 
-fn refused(error: &ReadError) -> Status {
+fn invalid_backup(error: &ReadError) -> Status {
     let (code, hint) = match error {
         ReadError::File(BackupError::NotBackup | BackupError::Version) => (
             Code::NotBackup,
-            "name a file that `bulkhead cluster backup create` wrote",
+            "specify a file that `bulkhead cluster backup create` wrote",
         ),
         ReadError::File(BackupError::Key { .. }) => (
             Code::WrongRecoveryKey,
-            "name the recovery key that was in force when the backup was made",
+            "specify the recovery key that was in use when the backup was created",
         ),
         ReadError::File(_) | ReadError::State(_) | ReadError::Manifest | ReadError::Header => (
             Code::DamagedBackup,
             "use another copy of it, or an older backup; `bulkhead cluster backup verify` checks one without a cluster",
         ),
     };
-    malformed(code, format!("the backup is refused: {error}"), hint)
+    malformed(code, format!("cannot read the backup: {error}"), hint)
 }

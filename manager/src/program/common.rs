@@ -1,4 +1,5 @@
-//! Puts together the parts of a running manager, its gRPC services and its background tasks. Tests use it, too.
+//! Wires up the components of a running manager: its gRPC services and its background tasks. Also used by
+//! tests.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,35 +7,35 @@ use std::sync::Arc;
 use bulkhead_identity::{Identity, KeyError};
 use tonic::service::Routes;
 
-use super::machine::Machine;
-use super::tasks::Tasks;
+use super::machine::ManagerEnvironment;
+use super::tasks::TaskGroup;
 use crate::audit;
-use crate::authz::{AuthzLayer, Gate, Listing};
-use crate::ca::signer::{self, Signers};
-use crate::ca::{self, Ca, EnrolmentService};
+use crate::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer};
+use crate::ca::signer::{self, SignerClient};
+use crate::ca::{self, Ca, EnrollmentService};
 use crate::context::Context;
 use crate::control_api::{self, Control};
-use crate::dispatcher::{self, Committer, DispatcherService, Sessions};
-use crate::freshness::{self, Fresh};
+use crate::dispatcher::{self, DispatcherService, ReportCommitter, Sessions};
+use crate::freshness::{self, FreshnessMonitor};
 use crate::key_ring::KeyRing;
-use crate::leader::{self, Signs};
+use crate::leader::{self, WorkerHeartbeats};
 use crate::membership::gate;
 use crate::peer::PeerService;
 use crate::peers::Peers;
 use crate::proposer::Proposer;
 use crate::registry::{self, Registry};
 
-/// All parts that are there once for a manager.
+/// The shared components of a running manager.
 #[derive(Debug, Clone)]
-pub(crate) struct Common {
+pub(crate) struct ManagerComponents {
     pub(crate) context: Arc<Context>,
     pub(crate) peers: Peers,
-    pub(crate) listing: Listing,
+    pub(crate) listing: KeyRegistry,
     ca: Ca,
     registry: Registry,
 }
 
-impl Deref for Common {
+impl Deref for ManagerComponents {
     type Target = Context;
 
     fn deref(&self) -> &Context {
@@ -42,24 +43,24 @@ impl Deref for Common {
     }
 }
 
-/// What a manager answers to, behind the layer that decides who may call.
+/// A manager's gRPC routes and the authorization layer in front of them.
 pub(crate) struct Services {
     pub(crate) authz: AuthzLayer,
-    /// What managers, workers and operators call.
+    /// Routes for managers, workers and operators on the network.
     pub(crate) network: Routes,
-    /// What is called on this machine.
-    pub(crate) machine: Routes,
+    /// Routes for the local socket.
+    pub(crate) local: Routes,
 }
 
-impl Common {
-    /// Puts together the manager that has this identity and these peers, and begins what keeps it able to answer.
+impl ManagerComponents {
+    /// Builds the components, and starts the background tasks that serving requests depends on.
     pub(crate) fn start(
         identity: &Identity,
         peers: Peers,
         registry: Registry,
         key_ring: KeyRing,
-        machine: &Machine,
-        tasks: &mut Tasks,
+        machine: &ManagerEnvironment,
+        tasks: &mut TaskGroup,
     ) -> Self {
         let node = identity.subject().node;
         let replica = peers.replica.clone();
@@ -68,18 +69,18 @@ impl Common {
         let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = dispatcher::reports(proposer.clone());
         let sessions = Sessions::default();
-        sessions.ask(peers.clone());
-        let signers = Signers::new(identity.clone(), clock.clone());
+        sessions.set_peers(peers.clone());
+        let signers = SignerClient::new(identity.clone(), clock.clone());
         let common = Self {
             peers,
-            listing: Listing::new(replica.clone()),
+            listing: KeyRegistry::new(replica.clone()),
             ca: Ca::new(key_ring.clone(), signers),
             registry,
             context: Arc::new(Context {
                 node,
-                fresh: Fresh::new(replica.clone(), clock.clone()),
-                signs: Signs::default(),
-                notes: audit::Notes::default(),
+                fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
+                heartbeats: WorkerHeartbeats::default(),
+                notes: audit::AuditBuffer::default(),
                 replica,
                 proposer,
                 key_ring,
@@ -89,12 +90,12 @@ impl Common {
                 entropy,
             }),
         };
-        common.support(committer, tasks);
+        common.spawn_support_tasks(committer, tasks);
         common
     }
 
-    fn support(&self, committer: Committer, tasks: &mut Tasks) {
-        let (context, stop) = (|| self.context.clone(), tasks.stop());
+    fn spawn_support_tasks(&self, committer: ReportCommitter, tasks: &mut TaskGroup) {
+        let (context, stop) = (|| self.context.clone(), tasks.stop_token());
         let stop = || stop.clone();
         let fresh = self.fresh.clone().follow(self.peers.clone(), stop());
         tasks.spawn("freshness", fresh);
@@ -105,23 +106,23 @@ impl Common {
         tasks.spawn("status reports", committer.run(stop()));
         let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
         tasks.spawn("liveness reports", liveness);
-        tasks.spawn("alarms about clones", ca::clone::watch(context(), stop()));
-        tasks.spawn("notes for the audit log", audit::commit(context(), stop()));
+        tasks.spawn("clone detection", ca::clone::watch(context(), stop()));
+        tasks.spawn("audit log", audit::commit(context(), stop()));
     }
 
-    /// The services, which end with these tasks.
-    pub(crate) fn services(&self, identity: &Identity, tasks: &mut Tasks) -> Result<Services, KeyError> {
+    /// Builds the gRPC services, which stop together with `tasks`.
+    pub(crate) fn services(&self, identity: &Identity, tasks: &mut TaskGroup) -> Result<Services, KeyError> {
         let (context, registry) = (self.context.clone(), self.registry.clone());
-        let authz = AuthzLayer(Arc::new(Gate {
+        let authz = AuthzLayer(Arc::new(RpcAuthorizer {
             cluster: identity.subject().cluster,
             listing: self.listing.clone(),
             fresh: context.fresh.clone(),
             peers: self.peers.clone(),
             clock: context.clock.clone(),
             notes: context.notes.clone(),
-            stop: tasks.stop(),
+            stop: tasks.stop_token(),
         }));
-        let (health, health_loop) = control_api::health(context.fresh.clone(), tasks.stop());
+        let (health, health_loop) = control_api::health(context.fresh.clone(), tasks.stop_token());
         tasks.spawn("the health service", health_loop);
         let control = Control {
             context: context.clone(),
@@ -129,33 +130,36 @@ impl Common {
             ca: self.ca.clone(),
             peers: self.peers.clone(),
         };
-        let enrolment = EnrolmentService::new(context.clone(), self.ca.clone())?;
-        let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrolment.clone());
-        let network = Routes::new(enrolment.into_server())
+        let enrollment = EnrollmentService::new(context.clone(), self.ca.clone())?;
+        let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());
+        let network = Routes::new(enrollment.into_server())
             .add_service(dispatcher)
             .add_service(PeerService::server(context, registry))
             .add_service(control.clone().into_server())
-            .add_service(control.clone().for_tasks())
+            .add_service(control.clone().into_discovery_server())
             .add_service(health.clone());
         Ok(Services {
             authz,
             network,
-            machine: Routes::new(control.into_server()).add_service(health),
+            local: Routes::new(control.into_server()).add_service(health),
         })
     }
 
-    /// What a manager sees to by itself, most of it while it leads.
-    pub(crate) fn see_to(&self, tasks: &mut Tasks) {
-        let (context, stop) = (|| self.context.clone(), tasks.stop());
+    /// Starts the control loops, most of which act only on the leader.
+    pub(crate) fn spawn_controllers(&self, tasks: &mut TaskGroup) {
+        let (context, stop) = (|| self.context.clone(), tasks.stop_token());
         let stop = || stop.clone();
         tasks.spawn("orchestration", leader::run(context(), stop()));
-        let upkeep = leader::keep(context(), self.ca.clone(), stop());
-        tasks.spawn("root rotation and key ring", upkeep);
+        let maintenance = leader::run_maintenance(context(), self.ca.clone(), stop());
+        tasks.spawn("root rotation and key ring", maintenance);
         tasks.spawn("membership", gate::run(context(), stop()));
-        tasks.spawn("readings of clocks", freshness::keep(context(), stop()));
+        tasks.spawn(
+            "clock offset recording",
+            freshness::record_clock_offsets(context(), stop()),
+        );
         let signers = signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
-        let collection = registry::collect(self.registry.clone(), context(), stop());
+        let collection = registry::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);
     }
 }

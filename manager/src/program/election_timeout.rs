@@ -12,11 +12,11 @@ use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS, Timeouts};
 use bulkhead_raft::Timing;
 use tokio::time::sleep;
 
-use super::machine::Machine;
+use super::machine::ManagerEnvironment;
 use super::member::Member;
 use super::stage::Stage;
-use super::{End, Program, read_text};
-use crate::looks::Looks;
+use super::{ManagerDaemon, StopReason, read_text};
+use crate::looks::Ticker;
 
 /// The file in the data directory that holds the election timeout, in milliseconds.
 const FILE_NAME: &str = "election-timeout";
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_SPACING: Duration = Duration::from_secs(3);
 
 /// Returns the timing for the next start of the replica. If the copy is missing or corrupt, [`follow`] writes it again.
-pub(super) fn timing(machine: &Machine) -> Timing {
+pub(super) fn timing(machine: &ManagerEnvironment) -> Timing {
     let text = read_text(&machine.data.join(FILE_NAME)).ok();
     match text.and_then(|text| text.trim().parse().ok()) {
         Some(millis) => {
@@ -37,7 +37,7 @@ pub(super) fn timing(machine: &Machine) -> Timing {
 }
 
 /// Stores the election timeout for the next start of the replica.
-pub(super) fn store(machine: &Machine, timeout: Duration) -> io::Result<()> {
+pub(super) fn store(machine: &ManagerEnvironment, timeout: Duration) -> io::Result<()> {
     if timing(machine).election_timeout() == timeout {
         return Ok(());
     }
@@ -46,8 +46,8 @@ pub(super) fn store(machine: &Machine, timeout: Duration) -> io::Result<()> {
 }
 
 /// Requests a restart of the replica whenever the cluster's election timeout differs from the one in use.
-pub(super) async fn follow(program: Arc<Program>, member: Arc<Member>) {
-    let mut ticks = Looks::each(CHECK_INTERVAL, &member.stop);
+pub(super) async fn follow(program: Arc<ManagerDaemon>, member: Arc<Member>) {
+    let mut ticks = Ticker::new(CHECK_INTERVAL, &member.stop);
     while ticks.next().await {
         let wanted = Timeouts::of(member.replica.state().cluster()).election;
         let running = Timing::default().with_election_timeout(wanted).election_timeout();
@@ -65,7 +65,7 @@ pub(super) async fn follow(program: Arc<Program>, member: Arc<Member>) {
         let delay = RESTART_SPACING * u32::try_from(position).unwrap_or(0);
         if member.stop.run_until_cancelled(sleep(delay)).await.is_some() {
             tracing::info!(timeout = ?wanted, "restarting the replica to apply the election timeout");
-            let _already_stopping = member.end.try_send(End::Restart);
+            let _already_stopping = member.end.try_send(StopReason::Restart);
         }
     }
 }

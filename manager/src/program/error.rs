@@ -6,57 +6,58 @@ use bulkhead_identity::seam::EntropyError;
 use bulkhead_identity::store::StoreError;
 use bulkhead_identity::{CredentialsError, KeyError};
 use bulkhead_raft::log_store::OpenError;
-use bulkhead_raft::{Fatal, StartError};
+use bulkhead_raft::{FatalError, StartError};
 
-/// Why a manager does not start or go on. Each has its exit code, after sysexits(3).
+/// A fatal error of the manager daemon. Each maps to an exit code from sysexits(3).
 #[derive(Debug, thiserror::Error)]
-pub enum ProgramError {
-    /// The data folder, or something in it, cannot be used.
+pub enum DaemonError {
+    /// The data directory, or a file in it, cannot be used.
     #[error(transparent)]
     Disk(anyhow::Error),
-    /// The program cannot work as it was started: a socket, an address, or another role's data folder.
+    /// The configuration is unusable: a socket, an address, or a data directory of another role.
     #[error(transparent)]
     Configuration(anyhow::Error),
-    /// Another program has the data folder.
-    #[error("another program serves the data folder {0}; stop that one, or use another --data")]
+    /// Another process holds the data directory.
+    #[error("the data directory {0} is in use by another process; stop it, or use another --data")]
     InUse(PathBuf),
-    /// The key file.
+    /// The key file cannot be read or written.
     #[error(transparent)]
     Keys(#[from] StoreError),
-    /// No key.
+    /// A key operation failed.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// No random bytes.
+    /// The system's random number generator failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
-    /// Key, certificate and roots do not belong together.
+    /// The key, the certificate and the roots do not match.
     #[error("the key, the certificate and the roots in the key file do not match")]
     Credentials(#[from] CredentialsError),
-    /// The replica does not start.
-    #[error("the replica does not start")]
+    /// The replica failed to start.
+    #[error("cannot start the replica")]
     Replica(#[from] StartError),
-    /// What it acknowledged is not all there any more, and no leader took it back as a new member.
+    /// Acknowledged entries are missing from the store, and no leader readmitted this manager as a new
+    /// member.
     #[error(
-        "this manager's store is lost ({lost}), and it was not taken back as a new member ({why}): bring a majority of \
-         the managers up without it, then start it again; where the others are gone for good, see \
-         docs/operations/lose-quorum.md"
+        "this manager's store is lost ({lost}), and it was not readmitted as a new member ({why}): bring \
+         a majority of the managers up without it, then start it again; if the others are lost \
+         permanently, see docs/operations/lose-quorum.md"
     )]
     Lost {
-        /// What became of the store.
+        /// Description of what happened to the store.
         lost: String,
-        /// What the others said.
+        /// The error from the other managers.
         why: String,
     },
     /// Consensus or its store failed while running.
     #[error("the replica stopped")]
-    Stopped(#[from] Fatal),
-    /// A piece of the program ended by itself.
-    #[error("{0} ended unexpectedly")]
-    Piece(String),
+    Stopped(#[from] FatalError),
+    /// A background task exited unexpectedly.
+    #[error("{0} exited unexpectedly")]
+    TaskExited(String),
 }
 
-impl ProgramError {
-    /// The exit code of a program that ends with this.
+impl DaemonError {
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         const DATA: u8 = 65; // EX_DATAERR
         const SOFTWARE: u8 = 70; // EX_SOFTWARE
@@ -66,11 +67,11 @@ impl ProgramError {
         match self {
             Self::InUse(_) | Self::Replica(StartError::Log(OpenError::Locked { .. })) => BUSY,
             Self::Replica(StartError::Log(OpenError::Io { .. }) | StartError::Snapshot(_)) => IO,
-            Self::Disk(_) | Self::Stopped(Fatal::Store(_)) => IO,
+            Self::Disk(_) | Self::Stopped(FatalError::Store(_)) => IO,
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
-            | Self::Keys(StoreError::Damaged { .. }) => DATA,
-            Self::Replica(_) | Self::Stopped(_) | Self::Piece(_) | Self::Key(_) | Self::Entropy(_) => {
+            | Self::Keys(StoreError::Corrupt { .. }) => DATA,
+            Self::Replica(_) | Self::Stopped(_) | Self::TaskExited(_) | Self::Key(_) | Self::Entropy(_) => {
                 SOFTWARE
             }
             Self::Configuration(_) | Self::Keys(_) | Self::Credentials(_) => CONFIGURATION,

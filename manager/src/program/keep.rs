@@ -1,4 +1,4 @@
-//! The key file, and the TLS identity that is made from it. Every change is on disk before it is used.
+//! The key file and the TLS identity derived from it. Every change is written to disk before it is used.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,42 +7,44 @@ use bulkhead_identity::store::KeyFile;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity, renewal};
 use bulkhead_proto::wire::ManagerAddress;
 
-use super::error::ProgramError;
+use super::error::DaemonError;
 
-/// Who this node is, as it is kept.
+/// This node's persistent identity.
 #[derive(Debug)]
-pub(super) struct Keep {
+pub(super) struct KeyStore {
     path: PathBuf,
     file: Mutex<Arc<KeyFile>>,
     pub(super) identity: Identity,
-    /// Held by whoever asks for new credentials, until they are taken up. One at a time: of two answers the one that was committed
-    /// first could be taken up last, and the cluster takes who uses an older key than it saw for a clone of this node.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Held from requesting new credentials until they are installed. With concurrent requests, the
+    /// credentials committed first could be installed last, and the cluster treats a node that uses an older
+    /// key as a clone.
+    pub(super) renewal_lock: tokio::sync::Mutex<()>,
 }
 
-impl Keep {
-    /// Of the key file at this path.
+impl KeyStore {
+    /// Creates a store for the key file at `path`.
     pub(super) fn new(path: PathBuf, file: KeyFile) -> Result<Self, CredentialsError> {
         Ok(Self {
             path,
             identity: Identity::new(file.credentials.clone())?,
             file: Mutex::new(Arc::new(file)),
-            turn: tokio::sync::Mutex::default(),
+            renewal_lock: tokio::sync::Mutex::default(),
         })
     }
 
-    /// What the key file holds now.
+    /// Returns the current contents of the key file.
     pub(super) fn file(&self) -> Arc<KeyFile> {
         self.lock().clone()
     }
 
-    /// This node's name in the cluster.
+    /// Returns this node's name in the cluster.
     pub(super) fn name(&self) -> String {
         self.file().name.clone()
     }
 
-    /// Changes the key file: first on disk, then for every new handshake. Where it cannot be written, nothing changes.
-    pub(super) fn update(&self, change: impl FnOnce(&mut KeyFile)) -> Result<(), ProgramError> {
+    /// Updates the key file on disk, then applies it to new TLS handshakes. Changes nothing if the write
+    /// fails.
+    pub(super) fn update(&self, change: impl FnOnce(&mut KeyFile)) -> Result<(), DaemonError> {
         let mut file = self.lock();
         let mut new = KeyFile::clone(&file);
         change(&mut new);
@@ -54,26 +56,26 @@ impl Keep {
         Ok(())
     }
 
-    /// Takes up credentials.
-    pub(super) fn renew(&self, credentials: Credentials) -> Result<(), ProgramError> {
+    /// Installs new credentials.
+    pub(super) fn renew(&self, credentials: Credentials) -> Result<(), DaemonError> {
         self.update(|file| file.credentials = credentials.into())
     }
 
-    /// Trusts these roots from now on; key and certificate stay.
-    pub(super) fn trust(&self, bundle: Bundle) -> Result<(), ProgramError> {
+    /// Replaces the trust bundle, keeping the key and certificate.
+    pub(super) fn set_bundle(&self, bundle: Bundle) -> Result<(), DaemonError> {
         self.update(|file| file.credentials = file.credentials.with_bundle(bundle).into())
     }
 
-    /// Keeps where the managers are reached, for a start at which no store tells.
-    pub(super) fn remember(&self, managers: &[ManagerAddress]) -> Result<(), ProgramError> {
+    /// Saves the managers' addresses, for a start with an empty store.
+    pub(super) fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DaemonError> {
         match self.file().managers == managers {
             true => Ok(()),
             false => self.update(|file| file.managers = managers.to_vec()),
         }
     }
 
-    /// Whether the certificate is to be renewed by now. Each has a time of its own, which its key gives.
-    pub(super) fn is_due(&self, now_ms: i64) -> bool {
+    /// Returns whether the certificate is due for renewal. The jitter is derived from its key.
+    pub(super) fn is_renewal_due(&self, now_ms: i64) -> bool {
         let current = self.identity.current();
         let key = current.key.key_id();
         let certificate = &current.certificate;

@@ -1,9 +1,9 @@
-//! The local socket's own service: status, and how this machine enters and leaves a cluster.
+//! The local socket's gRPC service: status, init, join, leave, restore, recover and unlock.
 
 use std::sync::Arc;
 
 use bulkhead_identity::recovery::RecoveryKey;
-use bulkhead_identity::store::{KeyFile, StandbyPart, StoreError};
+use bulkhead_identity::store::{KeyFile, StandbyRecord, StoreError};
 use bulkhead_identity::{ConnectInfo, Peer, UnlockKey, csr};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
@@ -16,36 +16,38 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use zeroize::Zeroizing;
 
-use super::begin::{self, Beginning};
-use super::join::{self, STEPS};
-use super::keep::Keep;
+use super::begin::{self, Bootstrap};
+use super::join::{self, PROGRESS_CAPACITY};
+use super::keep::KeyStore;
 use super::stage::Stage;
-use super::{End, Program, recover, voting};
-use crate::ca::genesis::{FirstOperator, Wishes};
-use crate::refusal::{chain, denied, internal, invalid, malformed, refuse, unmet};
+use super::{ManagerDaemon, StopReason, recover, voting};
+use crate::ca::genesis::{FirstOperator, InitOptions};
+use crate::refusal::{
+    denied, error_status, failed_precondition, format_error_chain, internal, invalid, malformed,
+};
 
-/// The service. Whoever reaches it was let in by the kernel: root, or this program's own user.
-pub(super) struct LocalService(Arc<Program>);
+/// The local service. The kernel admits only root and the daemon's own user to the socket.
+pub(super) struct LocalService(Arc<ManagerDaemon>);
 
-pub(super) fn server(program: &Arc<Program>) -> LocalServer<LocalService> {
-    LocalServer::new(LocalService(program.clone())).max_decoding_message_size(limits::MESSAGE_BYTES)
+pub(super) fn server(program: &Arc<ManagerDaemon>) -> LocalServer<LocalService> {
+    LocalServer::new(LocalService(program.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[async_trait]
 impl local_server::Local for LocalService {
-    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> Answer<LocalStatus> {
+    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<LocalStatus> {
         let mut status = LocalStatus::default();
         status.set_role(self.0.role.to_wire());
         let (phase, detail) = match self.0.stage() {
-            Stage::Empty(detail) => (Phase::Uninitialised, detail),
+            Stage::Empty(detail) => (Phase::Uninitialized, detail),
             Stage::Entering(detail) => (Phase::Joining, detail),
             Stage::Standby(standby) => {
-                show(&mut status, &standby.keep);
-                status.ready = standby.is_heard();
+                fill_identity(&mut status, &standby.key_store);
+                status.ready = standby.is_connected();
                 let detail = match status.ready {
-                    true => format!("waits for 'bulkhead node promote {}'", status.name),
+                    true => format!("waiting for 'bulkhead node promote {}'", status.name),
                     false => "no manager accepts this standby at the moment".to_owned(),
                 };
                 (Phase::Member, detail)
@@ -53,15 +55,15 @@ impl local_server::Local for LocalService {
             Stage::Locked(locked) => {
                 status.node_id = locked.subject.node.to_wire();
                 status.cluster_id = locked.subject.cluster.to_wire();
-                status.locked_with = locked.generation;
+                status.unlock_key_generation = locked.generation;
                 status.name = locked.name;
                 (
                     Phase::Locked,
-                    format!("it waits for unlock key {}", locked.generation),
+                    format!("waiting for unlock key {}", locked.generation),
                 )
             }
             Stage::Member(member) => {
-                show(&mut status, &member.keep);
+                fill_identity(&mut status, &member.key_store);
                 let votes = member.replica.members().voters.contains(&member.replica.member());
                 status.ready = votes && member.fresh.is_fresh();
                 status.leader = member.leading().is_some();
@@ -74,21 +76,21 @@ impl local_server::Local for LocalService {
         Ok(Response::new(LocalStatus { detail, ..status }))
     }
 
-    async fn init(&self, request: Request<wire::InitRequest>) -> Answer<wire::InitResponse> {
+    async fn init(&self, request: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
         let actor = actor(&request);
         let request = request.into_inner();
         if self.0.role == Role::Standby {
             return Err(invalid(
-                "this program was started as a standby, which can only join an existing cluster",
+                "this daemon was started as a standby, which can only join an existing cluster",
                 "start bulkhead-manager without --standby to create a cluster",
             ));
         }
-        let place = place(&request.listen, &request.advertise)?;
+        let addresses = parse_addresses(&request.listen, &request.advertise)?;
         let operator = match request.operator_csr.as_slice() {
             [] => None,
             csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
         };
-        let defaults = if request.lab {
+        let defaults = if request.allow_fault_injection {
             Timeouts::SHORTEST
         } else {
             Timeouts::DEFAULT
@@ -96,158 +98,173 @@ impl local_server::Local for LocalService {
         let timeouts = defaults.updated(request.election_timeout_ms, request.node_timeout_ms);
         let timeouts =
             timeouts.map_err(|error| invalid(error.to_string(), "choose a timeout in that range"))?;
-        let wishes = Wishes {
-            lab: request.lab,
+        let options = InitOptions {
+            lab: request.allow_fault_injection,
             autolock: request.autolock,
             timeouts: Some(timeouts),
         };
         let failed = |error: anyhow::Error| {
-            tracing::error!(error = format!("{error:#}"), "the cluster was not made");
-            unmet(
+            tracing::error!(error = format!("{error:#}"), "failed to create the cluster");
+            failed_precondition(
                 Code::CannotListen,
-                format!("the cluster was not made: {error:#}"),
-                "fix that and try again; nothing of the attempt was kept",
+                format!("failed to create the cluster: {error:#}"),
+                "fix the error and try again; the failed attempt was cleaned up",
             )
         };
         let entering = self.0.enter()?;
-        let beginning = Beginning::new(&self.0, request.name, place, operator).map_err(failed)?;
-        self.run_to_completion(async move { beginning.init(entering, wishes, &actor).await.map_err(failed) })
+        let bootstrap = Bootstrap::new(&self.0, request.name, addresses, operator).map_err(failed)?;
+        self.run_to_completion(async move { bootstrap.init(entering, options, &actor).await.map_err(failed) })
             .await
     }
 
     type JoinStream = BoxStream<'static, Result<JoinProgress, Status>>;
 
-    async fn join(&self, request: Request<wire::JoinRequest>) -> Answer<Self::JoinStream> {
-        let enrolment = join::enrolment(&self.0, request.into_inner())?;
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
+        let enrollment = join::build_enrollment(&self.0, request.into_inner())?;
         let program = self.0.clone();
         let entering = self.0.enter()?;
-        let (steps, progress) = mpsc::channel(STEPS);
-        // It goes on without its caller: a join whose ticket is used must not end half-way. The last step says how it went.
-        let joining = async move { join::join_cluster(&program, enrolment, entering, Some(steps)).await };
+        let (steps, progress) = mpsc::channel(PROGRESS_CAPACITY);
+        // Continue even if the caller disconnects, because the token is consumed. The last progress message
+        // reports the result.
+        let joining = async move { join::join_cluster(&program, enrollment, entering, Some(steps)).await };
         self.0.work.spawn(joining);
         Ok(Response::new(ReceiverStream::new(progress).map(Ok).boxed()))
     }
 
-    async fn leave(&self, request: Request<wire::LeaveRequest>) -> Answer<wire::LeaveResponse> {
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
         let force = request.get_ref().force;
-        let told = |done: Result<(), Status>| match done {
-            Err(refusal) if !force => Err(refusal),
+        let check_result = |done: Result<(), Status>| match done {
+            Err(error) if !force => Err(error),
             done => Ok(done.is_ok()),
         };
         let (told, name) = match self.0.stage() {
             Stage::Member(member) => {
-                let told = told(voting::leave(&member).await)?;
-                // The answer is under way before the servers end: they end what they began.
-                let _ending = member.end.try_send(End::Left); // a full queue has a reason to end already
-                (told, member.keep.name())
+                let told = check_result(voting::leave(&member).await)?;
+                // The response is still sent, because the servers drain their requests in flight.
+                let _ending = member.end.try_send(StopReason::Left); // a full queue already holds a reason to stop
+                (told, member.key_store.name())
             }
             Stage::Standby(standby) => {
-                let told = told(standby.withdraw().await)?;
+                let told = check_result(standby.withdraw().await)?;
                 standby.left.cancel();
-                (told, standby.keep.name())
+                (told, standby.key_store.name())
             }
             Stage::Locked(locked) if force => {
                 self.0.forget_cluster();
                 (false, locked.name)
             }
-            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.in_the_way()),
+            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
             Stage::Empty(_) => {
-                let why = "this manager is in no cluster";
-                return Err(unmet(Code::NotMember, why, "nothing is to be done"));
+                let why = "this manager is not in a cluster";
+                return Err(failed_precondition(Code::NotMember, why, "no action is needed"));
             }
         };
-        tracing::info!(target: "audit", told, "this manager has left its cluster");
-        Ok(Response::new(wire::LeaveResponse { told, name }))
+        tracing::info!(target: "audit", deregistered = told, "this manager has left its cluster");
+        Ok(Response::new(wire::LeaveResponse {
+            deregistered: told,
+            name,
+        }))
     }
 
     async fn restore(
         &self,
         request: Request<Streaming<wire::RestoreRequest>>,
-    ) -> Answer<wire::RestoreResponse> {
+    ) -> RpcResult<wire::RestoreResponse> {
         let actor = actor(&request);
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
         let Some(wire::restore_request::Message::Order(order)) = first else {
-            let why = "the first message has to say what to restore";
-            return Err(invalid(why, "use the command of this version"));
+            let why = "the first message must contain the restore options";
+            return Err(invalid(why, "use a CLI version that matches the manager"));
         };
         let key = RecoveryKey::from_wire(&Zeroizing::new(order.recovery_key))
-            .map_err(|error| invalid(error.to_string(), "send the private half, 32 bytes"))?;
-        let place = place(&order.listen, &order.advertise)?;
-        forgettable(&order.forget)?;
+            .map_err(|error| invalid(error.to_string(), "send the 32-byte private key"))?;
+        let addresses = parse_addresses(&order.listen, &order.advertise)?;
+        check_forget_count(&order.forget)?;
         let operator = first_operator(&order.operator_csr, &order.operator_id, order.operator_name)?;
         let entering = self.0.enter()?;
         let backup = begin::receive(&mut messages, &key).await?;
-        let beginning = Beginning::new(&self.0, order.name, place, Some(operator));
-        let beginning = beginning.map_err(recover::refused)?;
+        let bootstrap = Bootstrap::new(&self.0, order.name, addresses, Some(operator));
+        let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(async move {
-            let restored = beginning.restore(entering, backup, &order.forget, &actor).await;
-            restored.map_err(recover::refused)
+            let restored = bootstrap.restore(entering, backup, &order.forget, &actor).await;
+            restored.map_err(recover::recovery_error)
         })
         .await
     }
 
-    async fn recover(&self, request: Request<wire::RecoverRequest>) -> Answer<wire::RecoverResponse> {
+    async fn recover(&self, request: Request<wire::RecoverRequest>) -> RpcResult<wire::RecoverResponse> {
         let member = match self.0.stage() {
             Stage::Member(member) => member,
-            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.in_the_way()),
+            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
             Stage::Empty(_) | Stage::Standby(_) => {
-                return Err(unmet(
+                return Err(failed_precondition(
                     Code::NotMember,
-                    "this program has no state of a cluster",
-                    "recover at a manager that still has its data folder; without one, restore a backup",
+                    "this daemon has no cluster state",
+                    "recover on a manager that still has its data directory; if there is none, restore a backup",
                 ));
             }
         };
         let (actor, wire::RecoverRequest { forget, dry_run }) = (actor(&request), request.into_inner());
-        forgettable(&forget)?;
-        let order = recover::Order { forget, actor };
-        let answer = wire::RecoverResponse {
+        check_forget_count(&forget)?;
+        let order = recover::RecoveryOptions { forget, actor };
+        let response = wire::RecoverResponse {
             raised: Some(recover::preview(&member, &order)?),
-            name: member.keep.name(),
-            cluster_id: member.keep.identity.subject().cluster.to_wire(),
+            name: member.key_store.name(),
+            cluster_id: member.key_store.identity.subject().cluster.to_wire(),
         };
         if !dry_run {
-            // Before the answer: whoever asks how far it is must not meet the member that ends.
-            *self.0.stage_mut() = Stage::Entering("goes on alone".to_owned());
+            // Set the stage before responding, so that a status request never sees the member that is
+            // stopping.
+            *self.0.stage_mut() = Stage::Entering("recovering as the only manager".to_owned());
             let hint = "`bulkhead health --socket` shows when it is done";
-            let busy = |_| refuse(Code::Busy, tonic::Code::Aborted, "a recovery is under way", hint);
-            member.end.try_send(End::Recover(order)).map_err(busy)?;
+            let busy = |_| {
+                error_status(
+                    Code::Busy,
+                    tonic::Code::Aborted,
+                    "a recovery is in progress",
+                    hint,
+                )
+            };
+            member.end.try_send(StopReason::Recover(order)).map_err(busy)?;
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
-    async fn unlock(&self, request: Request<wire::UnlockRequest>) -> Answer<wire::UnlockResponse> {
+    async fn unlock(&self, request: Request<wire::UnlockRequest>) -> RpcResult<wire::UnlockResponse> {
         let actor = actor(&request);
         let key = Zeroizing::new(request.into_inner().unlock_key).parse::<UnlockKey>();
         let hint = "copy the whole key; a running manager shows it: `bulkhead cluster unlock-key show`";
         let key = key.map_err(|error| malformed(Code::WrongUnlockKey, error.to_string(), hint))?;
         let locked @ Stage::Locked(_) = self.0.stage() else {
             let why = "this manager is not locked";
-            return Err(unmet(Code::Invalid, why, "nothing is to be done"));
+            return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
         };
-        let keys = KeyFile::open(&self.0.machine.keys(), Some(&key)).map_err(|error| {
-            tracing::warn!(target: "audit", actor, reason = chain(&error), "unlocking refused");
-            not_unlocked(&error, key.generation())
+        let keys = KeyFile::open(&self.0.machine.key_file_path(), Some(&key)).map_err(|error| {
+            tracing::warn!(target: "audit", actor, reason = format_error_chain(&error), "unlock denied");
+            unlock_error(&error, key.generation())
         })?;
         let entering = self.0.enter_from(locked)?;
         tracing::info!(target: "audit", actor, generation = key.generation(), "unlocked");
         let program = self.0.clone();
         self.run_to_completion(async move {
-            let member = program.go_on(keys).await.map_err(|error| {
-                // As at a start without a lock: the program ends, and its exit code says why.
-                let why = format!("it is unlocked, but does not start: {}", chain(&error));
+            let member = program.resume_member(keys).await.map_err(|error| {
+                // As with an unlocked start, the daemon exits, and its exit code gives the reason.
+                let why = format!(
+                    "the manager was unlocked but failed to start: {}",
+                    format_error_chain(&error)
+                );
                 program.fail(error);
-                refuse(
+                error_status(
                     Code::Internal,
                     tonic::Code::Internal,
                     why,
                     "read the manager's log",
                 )
             })?;
-            member.notes.unlocked(&actor, key.generation());
+            member.notes.record_unlock(&actor, key.generation());
             let node_id = member.node.to_wire();
-            let name = member.keep.name();
+            let name = member.key_store.name();
             entering.done(Stage::Member(member));
             Ok(wire::UnlockResponse { node_id, name })
         })
@@ -262,7 +279,7 @@ impl LocalService {
     async fn run_to_completion<T: Send + 'static>(
         &self,
         operation: impl Future<Output = Result<T, Status>> + Send + 'static,
-    ) -> Answer<T> {
+    ) -> RpcResult<T> {
         let result = self.0.work.spawn(operation).await;
         result
             .map_err(|error| internal("cannot complete the request", &error))?
@@ -270,91 +287,95 @@ impl LocalService {
     }
 }
 
-fn not_unlocked(error: &StoreError, given: u32) -> Status {
+fn unlock_error(error: &StoreError, given: u32) -> Status {
     match error {
         StoreError::WrongUnlockKey { generation, .. } if *generation != given => denied(
             Code::WrongUnlockKey,
             format!("this is unlock key {given}; the manager is locked with unlock key {generation}"),
             format!(
-                "where another manager runs: `bulkhead cluster unlock-key show --generation {generation}`"
+                "run this against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
             ),
         ),
         StoreError::WrongUnlockKey { .. } => denied(
             Code::WrongUnlockKey,
-            "this is another cluster's unlock key, or the key file is damaged",
-            "where another manager runs: `bulkhead cluster unlock-key show`",
+            "this is another cluster's unlock key, or the key file is corrupt",
+            "run this against another manager: `bulkhead cluster unlock-key show`",
         ),
         error => internal("cannot read its key file", error),
     }
 }
 
-/// Who this node is.
-fn show(status: &mut LocalStatus, keep: &Keep) {
-    let (subject, certificate) = (keep.identity.subject(), &keep.identity.current().certificate);
+/// Fills in this node's identity in `status`.
+fn fill_identity(status: &mut LocalStatus, key_store: &KeyStore) {
+    let (subject, certificate) = (
+        key_store.identity.subject(),
+        &key_store.identity.current().certificate,
+    );
     status.node_id = subject.node.to_wire();
     status.cluster_id = subject.cluster.to_wire();
-    status.name = keep.name();
-    status.managers = keep
+    status.name = key_store.name();
+    status.managers = key_store
         .file()
         .managers
         .iter()
         .map(|manager| manager.address.clone())
         .collect();
     status.set_role(subject.role.to_wire());
-    status.epoch = keep.file().manager.as_ref().map_or(0, |part| part.epoch);
+    status.epoch = key_store.file().manager.as_ref().map_or(0, |part| part.epoch);
     status.certificate_not_after = certificate.not_after_ms();
 }
 
 fn actor<T>(request: &Request<T>) -> String {
-    match request.extensions().get::<ConnectInfo>().map(|it| &it.peer) {
+    match request.extensions().get::<ConnectInfo>().map(|info| &info.peer) {
         Some(Peer::Local { uid }) => format!("local/{uid}"),
         _ => "local".to_owned(),
     }
 }
 
-/// Where to listen, and what to tell others, of which the latter may be derived from the former.
-pub(super) fn place(listen: &str, advertise: &str) -> Result<StandbyPart, Status> {
+/// Validates the listen and advertise addresses. The advertise address defaults to the listen address.
+pub(super) fn parse_addresses(listen: &str, advertise: &str) -> Result<StandbyRecord, Status> {
     let listen = match listen {
         "" => format!("0.0.0.0:{}", limits::MANAGER_PORT),
         given => given.to_owned(),
     };
     let Ok(address) = listen.parse::<std::net::SocketAddr>() else {
-        let why = format!("{listen} is not an address to listen on");
-        return Err(invalid(why, "give --listen IP:PORT"));
+        let why = format!("{listen} is not a valid listen address");
+        return Err(invalid(why, "use --listen IP:PORT"));
     };
     let advertise = match advertise {
         "" => listen.clone(),
         given => given.to_owned(),
     };
-    let hint = "give --advertise HOST:PORT as others reach it";
+    let hint = "use --advertise HOST:PORT with an address that other nodes can reach";
     if address.ip().is_unspecified() && advertise == listen {
         let why = "other nodes cannot reach this manager at an unspecified address";
         return Err(invalid(why, hint));
     }
     match advertise.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && host.len() <= 255 && port.parse::<u16>().is_ok() => {
-            Ok(StandbyPart { listen, advertise })
+            Ok(StandbyRecord { listen, advertise })
         }
         _ => Err(invalid(format!("{advertise} is not HOST:PORT"), hint)),
     }
 }
 
-fn forgettable(forget: &[String]) -> Result<(), Status> {
-    match forget.len() > limits::FORGET_ENTRIES {
-        true => Err(invalid(
-            format!("{} nodes are to be forgotten", forget.len()),
-            "name fewer at once, and remove the others afterwards: `bulkhead node rm`",
-        )),
-        false => Ok(()),
+fn check_forget_count(forget: &[String]) -> Result<(), Status> {
+    let (count, limit) = (forget.len(), limits::MAX_FORGET_ENTRIES);
+    if count > limit {
+        return Err(invalid(
+            format!("too many nodes in --forget: {count} (the limit is {limit})"),
+            "specify fewer nodes, and remove the others afterwards with `bulkhead node rm`",
+        ));
     }
+    Ok(())
 }
 
-/// An operator that a cluster begins with.
+/// Parses the initial operator of a cluster.
 fn first_operator(csr: &[u8], id: &[u8], name: String) -> Result<FirstOperator, Status> {
     let hint = "send a PKCS#10 request for a P-256 key, without extensions";
-    let key =
-        csr::public_key(csr).map_err(|it| malformed(Code::BadCertificateRequest, it.to_string(), hint))?;
-    let node =
-        NodeId::try_from(id).map_err(|it| invalid(it.to_string(), "send an operator id of 16 bytes"))?;
+    let key = csr::public_key(csr)
+        .map_err(|error| malformed(Code::BadCertificateRequest, error.to_string(), hint))?;
+    let node = NodeId::try_from(id)
+        .map_err(|error| invalid(error.to_string(), "send an operator id of 16 bytes"))?;
     Ok(FirstOperator { node, name, key })
 }

@@ -1,5 +1,5 @@
-//! The manager program. It waits on its local socket until it is told to create or join a cluster. From then on it is a member or a
-//! standby of that cluster, also after each restart: its key file says which.
+//! The manager daemon. It waits on its local socket until it is asked to create or join a cluster. From then
+//! on it is a member or a standby of that cluster, also after a restart; its key file records which.
 
 mod acquaintances;
 mod ask;
@@ -26,13 +26,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bulkhead_identity::join::Attempts;
+use bulkhead_identity::join::JoinAttempts;
 use bulkhead_identity::local::{self as socket, LocalConnection};
-use bulkhead_identity::one_message::OneMessage;
+use bulkhead_identity::one_message::SingleMessageLayer;
 use bulkhead_identity::store::{KeyFile, StoreError};
 use bulkhead_identity::{UnlockKey, UnlockKeyError, process};
 use bulkhead_proto::Role;
-use bulkhead_raft::transport::RolledBack;
+use bulkhead_raft::transport::RolledBackError;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::mpsc;
@@ -42,76 +42,81 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Server;
 use zeroize::Zeroizing;
 
-use self::machine::unusable;
+use self::machine::disk_error;
 use self::member::Member;
 use self::stage::Stage;
 use self::standby::Standby;
-use self::tasks::Tasks;
-use crate::refusal::chain;
+use self::tasks::TaskGroup;
+use crate::refusal::format_error_chain;
 
-pub use self::error::ProgramError;
-pub use self::join::Join;
-pub use self::machine::{Machine, Started};
+pub use self::error::DaemonError;
+pub use self::join::UnattendedJoin;
+pub use self::machine::{ManagerEnvironment, ReplicaObserver};
 
-/// How a manager is started.
+/// The manager's startup configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Its data folder, for this program alone.
+    /// The data directory, for exclusive use by this daemon.
     pub data: PathBuf,
-    /// Its local socket.
+    /// Path of the local socket.
     pub socket: PathBuf,
-    /// Join by itself, where it is in no cluster yet.
-    pub join: Option<Join>,
-    /// Where the unlock key is, for a manager that is to start by itself although autolock is on.
+    /// Options for joining automatically if the manager is not in a cluster yet.
+    pub join: Option<UnattendedJoin>,
+    /// Path of the unlock key, for an unattended start with autolock.
     pub unlock_key_file: Option<PathBuf>,
-    /// What it joins as. A program that is in a cluster is what its key file says.
+    /// The role to join as. Once in a cluster, the key file determines the role.
     pub role: Role,
 }
 
-/// Local connections that wait to be served.
+/// Number of local connections that can wait to be served.
 const BACKLOG: usize = 64;
-/// How long a manager that ends waits for the answers to what was proposed here; after a hand-over it takes milliseconds.
-const SETTLE: Duration = Duration::from_secs(1);
-/// Bytes of a file with a ticket or an unlock key.
-const TEXT_FILE_BYTES: u64 = 4_096;
+/// Time that a stopping manager waits for the results of its proposals. After a leadership transfer this
+/// takes milliseconds.
+const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of a join token or unlock key file.
+const MAX_TEXT_FILE_BYTES: u64 = 4_096;
 
-/// What one program is made of.
-pub(crate) struct Program {
-    machine: Machine,
-    /// What it joins as: a manager or a standby.
+/// The state of the manager daemon.
+pub(crate) struct ManagerDaemon {
+    machine: ManagerEnvironment,
+    /// The role to join as: manager or standby.
     role: Role,
     stage: Mutex<Stage>,
-    attempts: Attempts,
-    /// Work that the program owns, and waits for when it ends.
+    attempts: JoinAttempts,
+    /// Tasks that the daemon owns and awaits at shutdown.
     work: TaskTracker,
     stop: CancellationToken,
-    /// Why the program must end.
-    failed: mpsc::Sender<ProgramError>,
+    /// Channel for fatal errors.
+    failed: mpsc::Sender<DaemonError>,
 }
 
-/// Runs a manager until `stop`.
+/// Runs a manager until `stop` is canceled.
 ///
 /// # Errors
-/// [`ProgramError`], with its exit code.
-pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ProgramError> {
-    run_on(Machine::real(config.data.clone()), config, stop).await
+/// Returns a [`DaemonError`], which has an exit code.
+pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonError> {
+    run_on(ManagerEnvironment::real(config.data.clone()), config, stop).await
 }
 
-/// Runs a manager on this machine until `stop`.
+/// Runs a manager in the given environment until `stop` is canceled.
 ///
 /// # Errors
-/// [`ProgramError`], with its exit code.
-pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -> Result<(), ProgramError> {
-    let incoming = socket::listen(&config.socket, process::Program::Manager).map_err(|error| {
+/// Returns a [`DaemonError`], which has an exit code.
+pub async fn run_on(
+    machine: ManagerEnvironment,
+    config: Config,
+    stop: CancellationToken,
+) -> Result<(), DaemonError> {
+    let incoming = socket::listen(&config.socket, process::DaemonKind::Manager).map_err(|error| {
         let what = format!("cannot listen on the local socket {}", config.socket.display());
         match error.kind() {
-            io::ErrorKind::AddrInUse => ProgramError::InUse(config.data.clone()),
-            _ => ProgramError::Configuration(anyhow::Error::new(error).context(what)),
+            io::ErrorKind::AddrInUse => DaemonError::InUse(config.data.clone()),
+            _ => DaemonError::Configuration(anyhow::Error::new(error).context(what)),
         }
     })?;
     let (failed, mut failures) = mpsc::channel(4);
-    let attempts = Attempts::kept(&machine.joining(), config.role);
-    let program = Arc::new(Program {
+    let attempts = JoinAttempts::persistent(&machine.pending_join_path(), config.role);
+    let daemon = Arc::new(ManagerDaemon {
         machine,
         role: config.role,
         stage: Mutex::new(Stage::Empty(String::new())),
@@ -120,14 +125,16 @@ pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -
         stop: stop.clone(),
         failed,
     });
-    resume(&program, config.unlock_key_file.as_deref()).await?;
-    if matches!(program.stage(), Stage::Empty(_)) {
-        program.work.spawn(join::by_itself(program.clone(), config.join));
+    resume(&daemon, config.unlock_key_file.as_deref()).await?;
+    if matches!(daemon.stage(), Stage::Empty(_)) {
+        daemon
+            .work
+            .spawn(join::join_unattended(daemon.clone(), config.join));
     } else {
-        // It ended between the key file and the end of its wait.
-        program.attempts.forget();
+        // Clear a pending join left by a crash after the key file was written.
+        daemon.attempts.forget();
     }
-    program.work.spawn(serve_local(program.clone(), incoming));
+    daemon.work.spawn(serve_local(daemon.clone(), incoming));
     tracing::info!(socket = %config.socket.display(), "waiting on the local socket");
     // Readiness does not wait for a quorum: after a power cut, the other managers may start much later.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
@@ -139,18 +146,19 @@ pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -
         error = failures.recv() => error.map_or(Ok(()), Err),
     };
     stop.cancel();
-    program.work.close();
-    program.work.wait().await;
+    daemon.work.close();
+    daemon.work.wait().await;
     ended
 }
 
-/// Goes on as the member that the key file says, if there is one. A locked one that no key at hand opens waits.
-async fn resume(program: &Arc<Program>, unlock_key_file: Option<&Path>) -> Result<(), ProgramError> {
-    let path = program.machine.keys();
+/// Resumes the role in the key file, if there is one. If the file is locked and no available key opens it,
+/// waits to be unlocked.
+async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> Result<(), DaemonError> {
+    let path = daemon.machine.key_file_path();
     let unlock = unlock_key_file.and_then(|file| {
         let read = read_unlock_key(file);
         read.inspect_err(
-            |why| tracing::error!(file = %file.display(), why, "no unlock key was read from this file"),
+            |why| tracing::error!(file = %file.display(), why, "cannot read the unlock key from this file"),
         )
         .ok()
     });
@@ -162,15 +170,15 @@ async fn resume(program: &Arc<Program>, unlock_key_file: Option<&Path>) -> Resul
         opened => opened,
     };
     match keys {
-        Ok(keys) => program.clone().go_on_as(keys).await,
+        Ok(keys) => daemon.clone().resume_role(keys).await,
         Err(StoreError::Missing(_)) => Ok(()),
         Err(StoreError::Locked(locked)) => {
             tracing::warn!(
                 node = locked.name,
                 unlock_key = locked.generation,
-                "locked: `bulkhead cluster unlock`"
+                "this manager is locked; run `bulkhead cluster unlock`"
             );
-            *program.stage_mut() = Stage::Locked(locked);
+            *daemon.stage_mut() = Stage::Locked(locked);
             Ok(())
         }
         Err(error) => Err(error.into()),
@@ -188,46 +196,48 @@ fn read_unlock_key(path: &Path) -> Result<UnlockKey, String> {
     }
 }
 
-/// The text of a file with a secret in it.
+/// Reads a small text file that may contain a secret.
 fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
     let mut text = Zeroizing::new(String::new());
     let file = std::fs::File::open(path)?;
-    file.take(TEXT_FILE_BYTES).read_to_string(&mut text)?;
+    file.take(MAX_TEXT_FILE_BYTES).read_to_string(&mut text)?;
     Ok(text)
 }
 
-/// Why a member ends.
+/// The reason why a member stops.
 #[derive(Debug)]
-enum End {
+enum StopReason {
     Stop,
     Left,
     Demoted,
     /// The replica starts again with a new election timeout.
     Restart,
-    Recover(recover::Order),
-    /// Its store is older than what others remember of it.
-    RolledBack(RolledBack),
-    Failure(ProgramError),
+    Recover(recover::RecoveryOptions),
+    /// The store is older than the watermark that other managers recorded for it.
+    RolledBack(RolledBackError),
+    Failure(DaemonError),
 }
 
-impl Program {
-    /// The program ends with this, unless it was asked to stop before.
-    fn fail(&self, error: ProgramError) {
-        let _ending = self.failed.try_send(error); // a full queue has a reason to end already
+impl ManagerDaemon {
+    /// Makes the daemon exit with this error, unless it is already stopping.
+    fn fail(&self, error: DaemonError) {
+        let _ending = self.failed.try_send(error); // a full queue already holds a fatal error
     }
 
-    /// Removes all that is of its cluster: the program may enter one again.
+    /// Removes all cluster data, so that the daemon can join a cluster again.
     fn forget_cluster(&self) {
-        let detail = self.machine.forget();
+        let detail = self.machine.remove_cluster_data();
         *self.stage_mut() = Stage::Empty(detail);
     }
 
-    /// Goes on as the member or standby that the key file says.
-    fn go_on_as(self: Arc<Self>, keys: KeyFile) -> BoxFuture<'static, Result<(), ProgramError>> {
+    /// Starts as a member or a standby, according to the key file.
+    fn resume_role(self: Arc<Self>, keys: KeyFile) -> BoxFuture<'static, Result<(), DaemonError>> {
         async move {
             let stage = match keys.subject().role {
-                Role::Standby => Stage::Standby(self.stand_by(keys)?),
-                Role::Manager | Role::Worker | Role::Operator => Stage::Member(self.go_on(keys).await?),
+                Role::Standby => Stage::Standby(self.start_standby(keys)?),
+                Role::Manager | Role::Worker | Role::Operator => {
+                    Stage::Member(self.resume_member(keys).await?)
+                }
             };
             *self.stage_mut() = stage;
             Ok(())
@@ -235,14 +245,14 @@ impl Program {
         .boxed()
     }
 
-    /// Starts as a member that was one before, and becomes a voter again if it is none. One whose store is lost comes
-    /// back as a new member.
-    async fn go_on(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, ProgramError> {
+    /// Restarts as an existing member, and becomes a voter again if needed. If the store is lost, rejoins as
+    /// a new member.
+    async fn resume_member(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
         let lock = keys.lock.clone();
         let member = match self.start(keys).await {
-            Err(ProgramError::Replica(lost)) if lost.is_loss() => {
-                let keys = KeyFile::open(&self.machine.keys(), lock.as_ref())?;
-                let keys = take_back::take_back(&self.machine, keys, chain(&lost)).await?;
+            Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
+                let keys = KeyFile::open(&self.machine.key_file_path(), lock.as_ref())?;
+                let keys = take_back::readmit(&self.machine, keys, format_error_chain(&lost)).await?;
                 self.start(keys).await?
             }
             started => started?,
@@ -253,103 +263,108 @@ impl Program {
         Ok(member)
     }
 
-    /// Starts as a member and looks after it until the program ends.
-    async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, ProgramError> {
+    /// Starts as a member, and supervises it until it stops.
+    async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
         let (end, ends) = mpsc::channel(1);
         let (member, mut tasks) = Member::start(self, keys, end).await?;
-        tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "a member of the cluster");
+        tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "started as a member of the cluster");
         let own = || member.clone();
-        tasks.spawn("the memory of the others' stores", upkeep::remember_stores(own()));
-        tasks.spawn("renewal", upkeep::renew_in_time(own()));
+        tasks.spawn("peer watermarks", upkeep::persist_watermarks(own()));
+        tasks.spawn("renewal", upkeep::renew_when_due(own()));
         tasks.spawn("trust", upkeep::follow_trust(own()));
-        tasks.spawn("resealing", upkeep::reseal_when_asked(own()));
+        tasks.spawn("store re-encryption", upkeep::reseal_on_request(own()));
         tasks.spawn("demotion", demotion::follow(own()));
         tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
-        self.work.spawn(self.clone().look_after(own(), tasks, ends));
+        self.work.spawn(self.clone().supervise(own(), tasks, ends));
         Ok(member)
     }
 
-    /// Waits until this member is to end, ends it, and does what comes then.
-    async fn look_after(
+    /// Waits for a reason to stop the member, stops it, and performs the follow-up action.
+    async fn supervise(
         self: Arc<Self>,
         member: Arc<Member>,
-        mut tasks: Tasks,
-        mut ends: mpsc::Receiver<End>,
+        mut tasks: TaskGroup,
+        mut ends: mpsc::Receiver<StopReason>,
     ) {
         let end = tokio::select! {
             biased;
-            () = self.stop.cancelled() => End::Stop,
-            Some(asked) = ends.recv() => asked,
-            found = member.witness.rolled_back() => End::RolledBack(found),
-            fatal = member.replica.stopped() => End::Failure(ProgramError::Stopped(fatal)),
-            name = tasks.ended_early() => End::Failure(ProgramError::Piece(name)),
+            () = self.stop.cancelled() => StopReason::Stop,
+            Some(reason) = ends.recv() => reason,
+            found = member.rollback_detector.rolled_back() => StopReason::RolledBack(found),
+            fatal = member.replica.stopped() => StopReason::Failure(DaemonError::Stopped(fatal)),
+            name = tasks.wait_for_early_exit() => StopReason::Failure(DaemonError::TaskExited(name)),
         };
-        if let End::RolledBack(_) = end {
-            let detail = "its store was put back from a copy: it asks to be taken back".to_owned();
+        if let StopReason::RolledBack(_) = end {
+            let detail = "its store was restored from a copy; requesting readmission".to_owned();
             *self.stage_mut() = Stage::Entering(detail);
         }
-        if let End::Restart = end {
-            *self.stage_mut() = Stage::Entering("applies a new election timeout".to_owned());
+        if let StopReason::Restart = end {
+            *self.stage_mut() = Stage::Entering("applying a new election timeout".to_owned());
         }
-        if !matches!(end, End::Left | End::Demoted) && member.leading().is_some() {
-            member.replica.hand_over(None).await;
-            // Before the others are not heard any more: a caller would otherwise wait for as long as the end takes.
-            member.replica.settled(SETTLE).await;
+        if !matches!(end, StopReason::Left | StopReason::Demoted) && member.leading().is_some() {
+            member.replica.transfer_leadership(None).await;
+            // Drain proposals while the peers are still connected. Otherwise callers would wait for the whole
+            // shutdown.
+            member.replica.drain_proposals(PROPOSAL_DRAIN_TIMEOUT).await;
         }
-        tasks.end().await;
+        tasks.shutdown().await;
         member.replica.shutdown().await;
-        let lock = member.keep.file().lock.clone();
-        drop(member); // its store is let go
-        if let Err(error) = self.clone().after(end, lock.as_ref()).await {
+        let lock = member.key_store.file().lock.clone();
+        drop(member); // releases the store
+        if let Err(error) = self.clone().handle_stop(end, lock.as_ref()).await {
             self.fail(error);
         }
     }
 
-    /// What this program does once its member ended.
-    async fn after(self: Arc<Self>, end: End, lock: Option<&UnlockKey>) -> Result<(), ProgramError> {
+    /// Performs the action that follows a member's stop.
+    async fn handle_stop(
+        self: Arc<Self>,
+        end: StopReason,
+        lock: Option<&UnlockKey>,
+    ) -> Result<(), DaemonError> {
         let machine = &self.machine;
-        let keys = || KeyFile::open(&machine.keys(), lock);
+        let keys = || KeyFile::open(&machine.key_file_path(), lock);
         let keys = match end {
-            End::Stop => return Ok(()),
-            End::Failure(error) => return Err(error),
-            End::Left => {
+            StopReason::Stop => return Ok(()),
+            StopReason::Failure(error) => return Err(error),
+            StopReason::Left => {
                 self.forget_cluster();
                 return Ok(());
             }
-            // The manager's key file gives way to the standby's; its store goes with the first step as one.
-            End::Demoted => {
-                let keys = KeyFile::load(&machine.next_keys())?;
-                let renamed = std::fs::rename(machine.next_keys(), machine.keys());
-                renamed.map_err(|error| unusable(&machine.data, error))?;
+            // The standby key file replaces the manager's. The standby deletes the store when it starts.
+            StopReason::Demoted => {
+                let keys = KeyFile::load(&machine.standby_key_file_path())?;
+                let renamed = std::fs::rename(machine.standby_key_file_path(), machine.key_file_path());
+                renamed.map_err(|error| disk_error(&machine.data, error))?;
                 keys
             }
-            End::Restart => keys()?,
-            End::Recover(order) => {
+            StopReason::Restart => keys()?,
+            StopReason::Recover(order) => {
                 if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(
-                        error = chain(&*error),
+                        error = format_error_chain(&*error),
                         "the recovery failed; this manager keeps its state"
                     );
                 }
                 keys()?
             }
-            End::RolledBack(found) => take_back::take_back(machine, keys()?, found.to_string()).await?,
+            StopReason::RolledBack(found) => take_back::readmit(machine, keys()?, found.to_string()).await?,
         };
-        self.go_on_as(keys).await
+        self.resume_role(keys).await
     }
 
-    /// Waits as a standby until the program ends, it is promoted, or it left.
-    fn stand_by(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, ProgramError> {
+    /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
+    fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, DaemonError> {
         let standby = Arc::new(Standby::new(self.machine.clone(), keys)?);
-        tracing::info!(node.id = %standby.keep.identity.subject().node, "a standby of the cluster");
-        let (program, waiting) = (self.clone(), standby.clone());
+        tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby of the cluster");
+        let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
-            match program.stop.run_until_cancelled(Box::pin(waiting.run())).await {
+            match daemon.stop.run_until_cancelled(Box::pin(waiting.run())).await {
                 None => {}
-                Some(None) => program.forget_cluster(),
+                Some(None) => daemon.forget_cluster(),
                 Some(Some(promoted)) => {
-                    if let Err(error) = program.clone().go_on_as(promoted).await {
-                        program.fail(error);
+                    if let Err(error) = daemon.clone().resume_role(promoted).await {
+                        daemon.fail(error);
                     }
                 }
             }
@@ -358,30 +373,31 @@ impl Program {
     }
 }
 
-/// Hands each local connection to whoever serves it now: the member with its whole API, or the program alone.
+/// Routes each local connection to the member's full API if there is a member, and otherwise to the daemon's
+/// local service.
 async fn serve_local(
-    program: Arc<Program>,
+    daemon: Arc<ManagerDaemon>,
     mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
 ) {
     let (waiting, connections) = mpsc::channel(BACKLOG);
     let server = Server::builder()
-        .layer(OneMessage)
-        .add_service(local::server(&program))
+        .layer(SingleMessageLayer)
+        .add_service(local::server(&daemon))
         .serve_with_incoming_shutdown(
             ReceiverStream::new(connections).map(Ok::<_, io::Error>),
-            program.stop.clone().cancelled_owned(),
+            daemon.stop.clone().cancelled_owned(),
         );
-    program.work.spawn(async move {
+    daemon.work.spawn(async move {
         if let Err(error) = server.await {
-            tracing::error!(error = chain(&error), "the local server failed");
+            tracing::error!(error = format_error_chain(&error), "the local server failed");
         }
     });
-    while let Some(Some(Ok(connection))) = program.stop.run_until_cancelled(incoming.next()).await {
-        let server = match program.stage() {
+    while let Some(Some(Ok(connection))) = daemon.stop.run_until_cancelled(incoming.next()).await {
+        let server = match daemon.stage() {
             Stage::Member(member) => member.local.clone(),
             Stage::Empty(_) | Stage::Entering(_) | Stage::Locked(_) | Stage::Standby(_) => waiting.clone(),
         };
-        // A caller that finds the queue full is turned away; it tries again.
+        // If the queue is full, the connection is dropped and the client retries.
         let _full = server.try_send(connection);
     }
 }
@@ -391,9 +407,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_an_unlock_key_is_told_from_one_that_is_missing() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("key");
+    fn unlock_key_file_errors_are_distinguished() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("key");
         let why = |text: Option<&str>| {
             if let Some(text) = text {
                 std::fs::write(&path, text).expect("writable");
@@ -404,11 +420,11 @@ mod tests {
         assert_eq!(why(Some(" \n")), Err("the file is empty".into()));
         assert!(
             why(Some("hunter2"))
-                .is_err_and(|why| why.contains("an unlock key reads") && !why.contains("hunter2"))
+                .is_err_and(|why| why.contains("an unlock key has the form") && !why.contains("hunter2"))
         );
         let key = UnlockKey::from_bytes(2, &[5; 32]).expect("its length").to_text();
         assert_eq!(why(Some(&format!("{}\n", key.as_str()))), Ok(2));
-        let unreadable = read_unlock_key(folder.path()).map(|key| key.generation());
+        let unreadable = read_unlock_key(directory.path()).map(|key| key.generation());
         assert!(unreadable.is_err_and(|why| why.contains("cannot be read")));
     }
 }

@@ -1,53 +1,55 @@
-//! The stage that a manager program is in: outside any cluster, entering a cluster, locked, a member, or a
+//! The lifecycle stage of the manager daemon: outside any cluster, entering a cluster, locked, member or
 //! standby.
 
 use std::mem::discriminant;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use bulkhead_identity::store::Locked;
+use bulkhead_identity::store::LockedKeyFile;
 use bulkhead_proto::Code;
 use tonic::Status;
 
-use super::Program;
+use super::ManagerDaemon;
 use super::member::Member;
 use super::standby::Standby;
-use crate::refusal::unmet;
+use crate::refusal::failed_precondition;
 
-/// Where it stands. The texts are details for its status.
+/// The daemon's lifecycle stage. The strings are status details.
 #[derive(Clone)]
 pub(super) enum Stage {
     Empty(String),
     Entering(String),
-    Locked(Box<Locked>),
+    Locked(Box<LockedKeyFile>),
     Member(Arc<Member>),
     Standby(Arc<Standby>),
 }
 
 impl Stage {
-    /// What a caller hears who asks for something that cannot be done in this stage.
-    pub(super) fn in_the_way(&self) -> Status {
+    /// Returns the error for an operation that is not possible in this stage.
+    pub(super) fn conflict_error(&self) -> Status {
         match self {
-            Stage::Locked(_) => unmet(
+            Stage::Locked(_) => failed_precondition(
                 Code::Locked,
-                "this manager waits for its unlock key",
-                "`bulkhead cluster unlock`; where the key is lost for good: `bulkhead cluster leave --force`, and join again",
+                "this manager is waiting for its unlock key",
+                "run `bulkhead cluster unlock`; if the key is lost permanently, run `bulkhead cluster \
+                 leave --force` and join again",
             ),
-            Stage::Entering(_) => unmet(
+            Stage::Entering(_) => failed_precondition(
                 Code::NotReady,
-                "this manager is entering a cluster now",
-                "wait for it; a wait for approval ends with `bulkhead node approve` or `node reject` at the cluster",
+                "this manager is currently joining or starting a cluster",
+                "wait for it to finish; a pending approval is resolved with `bulkhead node approve` or \
+                 `node reject` on the cluster",
             ),
-            Stage::Empty(_) | Stage::Member(_) | Stage::Standby(_) => unmet(
+            Stage::Empty(_) | Stage::Member(_) | Stage::Standby(_) => failed_precondition(
                 Code::AlreadyMember,
-                "this manager is in a cluster already",
-                "`bulkhead cluster leave` first, or use another data folder",
+                "this manager is already in a cluster",
+                "run `bulkhead cluster leave` first, or use another data directory",
             ),
         }
     }
 }
 
-impl Program {
-    /// The stage, as it is now.
+impl ManagerDaemon {
+    /// Returns the current stage.
     pub(super) fn stage(&self) -> Stage {
         self.stage_mut().clone()
     }
@@ -56,40 +58,43 @@ impl Program {
         self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to enter a cluster, from none.
-    pub(super) fn enter(self: &Arc<Self>) -> Result<Entering, Status> {
-        let failed = "the last try to enter a cluster failed; the log says why";
+    /// Starts entering a cluster from the empty stage.
+    pub(super) fn enter(self: &Arc<Self>) -> Result<StageGuard, Status> {
+        let failed = "the last attempt to create or join a cluster failed; see the log";
         self.enter_from(Stage::Empty(failed.to_owned()))
     }
 
-    /// Begins an entry if the program is in a stage of this kind, so that only one is under way at a time. Where the entry fails,
-    /// the program falls back to `from`.
-    pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<Entering, Status> {
+    /// Starts a transition if the daemon is in the same kind of stage as `from`, so that only one runs at a
+    /// time. If the transition fails, the stage reverts to `from`.
+    pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<StageGuard, Status> {
         let mut stage = self.stage_mut();
         if discriminant(&*stage) != discriminant(&from) {
-            return Err(stage.in_the_way());
+            return Err(stage.conflict_error());
         }
         *stage = Stage::Entering(String::new());
         let program = self.clone();
-        Ok(Entering { program, next: from })
+        Ok(StageGuard {
+            daemon: program,
+            next: from,
+        })
     }
 }
 
-/// An entry under way; dropped before it is done, the program stands where it stood.
-pub(super) struct Entering {
-    program: Arc<Program>,
-    /// Where the program stands once this is dropped.
+/// Guard for a stage transition. Dropping it before [`StageGuard::done`] restores the previous stage.
+pub(super) struct StageGuard {
+    daemon: Arc<ManagerDaemon>,
+    /// The stage to set when the guard is dropped.
     next: Stage,
 }
 
-impl Entering {
+impl StageGuard {
     pub(super) fn done(mut self, stage: Stage) {
         self.next = stage;
     }
 }
 
-impl Drop for Entering {
+impl Drop for StageGuard {
     fn drop(&mut self) {
-        *self.program.stage_mut() = self.next.clone();
+        *self.daemon.stage_mut() = self.next.clone();
     }
 }

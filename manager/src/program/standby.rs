@@ -1,115 +1,126 @@
-//! A standby: a manager program that waits to be promoted. It has a key of its own, and none of the cluster's state.
+//! A standby: a manager daemon that waits to be promoted. It has its own key, and none of the cluster's
+//! state.
 //!
-//! It sends a heartbeat every half second, follows the trusted roots, renews its certificate, and comes back by its key as every node
-//! does. Once an operator has promoted it, it gets a manager's certificate for a new key and starts as a manager.
+//! It sends a heartbeat every half second, follows the trusted roots, renews its certificate, and re-enrolls
+//! with its key like any other node. Once an operator promotes it, it obtains a manager certificate for a new
+//! key and starts as a manager.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bulkhead_identity::acquaintance::Acquaintance;
-use bulkhead_identity::follow::{Due, Renewal, Told, due};
+use bulkhead_identity::acquaintance::ManagerDirectory;
+use bulkhead_identity::follow::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::seam::random;
-use bulkhead_identity::store::{KeyFile, StandbyPart};
+use bulkhead_identity::store::{KeyFile, StandbyRecord};
 use bulkhead_identity::{Bundle, UnlockKey};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
-use bulkhead_proto::wire::{AttendRequest, AttendResponse, Role, WithdrawRequest};
+use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
 use bulkhead_proto::{KeyId, MemberId, limits};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::ask::{self, ALONE, RENEWAL, Whom, first_of};
-use super::error::ProgramError;
-use super::keep::Keep;
-use super::machine::{Machine, unusable};
-use crate::refusal::chain;
+use super::ask::{self, ISOLATION_TIMEOUT, ManagerTarget, RENEWAL_TIMEOUT, try_each};
+use super::error::DaemonError;
+use super::keep::KeyStore;
+use super::machine::{ManagerEnvironment, disk_error};
+use crate::refusal::format_error_chain;
 
-/// One call. A manager that says nothing is left for the next one.
-const CALL: Duration = Duration::from_secs(3);
-/// What the cluster wants, and could not be done, is tried again after this.
-const RETRY: Duration = Duration::from_secs(2);
+/// Timeout for one RPC, after which the next manager is tried.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before retrying a failed renewal or promotion.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A running standby.
 #[derive(Debug)]
 pub(super) struct Standby {
-    machine: Machine,
-    pub(super) keep: Keep,
-    place: StandbyPart,
-    heard: AtomicBool,
-    acquaintance: Acquaintance,
-    /// Cancelled once the cluster lists it no more: then it ends, and is forgotten.
+    machine: ManagerEnvironment,
+    pub(super) key_store: KeyStore,
+    addresses: StandbyRecord,
+    connected: AtomicBool,
+    manager_directory: ManagerDirectory,
+    /// Canceled when the standby has left the cluster. It then stops and its data is removed.
     pub(super) left: CancellationToken,
 }
 
 impl Standby {
-    /// A standby of this key file. What an earlier life as a manager left goes first.
-    pub(super) fn new(machine: Machine, keys: KeyFile) -> Result<Self, ProgramError> {
-        let place = keys.standby.clone().ok_or_else(|| machine.not_a_manager())?;
-        machine.clear().map_err(|error| unusable(&machine.data, error))?;
+    /// Creates a standby from its key file, after removing any data left from a time as manager.
+    pub(super) fn new(machine: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
+        let addresses = keys.standby.clone().ok_or_else(|| machine.not_a_manager())?;
+        machine
+            .remove_manager_data()
+            .map_err(|error| disk_error(&machine.data, error))?;
         Ok(Standby {
-            keep: Keep::new(machine.keys(), keys)?,
-            place,
-            heard: AtomicBool::new(false),
-            acquaintance: Acquaintance::default(),
+            key_store: KeyStore::new(machine.key_file_path(), keys)?,
+            addresses: addresses,
+            connected: AtomicBool::new(false),
+            manager_directory: ManagerDirectory::default(),
             left: CancellationToken::new(),
             machine,
         })
     }
 
-    /// Whether a manager answered the last time.
-    pub(super) fn is_heard(&self) -> bool {
-        self.heard.load(Ordering::Relaxed)
+    /// Returns whether a manager responded to the last heartbeat.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connected.load(Ordering::Relaxed)
     }
 
-    /// Waits until it is promoted, and gives the key file of the manager that it is then; nothing once it has left.
+    /// Runs until the standby is promoted, and returns its manager key file. Returns `None` if it leaves the
+    /// cluster.
     pub(super) async fn run(&self) -> Option<KeyFile> {
         let now = Instant::now();
         let (mut last, mut not_before, mut tries_from) = (now, now, now);
-        let mut line = None;
+        let mut connection = None;
         loop {
-            let answer = self.attend(&mut line).await;
-            self.heard.store(answer.is_some(), Ordering::Relaxed);
+            let response = self.send_heartbeat(&mut connection).await;
+            self.connected.store(response.is_some(), Ordering::Relaxed);
             let now = Instant::now();
-            match answer {
-                Some(answer) => {
-                    self.acquaintance.in_touch();
+            match response {
+                Some(response) => {
+                    self.manager_directory.record_contact();
                     last = now;
-                    match self.follow(&answer, now >= tries_from).await {
+                    match self.handle_response(&response, now >= tries_from).await {
                         Ok(None) => {}
                         Ok(promoted) => return promoted,
                         Err(error) => {
-                            tries_from = now + RETRY;
+                            tries_from = now + RETRY_DELAY;
                             tracing::warn!(
-                                error = chain(&*error),
-                                "this standby could not follow the cluster's roots, renew, or be promoted"
+                                error = format_error_chain(&*error),
+                                "this standby failed to update its roots, renew its certificate, or complete its promotion"
                             );
                         }
                     }
                 }
-                None if last.elapsed() > ALONE && now >= not_before => {
-                    let managers = self.believed().await;
-                    let back = ask::come_back(&self.keep, &managers, &*self.machine.entropy).await;
-                    not_before = ask::next_try(&back);
+                None if last.elapsed() > ISOLATION_TIMEOUT && now >= not_before => {
+                    let managers = self.trusted_managers().await;
+                    let reenrolled =
+                        ask::reenroll_and_store(&self.key_store, &managers, &*self.machine.entropy).await;
+                    not_before = ask::next_try(&reenrolled);
                 }
                 None => {}
             }
             self.left
-                .run_until_cancelled(sleep(limits::WORKER_HEARTBEAT))
+                .run_until_cancelled(sleep(limits::WORKER_HEARTBEAT_INTERVAL))
                 .await?;
         }
     }
 
-    /// Asks the cluster to list this node no more.
+    /// Asks the cluster to remove this node.
     pub(super) async fn withdraw(&self) -> Result<(), Status> {
-        let mut last = Status::unavailable("no manager answers");
-        for (asked_before, manager) in self.managers().await.into_iter().enumerate() {
+        let mut last = Status::unavailable("no manager responded");
+        for (attempt, manager) in self.managers().await.into_iter().enumerate() {
             let random = random::<16>(&*self.machine.entropy);
             let request_id = random.map_err(|_| Status::internal("no random bytes"))?.to_vec();
-            match timeout(CALL, client(manager).withdraw(WithdrawRequest { request_id })).await {
+            match timeout(
+                RPC_TIMEOUT,
+                client(manager).deregister(DeregisterRequest { request_id }),
+            )
+            .await
+            {
                 Ok(Ok(_)) => return Ok(()),
-                // Listed no more: the one before did it, and its answer was lost.
-                Ok(Err(status)) if asked_before > 0 && status.code() == tonic::Code::PermissionDenied => {
+                // The node is no longer listed, so an earlier attempt succeeded and its response was lost.
+                Ok(Err(status)) if attempt > 0 && status.code() == tonic::Code::PermissionDenied => {
                     return Ok(());
                 }
                 Ok(Err(status)) => last = status,
@@ -119,98 +130,113 @@ impl Standby {
         Err(last)
     }
 
-    /// The answer of the manager of the line that stands, or of the first one that takes this node; that line is kept.
-    async fn attend(&self, line: &mut Option<(KeyId, Channel)>) -> Option<AttendResponse> {
-        let current = self.keep.identity.current();
+    /// Sends a heartbeat over the cached connection, or else to the first manager that accepts it, and caches
+    /// that connection.
+    async fn send_heartbeat(
+        &self,
+        connection: &mut Option<(KeyId, Channel)>,
+    ) -> Option<StandbyHeartbeatResponse> {
+        let current = self.key_store.identity.current();
         let key = current.key.key_id();
         let ask = |manager: Channel| async {
             let trusts = current.bundle.key_ids();
-            let answer = client(manager.clone()).attend(AttendRequest { trusts }).await;
-            answer.map(|answer| (manager, answer.into_inner()))
+            let response = client(manager.clone())
+                .standby_heartbeat(StandbyHeartbeatRequest { trusts })
+                .await;
+            response.map(|response| (manager, response.into_inner()))
         };
-        // A new certificate is seen with a new connection.
-        let standing = line
+        // A new certificate is presented only on a new connection.
+        let cached = connection
             .take()
             .and_then(|(of, manager)| (of == key).then_some(manager));
-        let mut answered = first_of(standing.into_iter().collect(), CALL, ask).await;
-        if answered.is_err() {
-            answered = first_of(self.managers().await, CALL, ask).await;
+        let mut result = try_each(cached.into_iter().collect(), RPC_TIMEOUT, ask).await;
+        if result.is_err() {
+            result = try_each(self.managers().await, RPC_TIMEOUT, ask).await;
         }
-        let answered =
-            answered.inspect_err(|error| tracing::debug!(%error, "no manager admits this standby"));
-        let (manager, answer) = answered.ok()?;
-        *line = Some((key, manager));
-        Some(answer)
+        let result = result.inspect_err(|error| tracing::debug!(%error, "no manager accepts this standby"));
+        let (manager, response) = result.ok()?;
+        *connection = Some((key, manager));
+        Some(response)
     }
 
-    /// Does what the cluster wants, for which it may ask a manager if it `may_ask`. Gives the key file of the manager that it is by that.
-    async fn follow(&self, answer: &AttendResponse, may_ask: bool) -> anyhow::Result<Option<KeyFile>> {
-        let keep = &self.keep;
-        let node = self.keep.identity.subject().node;
-        let managers = &answer.managers;
+    /// Acts on a heartbeat response. Requests a certificate only if `may_request` is set. Returns the manager
+    /// key file after a promotion.
+    async fn handle_response(
+        &self,
+        response: &StandbyHeartbeatResponse,
+        may_request: bool,
+    ) -> anyhow::Result<Option<KeyFile>> {
+        let key_store = &self.key_store;
+        let node = self.key_store.identity.subject().node;
+        let managers = &response.managers;
         if !managers.is_empty() {
-            keep.remember(managers)?;
+            key_store.save_managers(managers)?;
         }
-        let told = Told {
-            roots: &answer.roots,
+        let trust = AnnouncedRoots {
+            roots: &response.roots,
             former: None,
-            issuer: &answer.issuer,
+            issuer: &response.issuer,
         };
-        if due(&keep.identity.current(), &told) == Some(Due::Trust) {
-            keep.trust(Bundle::from_ders(answer.roots.clone())?)?;
-            tracing::info!(target: "audit", "this standby trusts other roots now");
+        if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {
+            key_store.set_bundle(Bundle::from_ders(response.roots.clone())?)?;
+            tracing::info!(target: "audit", "this standby's trusted roots changed");
         }
-        // A promotion whose certificate got lost on the way is asked for again: then the record says manager already.
-        let promoted = [answer.wanted_role(), answer.role()].contains(&Role::Manager);
-        let renews =
-            keep.is_due(self.machine.clock.now_ms()) || due(&keep.identity.current(), &told).is_some();
-        if !may_ask || !(promoted || renews) {
+        // If the certificate of a promotion was lost in transit, the role is already manager, and it is
+        // requested again.
+        let promoted = [response.wanted_role(), response.role()].contains(&Role::Manager);
+        let renews = key_store.is_renewal_due(self.machine.clock.now_ms())
+            || next_action(&key_store.identity.current(), &trust).is_some();
+        if !may_request || !(promoted || renews) {
             return Ok(None);
         }
         let role = if promoted { Role::Manager } else { Role::Standby };
-        let question = Renewal::new(&*self.machine.entropy)?.of_role(role);
-        let ask = |manager| question.ask_whole(manager);
-        let (credentials, answer) = first_of(self.managers().await, RENEWAL, ask).await?;
+        let renewal = Renewal::new(&*self.machine.entropy)?.with_role(role);
+        let ask = |manager| renewal.send_with_response(manager);
+        let (credentials, response) = try_each(self.managers().await, RENEWAL_TIMEOUT, ask).await?;
         if !promoted {
-            keep.renew(credentials)?;
+            key_store.renew(credentials)?;
             tracing::info!(target: "audit", %node, "certificate renewed");
             return Ok(None);
         }
-        let (member, place) = (MemberId(answer.member_id), self.place.clone());
+        let (member, addresses) = (MemberId(response.member_id), self.addresses.clone());
         let keys = KeyFile {
             credentials: credentials.into(),
-            name: keep.name(),
+            name: key_store.name(),
             managers: managers.clone(),
-            manager: Some(self.machine.new_part(member, answer.epoch, place)?),
+            manager: Some(self.machine.new_part(member, response.epoch, addresses)?),
             standby: None,
-            // Under autolock nothing of a manager is ever on its disk in the clear.
-            lock: UnlockKey::from_bytes(answer.unlock_generation, &answer.unlock_key),
+            // With autolock, a manager's keys are never written to disk in plaintext.
+            lock: UnlockKey::from_bytes(response.unlock_generation, &response.unlock_key),
         };
-        keys.save(&self.machine.keys())?;
+        keys.save(&self.machine.key_file_path())?;
         tracing::info!(target: "audit", %node, raft.member = member.0, "promoted to manager");
         Ok(Some(keys))
     }
 
     async fn managers(&self) -> Vec<Channel> {
-        ask::channels(&self.keep.identity, self.believed().await)
+        ask::channels(&self.key_store.identity, self.trusted_managers().await)
     }
 
-    /// The managers that may be called; none where it was off, and too few say who they are.
-    async fn believed(&self) -> Vec<Whom> {
-        let current = self.keep.identity.current();
-        let file = self.keep.file();
-        let believed = self.acquaintance.believed(&current, &file.managers).await;
-        believed.map(ask::believed).unwrap_or_else(|doubt| {
+    /// Returns the trusted managers. Empty if this node was offline and too few managers confirm the list.
+    async fn trusted_managers(&self) -> Vec<ManagerTarget> {
+        let current = self.key_store.identity.current();
+        let file = self.key_store.file();
+        let trusted = self
+            .manager_directory
+            .trusted_managers(&current, &file.managers)
+            .await;
+        trusted.map(ask::trusted_targets).unwrap_or_else(|error| {
             tracing::warn!(
-                %doubt,
-                "this standby was offline, and needs more than one manager to confirm who the managers are: start the others, or join again if they are gone for ever"
+                %error,
+                "this standby was offline, and needs more than one manager to confirm the list of \
+                 managers: start the others, or join again if they are lost permanently"
             );
             Vec::new()
         })
     }
 }
 
-/// What nodes ask of a manager.
+/// Creates a dispatcher client with Bulkhead's message size limit.
 pub(super) fn client(manager: Channel) -> DispatcherClient<Channel> {
-    DispatcherClient::new(manager).max_decoding_message_size(limits::MESSAGE_BYTES)
+    DispatcherClient::new(manager).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
 }

@@ -1,4 +1,4 @@
-//! A group of background tasks. Each has a name, all stop together, and the owner hears of one that ends early.
+//! A group of named background tasks that stop together. The owner is notified if one exits early.
 
 use std::future::Future;
 use std::time::Duration;
@@ -7,31 +7,31 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// How long pieces may take to end once they were asked to.
-const DRAIN: Duration = Duration::from_secs(5);
+/// Time that tasks have to exit after cancellation.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Spawned work that ends together.
+/// Background tasks that stop together.
 #[derive(Debug)]
-pub(crate) struct Tasks {
+pub(crate) struct TaskGroup {
     stop: CancellationToken,
     running: JoinSet<&'static str>,
 }
 
-impl Tasks {
-    /// No work yet; `stop` ends what will be spawned.
+impl TaskGroup {
+    /// Creates an empty group whose tasks are canceled by `stop`.
     pub(crate) fn new(stop: CancellationToken) -> Self {
-        Tasks {
+        TaskGroup {
             stop,
             running: JoinSet::new(),
         }
     }
 
-    /// What ends this work.
-    pub(crate) fn stop(&self) -> CancellationToken {
+    /// Returns the group's cancellation token.
+    pub(crate) fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Starts a piece, which runs until the stop is asked for.
+    /// Spawns a task that is expected to run until it is canceled.
     pub(crate) fn spawn(&mut self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         self.running.spawn(async move {
             work.await;
@@ -39,21 +39,21 @@ impl Tasks {
         });
     }
 
-    /// Waits for a piece that ended although nobody asked it to; its name, or what it panicked with.
-    pub(crate) async fn ended_early(&mut self) -> String {
+    /// Waits for a task to exit unexpectedly, and returns its name or panic message.
+    pub(crate) async fn wait_for_early_exit(&mut self) -> String {
         match self.running.join_next().await {
             Some(Ok(name)) => name.to_owned(),
             Some(Err(error)) => error.to_string(),
-            None => std::future::pending().await, // nothing runs, nothing can end
+            None => std::future::pending().await, // the group is empty
         }
     }
 
-    /// Ends everything and waits for it, at most 5 s; what is left is cut off.
-    pub(crate) async fn end(mut self) {
+    /// Cancels all tasks, waits up to 5 s for them, and aborts the rest.
+    pub(crate) async fn shutdown(mut self) {
         self.stop.cancel();
         let all = async { while self.running.join_next().await.is_some() {} };
-        if timeout(DRAIN, all).await.is_err() {
-            tracing::warn!("background work did not end in time");
+        if timeout(DRAIN_TIMEOUT, all).await.is_err() {
+            tracing::warn!("background tasks did not stop in time");
         }
         self.running.shutdown().await;
     }

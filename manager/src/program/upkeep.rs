@@ -1,230 +1,262 @@
-//! The loops with which a member looks after its own certificate, roots and keys.
+//! The loops that maintain a member's own certificate, roots and keys.
 //!
-//! It renews its certificate long before that expires. It trusts the roots that the cluster trusts, gets a certificate of the root
-//! that signs, and seals its key file with the unlock key in use. It takes a new data key when the cluster asks for that. It reports
-//! all this in its node record, and comes back by its key when the other managers refuse its certificate.
+//! A member renews its certificate well before it expires. It follows the cluster's trusted roots, obtains a
+//! certificate from the signing root, and encrypts its key file with the active unlock key. It rotates its
+//! data key when the cluster requests that. It reports all of this in its node record, and re-enrolls with
+//! its key if the other managers reject its certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::follow::{Due, Renewal, due};
+use bulkhead_identity::follow::{Renewal, RotationAction, next_action};
 use bulkhead_identity::store::ManagerPart;
 use bulkhead_proto::wire::Cluster;
 use bulkhead_raft::state::Stored;
 use tokio::time::{Instant, timeout};
 
-use super::ask::{self, ALONE, RENEWAL, first_of};
-use super::error::ProgramError;
+use super::ask::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
+use super::error::DaemonError;
 use super::member::Member;
 use crate::ca::{self, trust};
 use crate::lock;
-use crate::looks::Looks;
-use crate::refusal::chain;
+use crate::looks::Ticker;
+use crate::refusal::format_error_chain;
 
-/// The clock may jump: the certificate's end is looked at this often. A failed renewal is tried again then.
-const CERTIFICATE_LOOK: Duration = Duration::from_secs(10);
-/// Roots and lock are looked at with each change of the cluster object, and this often for what failed before.
-const TRUST_LOOK: Duration = Duration::from_secs(2);
-/// How often it looks whether a new data key is asked for, and tries again.
-const RESEAL_LOOK: Duration = Duration::from_secs(1);
-/// One try to seal the store anew. Without a quorum nothing old can be let go of; the next try finds it then.
-const RESEAL_TRY: Duration = Duration::from_secs(60);
-/// What the others said of their stores is written down this often.
-const REMEMBERED: Duration = Duration::from_secs(1);
+/// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry interval for roots and autolock, which are also checked on every change of the cluster object.
+const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for checking whether a new data key is requested, and for retrying.
+const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to re-encrypt the store. Old entries cannot be discarded without a quorum, so a
+/// later attempt finishes.
+const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between saves of the other managers' watermarks.
+const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes down what the others said of their stores, and once more at the end.
-pub(super) async fn remember_stores(member: Arc<Member>) {
-    let mut looks = Looks::each(REMEMBERED, &member.stop);
-    let mut goes_on = true;
-    while goes_on {
-        goes_on = looks.next().await;
-        let witness = member.witness.clone();
-        if let Err(error) = member.machine.blocking.run(move || witness.keep()).await {
-            tracing::warn!(%error, "the other managers' store marks could not be saved");
+/// Saves the other managers' watermarks periodically, and once more at shutdown.
+pub(super) async fn persist_watermarks(member: Arc<Member>) {
+    let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.stop);
+    let mut running = true;
+    while running {
+        running = ticker.next().await;
+        let detector = member.rollback_detector.clone();
+        if let Err(error) = member.machine.blocking.run(move || detector.persist()).await {
+            tracing::warn!(%error, "failed to save the other managers' watermarks");
         }
     }
 }
 
 /// Renews this manager's certificate whenever that is due.
-pub(super) async fn renew_in_time(member: Arc<Member>) {
-    let mut looks = Looks::each(CERTIFICATE_LOOK, &member.stop);
-    while looks.next().await {
-        if member.keep.is_due(member.now_ms()) {
+pub(super) async fn renew_when_due(member: Arc<Member>) {
+    let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.stop);
+    while ticker.next().await {
+        if member.key_store.is_renewal_due(member.now_ms()) {
             renew(&member).await;
         }
     }
 }
 
-/// Takes up a new certificate from whichever manager answers; whether there is one.
+/// Obtains and installs a new certificate from the first manager that responds. Returns whether it succeeded.
 async fn renew(member: &Member) -> bool {
-    let keep = &member.keep;
-    let _turn = keep.turn.lock().await;
+    let key_store = &member.key_store;
+    let _turn = key_store.renewal_lock.lock().await;
     let renewed = async {
         let renewal = Renewal::new(&*member.entropy)?;
-        let new = first_of(member.signers(), RENEWAL, |manager| renewal.ask(manager)).await?;
-        let current = keep.identity.current();
-        // By the former root it goes on meeting managers that are not back yet.
-        let bundle = new.bundle.clone().with_former(current.bundle.former())?;
-        anyhow::Ok(keep.renew(new.with_bundle(bundle).succeeding(&current)?)?)
+        let new = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await?;
+        let current = key_store.identity.current();
+        // Keep the previous root, to stay connected to managers that have not rejoined yet.
+        let bundle = new
+            .bundle
+            .clone()
+            .with_previous_root(current.bundle.previous_root())?;
+        anyhow::Ok(key_store.renew(new.with_bundle(bundle).with_rollover_from(&current)?)?)
     };
     let renewed = renewed.await;
     match &renewed {
         Ok(()) => tracing::info!(target: "audit", node = %member.node, "certificate renewed"),
-        Err(error) => tracing::warn!(error = chain(&**error), "the certificate was not renewed"),
+        Err(error) => tracing::warn!(
+            error = format_error_chain(&**error),
+            "failed to renew the certificate"
+        ),
     }
     renewed.is_ok()
 }
 
-/// Follows the cluster's roots and its lock.
+/// Keeps this manager in sync with the cluster's roots and autolock state.
 pub(super) async fn follow_trust(member: Arc<Member>) {
-    let mut looks = Looks::each(TRUST_LOOK, &member.stop);
+    let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.stop);
     let mut applied = member.replica.applied();
     let (mut seen, mut not_before) = (None, Instant::now());
     loop {
-        // Behind: this manager's certificate opens nothing any more. Raft's methods it still opens: such a manager may lead.
+        // `behind`: this manager's certificate is accepted only for Raft RPCs, so it may even be the leader.
         let (mut behind, is_due) = tokio::select! {
             biased;
             () = member.fresh.root_dropped() => (true, false),
-            look = looks.next_or(&mut applied) => match look {
-                Some(look) => (false, look.is_due),
+            tick = ticker.next_or_applied(&mut applied) => match tick {
+                Some(tick) => (false, tick.is_periodic),
                 None => return,
             },
         };
         let state = member.replica.state();
         let version = state.cluster().map(Stored::version);
-        // What a replica that is catching up shows is the past: roots that were dropped since are not to be trusted.
+        // A replica that is catching up may show roots that have since been removed, and must not be trusted.
         if member.fresh.is_fresh() && (is_due || version != seen) {
             seen = version;
-            member.turned_away.send_replace(None);
-            if let Err(error) = member.keep.remember(&ca::manager_addresses(&state)) {
-                tracing::warn!(error = chain(&error), "the managers' addresses could not be kept");
+            member.reenroll_error.send_replace(None);
+            if let Err(error) = member.key_store.save_managers(&ca::manager_addresses(&state)) {
+                tracing::warn!(
+                    error = format_error_chain(&error),
+                    "failed to save the managers' addresses"
+                );
             }
             if let Some(cluster) = state.cluster() {
-                match follow(&member, cluster).await {
+                match sync_trust(&member, cluster).await {
                     Ok(left) => behind = left,
                     Err(error) => tracing::warn!(
-                        error = chain(&*error),
-                        "roots, certificate or lock could not be changed"
+                        error = format_error_chain(&*error),
+                        "failed to update the roots, certificate or unlock key"
                     ),
                 }
             }
         }
-        let ended = member.now_ms() > member.keep.identity.current().certificate.not_after_ms();
-        let alone = is_due && (ended || member.fresh.stale_for() > ALONE);
+        let expired = member.now_ms() > member.key_store.identity.current().certificate.not_after_ms();
+        let alone = is_due && (expired || member.fresh.stale_for() > ISOLATION_TIMEOUT);
         if (alone || behind) && Instant::now() >= not_before {
-            let back = ask::come_back(&member.keep, &member.others(), &*member.entropy).await;
-            not_before = ask::next_try(&back);
-            if let Err(not) = back {
-                member.turned_away.send_replace(Some(not.why));
+            let reenrolled =
+                ask::reenroll_and_store(&member.key_store, &member.others(), &*member.entropy).await;
+            not_before = ask::next_try(&reenrolled);
+            if let Err(failure) = reenrolled {
+                member.reenroll_error.send_replace(Some(failure.why));
             }
         }
     }
 }
 
-/// Does once what the cluster object asks for. Says whether this manager was left behind: it needs a certificate of the root that
-/// signs, and every manager refuses the one it has.
-async fn follow(member: &Member, cluster: &Cluster) -> anyhow::Result<bool> {
-    let due = || trust::told(cluster, |told| due(&member.keep.identity.current(), told));
-    if due()? == Some(Due::Trust) {
-        member.keep.trust(trust::bundle(cluster)?)?;
-        tracing::info!(target: "audit", "this manager trusts other roots now");
+/// Applies the cluster's trust and autolock settings once. Returns whether this manager is behind: it needs a
+/// certificate from the signing root, and no manager accepts its current one.
+async fn sync_trust(member: &Member, cluster: &Cluster) -> anyhow::Result<bool> {
+    let due = || {
+        trust::with_trust_config(cluster, |roots| {
+            next_action(&member.key_store.identity.current(), roots)
+        })
+    };
+    if due()? == Some(RotationAction::Trust) {
+        member.key_store.set_bundle(trust::bundle(cluster)?)?;
+        tracing::info!(target: "audit", "this manager's trusted roots changed");
     }
     let before = locked_with(member);
     let wanted = lock::generation(cluster);
     if before != wanted {
-        let lock = lock::wanted(cluster, &member.key_ring)?;
-        member.keep.update(|file| file.lock = lock)?;
-        tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file is sealed anew");
+        let lock = lock::active_key(cluster, &member.key_ring)?;
+        member.key_store.update(|file| file.lock = lock)?;
+        tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file was re-encrypted");
         if before == 0 {
-            // Said at once: whoever turned autolock on waits for it.
+            // Report immediately, because the operator who enabled autolock is waiting.
             report(member, cluster).await;
-            // The key in use stood in the clear. The first renewal takes another, the second makes the cluster forget it.
+            // The current key was stored in plaintext. The first renewal replaces it, and the second makes
+            // the cluster discard it.
             let _later = renew(member).await && renew(member).await;
         }
     }
-    let behind = due()? == Some(Due::Renew) && !renew(member).await;
+    let behind = due()? == Some(RotationAction::Renew) && !renew(member).await;
     report(member, cluster).await;
     Ok(behind)
 }
 
-/// The unlock key that this manager's key file is sealed with; 0: none.
+/// Returns the generation of the unlock key that encrypts this manager's key file, or 0 if there is none.
 fn locked_with(member: &Member) -> u32 {
-    member.keep.file().lock.as_ref().map_or(0, UnlockKey::generation)
+    member
+        .key_store
+        .file()
+        .lock
+        .as_ref()
+        .map_or(0, UnlockKey::generation)
 }
 
-/// Keeps what this manager trusts, uses, opens and is locked with in its record.
+/// Records this manager's trusted roots, certificate, key ring epoch and unlock key in its node record.
 async fn report(member: &Member, cluster: &Cluster) {
-    let said = member.say(|node| {
-        *node = trust::said(cluster, node, &member.keep.identity.current(), member.now_ms());
-        node.locked_with = locked_with(member);
-        // One that has no envelope yet says so by what it said before.
+    let updated = member.update_own_record(|node| {
+        *node = trust::with_trust_report(
+            cluster,
+            node,
+            &member.key_store.identity.current(),
+            member.now_ms(),
+        );
+        node.unlock_key_generation = locked_with(member);
+        // Without an envelope for the latest epoch, keep the previously reported one.
         node.opened_epoch = member.key_ring.newest(cluster).unwrap_or(node.opened_epoch);
     });
-    said.await;
+    updated.await;
 }
 
-/// Renews what protects this manager's disk whenever the cluster asks for it: a new data key, and nothing left that the one before
-/// opens, nor any older entry.
-pub(super) async fn reseal_when_asked(member: Arc<Member>) {
-    let mut looks = Looks::each(RESEAL_LOOK, &member.stop);
-    while looks.next().await {
-        let Some(asked) = reseal_asked(&member) else {
+/// Rotates the data key whenever the cluster requests it, leaving nothing on disk under the previous key and
+/// no older log entries.
+pub(super) async fn reseal_on_request(member: Arc<Member>) {
+    let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.stop);
+    while ticker.next().await {
+        let Some(requested) = pending_reseal(&member) else {
             continue;
         };
-        // A key that was taken before may have lain under an older unlock key: it is finished, and another one is taken.
-        let resumed = has_former_data_key(&member);
-        // Dropping it leaves the former key in its place, and the whole is done again.
-        let done = timeout(RESEAL_TRY, reseal(&member));
+        // The key of an interrupted attempt may have been stored under an older unlock key. Finish that
+        // attempt, then rotate again.
+        let resumed = has_previous_data_key(&member);
+        // If this is canceled, the previous key stays in place and the operation is repeated.
+        let done = timeout(RESEAL_TIMEOUT, reseal(&member));
         match member.stop.run_until_cancelled(done).await {
             None => return,
             Some(Ok(Ok(()))) if resumed => {}
             Some(Ok(Ok(()))) => {
-                tracing::info!(target: "audit", asked, "the store is sealed anew; nothing older is left");
-                member.say(|node| node.resealed = asked).await;
+                tracing::info!(target: "audit", requested, "the store was re-encrypted, and all older data was removed");
+                member.update_own_record(|node| node.resealed = requested).await;
             }
-            Some(Ok(Err(error))) => tracing::warn!(error = chain(&*error), "the store was not sealed anew"),
-            Some(Err(_)) => tracing::info!("the store is not sealed anew yet"),
+            Some(Ok(Err(error))) => tracing::warn!(
+                error = format_error_chain(&*error),
+                "failed to re-encrypt the store"
+            ),
+            Some(Err(_)) => tracing::info!("the store is not re-encrypted yet"),
         }
     }
 }
 
-/// What the cluster asks for, where this manager has not done it yet.
-fn reseal_asked(member: &Member) -> Option<u32> {
-    // What a replica that is catching up shows may lie before what is asked for.
+/// Returns the requested re-encryption generation if this manager has not completed it.
+fn pending_reseal(member: &Member) -> Option<u32> {
+    // A replica that is catching up may not show the request yet.
     let state = member.fresh.is_fresh().then(|| member.replica.state())?;
     let cluster = state.cluster()?;
     let done = state.node(member.node)?.resealed;
-    // First the lock: a new data key is never written under the unlock key of before, or in the clear.
+    // Update the unlock key first, so that a new data key is never stored under the previous one or in
+    // plaintext.
     let is_locked = locked_with(member) == lock::generation(cluster);
-    (is_locked && (done < cluster.reseal || has_former_data_key(member))).then_some(cluster.reseal)
+    (is_locked && (done < cluster.reseal || has_previous_data_key(member))).then_some(cluster.reseal)
 }
 
-/// Takes a new data key: first on disk, beside the one before, then for all that is written. One that was taken before and is not
-/// done yet stays. The one before is forgotten once nothing on disk needs it.
+/// Rotates the data key: saves a new key next to the previous one, then re-encrypts the store. Resumes an
+/// unfinished rotation with its key. Discards the previous key once nothing on disk needs it.
 async fn reseal(member: &Member) -> anyhow::Result<()> {
-    if !has_former_data_key(member) {
+    if !has_previous_data_key(member) {
         let key = member.machine.new_key()?;
         update_part(member, |part| {
             part.former_data_key = Some(std::mem::replace(&mut part.data_key, key.clone()));
         })?;
-        let renewed = member.data_keys.renew(&key);
+        let renewed = member.data_keys.rotate(&key);
         debug_assert!(renewed, "the store's keys are those of the key file");
     }
     member.replica.reseal().await?;
-    member.data_keys.forget_former();
+    member.data_keys.forget_previous();
     Ok(update_part(member, |part| part.former_data_key = None)?)
 }
 
-fn has_former_data_key(member: &Member) -> bool {
-    let file = member.keep.file();
+fn has_previous_data_key(member: &Member) -> bool {
+    let file = member.key_store.file();
     file.manager
         .as_ref()
-        .is_some_and(|it| it.former_data_key.is_some())
+        .is_some_and(|part| part.former_data_key.is_some())
 }
 
-fn update_part(member: &Member, change: impl FnMut(&mut ManagerPart)) -> Result<(), ProgramError> {
+fn update_part(member: &Member, change: impl FnMut(&mut ManagerPart)) -> Result<(), DaemonError> {
     member
-        .keep
+        .key_store
         .update(|file| file.manager.iter_mut().for_each(change))
 }

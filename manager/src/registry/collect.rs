@@ -12,23 +12,24 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Registry, blobs, blocking};
 use crate::context::Context;
-use crate::looks::Looks;
-use crate::refusal::chain;
+use crate::looks::Ticker;
+use crate::refusal::format_error_chain;
 
-/// A small part of the grace: what is due goes soon after, and an idle manager is not kept awake.
-const PERIOD: Duration = Duration::from_secs(300);
+/// Interval between collections. Short relative to the grace period, and long enough not to keep an idle
+/// manager busy.
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The blobs that the images of this state are made of.
+/// Returns the digests of all blobs that the images in `state` refer to.
 pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
     let digests = state.all::<Image>().flat_map(|image| blobs(image).into_keys());
     digests.collect()
 }
 
-/// Removes unreferenced blobs until it is stopped. Not while the replica is not fresh: an image that it has not heard of yet would
-/// lose its blobs.
-pub(crate) async fn collect(registry: Registry, context: Arc<Context>, stop: CancellationToken) {
-    let mut looks = Looks::each(PERIOD, &stop);
-    while looks.next().await {
+/// Removes unreferenced blobs until `stop` is canceled. Skips collection while the replica is stale, because
+/// an image that it has not seen yet would lose its blobs.
+pub(crate) async fn collect_garbage(registry: Registry, context: Arc<Context>, stop: CancellationToken) {
+    let mut ticker = Ticker::new(GC_INTERVAL, &stop);
+    while ticker.next().await {
         if !context.fresh.is_fresh() {
             continue;
         }
@@ -38,7 +39,10 @@ pub(crate) async fn collect(registry: Registry, context: Arc<Context>, stop: Can
         match blocking(move || store.collect(&referenced, before)).await {
             Ok(0) => {}
             Ok(removed) => tracing::info!(removed, "removed blobs that no image refers to"),
-            Err(error) => tracing::warn!(error = chain(&error), "could not remove unused blobs"),
+            Err(error) => tracing::warn!(
+                error = format_error_chain(&error),
+                "could not remove unused blobs"
+            ),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Parses and checks the manifest and the config of an image.
 //!
-//! OCI image specification 1.1: manifest.md and config.md. Unknown fields are allowed there and passed over here;
-//! `urls` of a descriptor are never followed.
+//! Follows the OCI image specification 1.1 (manifest.md and config.md). Unknown fields are ignored, as the
+//! specification allows. A descriptor's `urls` are never followed.
 
 use std::collections::BTreeMap;
 
@@ -12,65 +12,65 @@ use serde::de::IgnoredAny;
 
 use super::BlobError;
 
-/// What OCI calls them, and what Docker did before (distribution specification, "Appendix: Compatibility").
-const MANIFESTS: [&str; 2] = [
+/// The OCI media types and their Docker predecessors (distribution specification, "Appendix: Compatibility").
+const MANIFEST_MEDIA_TYPES: [&str; 2] = [
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 ];
-const CONFIGS: [&str; 2] = [
+const CONFIG_MEDIA_TYPES: [&str; 2] = [
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
 ];
-const LAYERS: [&str; 4] = [
+const LAYER_MEDIA_TYPES: [&str; 4] = [
     "application/vnd.oci.image.layer.v1.tar",
     "application/vnd.oci.image.layer.v1.tar+gzip",
     "application/vnd.oci.image.layer.v1.tar+zstd",
     "application/vnd.docker.image.rootfs.diff.tar.gzip",
 ];
 
-/// The architecture that this cluster's programs are built for, in the words of Go that OCI uses.
+/// The architecture of this build, under the Go name that OCI uses.
 const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
     b"x86_64" => "amd64",
     b"aarch64" => "arm64",
     _ => "unknown",
 };
 
-/// Bytes of a path in an image's config.
-const PATH_BYTES: usize = 4_096;
+/// Maximum length of a path in an image's config.
+const MAX_PATH_BYTES: usize = 4_096;
 
-/// Why an image is not taken.
+/// The reason why an image is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A blob is missing or damaged.
+    /// A blob is missing or corrupt.
     #[error(transparent)]
     Blob(#[from] BlobError),
-    /// Two descriptors, or a descriptor and the blob, give one content two sizes.
-    #[error("{digest} is said to have {size} bytes and has {found}")]
+    /// A descriptor's size differs from the blob or from another descriptor.
+    #[error("size mismatch for {digest}: expected {size} bytes, found {found}")]
     Size {
         /// The blob.
         digest: Digest,
-        /// By its descriptor.
+        /// The size in the descriptor.
         size: u64,
-        /// In truth, or by another descriptor.
+        /// The actual size, or the size in another descriptor.
         found: u64,
     },
-    /// A document is over its limit.
-    #[error("the {what} has {size} bytes; the limit is {}", limits::MANIFEST_BYTES)]
+    /// A manifest, index or config exceeds the size limit.
+    #[error("the {what} has {size} bytes; the limit is {}", limits::MAX_MANIFEST_BYTES)]
     TooLarge {
-        /// Which.
+        /// The kind of document.
         what: &'static str,
-        /// Bytes.
+        /// The size in bytes.
         size: u64,
     },
-    /// A document does not read.
+    /// A document cannot be parsed.
     #[error("the {what} is not valid: {reason}")]
     Malformed {
-        /// Which.
+        /// The kind of document.
         what: &'static str,
-        /// Where.
+        /// The parser's error message.
         reason: String,
     },
-    /// A valid image that this cluster does not run.
+    /// The image is valid, but this cluster cannot run it.
     #[error("the image is not supported: {0}")]
     Unsupported(String),
 }
@@ -97,11 +97,11 @@ struct ManifestFile {
     layers: Vec<Descriptor>,
 }
 
-/// The media type that a manifest says of itself; older tools of OCI leave it out.
+/// Returns a manifest's declared media type. Defaults to the OCI type, because older OCI tools omit it.
 pub(super) fn media_type(manifest: &[u8]) -> String {
     let file = serde_json::from_slice::<ManifestFile>(manifest).ok();
-    let said = file.and_then(|it| it.media_type);
-    said.unwrap_or_else(|| MANIFESTS[0].to_owned())
+    let declared = file.and_then(|parsed| parsed.media_type);
+    declared.unwrap_or_else(|| MANIFEST_MEDIA_TYPES[0].to_owned())
 }
 
 #[derive(Deserialize)]
@@ -109,13 +109,13 @@ struct ConfigFile {
     // Not a flattened `Platform`: serde would then keep all unknown fields in memory instead of skipping them.
     os: String,
     architecture: String,
-    config: Option<Execution>,
+    config: Option<ExecutionConfig>,
     rootfs: RootFs,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Execution {
+struct ExecutionConfig {
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
     env: Option<Vec<String>>,
@@ -128,7 +128,7 @@ struct Execution {
     shell: Option<Vec<String>>,
 }
 
-/// What container engines add to the specification; durations are nanoseconds.
+/// Docker's health check extension to the specification. Durations are in nanoseconds.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct Healthcheck {
@@ -154,22 +154,23 @@ struct Platform {
 }
 
 impl Platform {
-    fn fits(&self) -> bool {
+    fn is_supported(&self) -> bool {
         self.os == "linux" && self.architecture == ARCHITECTURE
     }
 }
 
-fn for_others<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -> ImageError {
-    let name = |it: &Platform| format!("{}/{}", short(&it.os), short(&it.architecture));
+fn unsupported_platform<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -> ImageError {
+    let name =
+        |platform: &Platform| format!("{}/{}", truncate(&platform.os), truncate(&platform.architecture));
     let names = Vec::from_iter(platforms.into_iter().map(name)).join(", ");
     unsupported(format!(
-        "it is for {names}, this cluster runs linux/{ARCHITECTURE}"
+        "it is built for {names}, but this cluster runs linux/{ARCHITECTURE}"
     ))
 }
 
-/// Refuses a document that is too large to be read.
+/// Rejects a document that exceeds the size limit.
 pub(super) fn check_size(what: &'static str, size: u64) -> Result<(), ImageError> {
-    match size > limits::MANIFEST_BYTES as u64 {
+    match size > limits::MAX_MANIFEST_BYTES as u64 {
         true => Err(ImageError::TooLarge { what, size }),
         false => Ok(()),
     }
@@ -192,32 +193,39 @@ fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
 /// Checks a manifest. Returns the digest of the config, and the image as far as the manifest describes it.
 pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
     let file: ManifestFile = read("manifest", content)?;
-    if file.schema_version != 2 || file.media_type.is_some_and(|kind| !MANIFESTS.contains(&&*kind)) {
-        return Err(unsupported("its manifest is not of the OCI kind, version 2"));
+    if file.schema_version != 2
+        || file
+            .media_type
+            .is_some_and(|kind| !MANIFEST_MEDIA_TYPES.contains(&&*kind))
+    {
+        return Err(unsupported(
+            "its manifest is not an OCI or Docker manifest with schema version 2",
+        ));
     }
-    if !CONFIGS.contains(&&*file.config.media_type) {
-        let kind = short(&file.config.media_type);
-        return Err(unsupported(format!("its config is a '{kind}'")));
+    if !CONFIG_MEDIA_TYPES.contains(&&*file.config.media_type) {
+        let kind = truncate(&file.config.media_type);
+        return Err(unsupported(format!("its config has the media type '{kind}'")));
     }
     check_size("config", file.config.size)?;
     let count = file.layers.len();
-    let most = limits::IMAGE_LAYERS;
+    let most = limits::MAX_IMAGE_LAYERS;
     if !(1..=most).contains(&count) {
-        let reason = format!("it has {count} layers; from 1 to {most} are possible");
+        let reason = format!("it has {count} layers, but must have 1 to {most}");
         return Err(unsupported(reason));
     }
     let config = digest("manifest", &file.config.digest)?;
     let mut sizes = BTreeMap::from([(config, file.config.size)]);
     let mut layers = Vec::new();
     for layer in file.layers {
-        if !LAYERS.contains(&layer.media_type.as_str()) {
-            let kind = short(&layer.media_type);
-            let reason = format!("a layer is a '{kind}'; layers are tar, tar+gzip or tar+zstd");
+        if !LAYER_MEDIA_TYPES.contains(&layer.media_type.as_str()) {
+            let kind = truncate(&layer.media_type);
+            let reason =
+                format!("a layer has the media type '{kind}'; layers must be tar, tar+gzip or tar+zstd");
             return Err(unsupported(reason));
         }
         let digest = digest("manifest", &layer.digest)?;
         let size = layer.size;
-        if size > limits::BLOB_BYTES {
+        if size > limits::MAX_BLOB_BYTES {
             return Err(BlobError::TooLarge { digest, size }.into());
         }
         let found = *sizes.entry(digest).or_insert(size);
@@ -228,7 +236,7 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
             digest: digest.as_bytes().to_vec(),
             size,
             media_type: layer.media_type,
-            diff_id: Vec::new(), // the config has it
+            diff_id: Vec::new(), // filled in from the config
         });
     }
     let image = Image {
@@ -242,7 +250,7 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
     Ok((config, image))
 }
 
-/// The blobs of an image with their sizes: layers, config and manifest.
+/// Returns the digests and sizes of an image's layers, config and manifest.
 pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
     let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
     let config = (&image.config_digest, image.config_size);
@@ -251,9 +259,9 @@ pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
         .collect()
 }
 
-/// Of an index of images for several platforms, the manifest of the one that this cluster runs; nothing where the document is a manifest
-/// itself (image specification, image-index.md).
-pub(super) fn of_this_platform(content: &[u8]) -> Result<Option<Digest>, ImageError> {
+/// Returns the digest of the manifest for this platform in a multi-platform index, or `None` if the document
+/// is itself a manifest (image specification, image-index.md).
+pub(super) fn select_platform_manifest(content: &[u8]) -> Result<Option<Digest>, ImageError> {
     #[derive(Deserialize)]
     struct Index {
         manifests: Option<Vec<Entry>>,
@@ -267,49 +275,51 @@ pub(super) fn of_this_platform(content: &[u8]) -> Result<Option<Digest>, ImageEr
     let Some(manifests) = index.manifests else {
         return Ok(None);
     };
-    let fits = |it: &&Entry| match &it.platform {
-        Some(platform) => platform.fits(),
+    let fits = |entry: &&Entry| match &entry.platform {
+        Some(platform) => platform.is_supported(),
         None => manifests.len() == 1,
     };
     match manifests.iter().find(fits) {
         Some(found) => digest("index", &found.digest).map(Some),
-        None => Err(for_others(manifests.iter().flat_map(|it| &it.platform))),
+        None => Err(unsupported_platform(
+            manifests.iter().flat_map(|entry| &entry.platform),
+        )),
     }
 }
 
-/// A text from an image in an answer to a person.
-fn short(text: &str) -> String {
+/// Truncates untrusted text from an image for an error message.
+fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// Reads a manifest and the config that it names. The image has no id and no name yet.
+/// Parses a manifest and its config. The returned image has no id or name yet.
 pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
     let (_, mut image) = parse(manifest, content)?;
     let file: ConfigFile = read("config", config)?;
     let os = file.os;
     let architecture = file.architecture;
     let platform = Platform { os, architecture };
-    if !platform.fits() {
-        return Err(for_others([&platform]));
+    if !platform.is_supported() {
+        return Err(unsupported_platform([&platform]));
     }
     let named = file.rootfs.diff_ids.len();
     let layers = image.layers.len();
     if file.rootfs.kind != "layers" || named != layers {
-        let reason = format!("its config names the content of {named} layers, its manifest has {layers}");
+        let reason = format!("its config lists {named} layers, but its manifest has {layers}");
         return Err(unsupported(reason));
     }
     for (layer, diff_id) in image.layers.iter_mut().zip(&file.rootfs.diff_ids) {
         layer.diff_id = digest("config", diff_id)?.as_bytes().to_vec();
     }
-    image.config = Some(execution(file.config.unwrap_or_default())?);
+    image.config = Some(convert_config(file.config.unwrap_or_default())?);
     image.size = blobs(&image).values().sum();
     Ok(image)
 }
 
-/// The check that an image brings. What is negative is as good as not said.
-fn health(said: Healthcheck, shell: Option<Vec<String>>) -> HealthCheck {
+/// Converts an image's health check. Negative values are treated as unset.
+fn convert_health_check(raw: Healthcheck, shell: Option<Vec<String>>) -> HealthCheck {
     let millis = |nanos: Option<i64>| u64::try_from(nanos.unwrap_or(0) / 1_000_000).unwrap_or(0);
-    let mut words = said.test.unwrap_or_default().into_iter();
+    let mut words = raw.test.unwrap_or_default().into_iter();
     let (none, command) = match words.next().as_deref() {
         Some("NONE") => (true, Vec::new()),
         Some("CMD") => (false, words.collect()),
@@ -322,29 +332,31 @@ fn health(said: Healthcheck, shell: Option<Vec<String>>) -> HealthCheck {
     HealthCheck {
         none,
         command,
-        interval_ms: millis(said.interval),
-        timeout_ms: millis(said.timeout),
-        start_period_ms: millis(said.start_period),
-        start_interval_ms: millis(said.start_interval),
-        retries: u32::try_from(said.retries.unwrap_or(0)).unwrap_or(0),
+        interval_ms: millis(raw.interval),
+        timeout_ms: millis(raw.timeout),
+        start_period_ms: millis(raw.start_period),
+        start_interval_ms: millis(raw.start_interval),
+        retries: u32::try_from(raw.retries.unwrap_or(0)).unwrap_or(0),
         ..Default::default()
     }
 }
 
-fn execution(said: Execution) -> Result<ImageConfig, ImageError> {
+fn convert_config(raw: ExecutionConfig) -> Result<ImageConfig, ImageError> {
     let run = ImageConfig {
-        health: said.healthcheck.map(|it| health(it, said.shell)),
-        exposed_ports: said.exposed_ports.unwrap_or_default().into_keys().collect(),
-        entrypoint: said.entrypoint.unwrap_or_default(),
-        command: said.cmd.unwrap_or_default(),
-        environment: said.env.unwrap_or_default(),
-        user: said.user.unwrap_or_default(),
-        working_dir: said.working_dir.unwrap_or_default(),
-        volumes: said.volumes.unwrap_or_default().into_keys().collect(),
-        stop_signal: match said.stop_signal.as_deref() {
+        health: raw
+            .healthcheck
+            .map(|check| convert_health_check(check, raw.shell)),
+        exposed_ports: raw.exposed_ports.unwrap_or_default().into_keys().collect(),
+        entrypoint: raw.entrypoint.unwrap_or_default(),
+        command: raw.cmd.unwrap_or_default(),
+        environment: raw.env.unwrap_or_default(),
+        user: raw.user.unwrap_or_default(),
+        working_dir: raw.working_dir.unwrap_or_default(),
+        volumes: raw.volumes.unwrap_or_default().into_keys().collect(),
+        stop_signal: match raw.stop_signal.as_deref() {
             None | Some("") => 0,
             Some(name) => signal::number(name)
-                .ok_or_else(|| unsupported(format!("its stop signal '{}' is unknown", short(name))))?,
+                .ok_or_else(|| unsupported(format!("its stop signal '{}' is unknown", truncate(name))))?,
         },
     };
     let is_bad = |text: &String, bytes: usize| text.len() > bytes || text.contains('\0');
@@ -352,25 +364,33 @@ fn execution(said: Execution) -> Result<ImageConfig, ImageError> {
         || list.iter().any(|entry| is_bad(entry, bytes))
     {
         true => Err(unsupported(format!(
-            "its {what} has more than {entries} entries, or one of more than {bytes} bytes or with a zero byte"
+            "its {what} has more than {entries} entries, or an entry that exceeds {bytes} bytes or \
+             contains a NUL byte"
         ))),
         false => Ok(()),
     };
-    let check_command = |what, words| check(what, words, limits::ARGUMENTS, limits::ARGUMENT_BYTES);
+    let check_command = |what, words| check(what, words, limits::MAX_ARGUMENTS, limits::MAX_ARGUMENT_BYTES);
     if let Some(health) = &run.health {
         check_command("health check", &health.command)?;
     }
     check_command("entry point", &run.entrypoint)?;
     check_command("command", &run.command)?;
-    let entries = limits::ENVIRONMENT_ENTRIES;
-    let bytes = limits::ENVIRONMENT_ENTRY_BYTES;
+    let entries = limits::MAX_ENVIRONMENT_ENTRIES;
+    let bytes = limits::MAX_ENVIRONMENT_ENTRY_BYTES;
     check("environment", &run.environment, entries, bytes)?;
-    let entries = limits::SPEC_LIST_ENTRIES;
-    check("list of ports", &run.exposed_ports, entries, limits::LABEL_CHARS)?;
-    check("volumes", &run.volumes, entries, PATH_BYTES)?;
-    for (what, text) in [("user", &run.user), ("working folder", &run.working_dir)] {
-        if is_bad(text, PATH_BYTES) {
-            return Err(unsupported(format!("its {what} is too long or has a zero byte")));
+    let entries = limits::MAX_SPEC_LIST_ENTRIES;
+    check(
+        "list of ports",
+        &run.exposed_ports,
+        entries,
+        limits::MAX_LABEL_CHARS,
+    )?;
+    check("volumes", &run.volumes, entries, MAX_PATH_BYTES)?;
+    for (what, text) in [("user", &run.user), ("working directory", &run.working_dir)] {
+        if is_bad(text, MAX_PATH_BYTES) {
+            return Err(unsupported(format!(
+                "its {what} is too long or contains a NUL byte"
+            )));
         }
     }
     Ok(run)
@@ -378,11 +398,13 @@ fn execution(said: Execution) -> Result<ImageConfig, ImageError> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Healthcheck, health};
+    use super::{Healthcheck, convert_health_check};
 
     #[test]
-    fn a_health_check_as_images_write_it() {
-        let read = |text: &str| health(serde_json::from_str::<Healthcheck>(text).expect("it reads"), None);
+    fn health_check_is_converted() {
+        let read = |text: &str| {
+            convert_health_check(serde_json::from_str::<Healthcheck>(text).expect("it reads"), None)
+        };
         let check = read(r#"{"Test":["CMD-SHELL","curl -f localhost"],"Interval":5000000000,"Retries":2}"#);
         assert_eq!(check.command, ["/bin/sh", "-c", "curl -f localhost"]);
         assert_eq!(

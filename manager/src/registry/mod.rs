@@ -1,8 +1,8 @@
 //! The cluster's own image store. It copies blobs to the managers that need them, and checks that an image is
 //! complete.
 //!
-//! A blob is acknowledged to its sender when it stands on this manager; an image is committed only when a majority of
-//! the managers hold all of its blobs. The others take them from a peer at the first need.
+//! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
+//! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use.
 
 mod collect;
 mod image;
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bulkhead_proto::wire::peer_client::PeerClient;
-use bulkhead_proto::wire::{HoldBlobRequest, HoldBlobResponse, Image};
+use bulkhead_proto::wire::{Image, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -24,19 +24,19 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code as Grpc, Status};
 
-pub(crate) use collect::collect;
+pub(crate) use collect::collect_garbage;
 pub use image::{ImageError, blobs, describe};
 pub use store::BlobError;
-use store::{BlobStore, disk};
+use store::{BlobStore, disk_error};
 
-use crate::refusal::{internal, refuse};
+use crate::refusal::{error_status, internal};
 
-/// One blob reaches a peer, or comes from it, within this time. A gibibyte at 20 MiB/s takes 51 s.
-const TRANSFER: Duration = Duration::from_secs(300);
+/// Timeout for transferring one blob between managers. One GiB at 20 MiB/s takes 51 s.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The other managers, as they can be called now.
+/// A source of channels to the other managers.
 pub trait Peers: Send + Sync {
-    /// Every manager but this one, reachable or not: a majority is counted over all of them.
+    /// Returns all other managers, reachable or not, because the majority is counted over all of them.
     fn others(&self) -> Vec<(MemberId, Channel)>;
 }
 
@@ -45,7 +45,7 @@ pub trait Peers: Send + Sync {
 pub struct Registry {
     store: Arc<BlobStore>,
     peers: Arc<dyn Peers>,
-    /// One pull for each digest at a time: fifty workers that start one service do not copy its layers fifty times.
+    /// Per-digest locks, so that fifty workers starting one service do not copy its layers fifty times.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
 }
 
@@ -56,91 +56,102 @@ impl std::fmt::Debug for Registry {
 }
 
 impl Registry {
-    /// Opens the store under this manager's data folder.
-    pub(crate) fn open(folder: &Path, peers: Arc<dyn Peers>) -> Result<Self, BlobError> {
+    /// Opens the store in this manager's data directory.
+    pub(crate) fn open(directory: &Path, peers: Arc<dyn Peers>) -> Result<Self, BlobError> {
         Ok(Self {
-            store: BlobStore::open(folder).map_err(disk("be opened"))?,
+            store: BlobStore::open(directory).map_err(disk_error("be opened"))?,
             peers,
             pulls: Arc::default(),
         })
     }
 
-    /// `Peer.HoldBlob`: a blob that the manager `from` has. It stays for the grace of an unreferenced blob at least.
-    pub(crate) async fn hold(
+    /// Handles `Peer.ReplicateBlob`: fetches a blob, preferably from the manager `from`. The blob is kept for
+    /// at least the grace period of unreferenced blobs.
+    pub(crate) async fn store_from_peer(
         &self,
-        request: HoldBlobRequest,
+        request: ReplicateBlobRequest,
         from: MemberId,
-    ) -> Result<HoldBlobResponse, Status> {
+    ) -> Result<ReplicateBlobResponse, Status> {
         let mut others = self.peers.others();
         others.sort_by_key(|(member, _)| *member != from);
-        self.take(digest(&request.digest)?, others).await?;
-        Ok(HoldBlobResponse {})
+        self.fetch_from_peers(parse_digest(&request.digest)?, others)
+            .await?;
+        Ok(ReplicateBlobResponse {})
     }
 
-    /// Reads and checks an image whose manifest has this digest; takes what is missing here from peers.
+    /// Reads and validates the image with this manifest digest, fetching missing blobs from peers.
     pub(crate) async fn describe(&self, manifest: Digest, size: u64) -> Result<Image, ImageError> {
         image::check_size("manifest", size)?;
-        let content = self.document(manifest, size).await?;
+        let content = self.load_document(manifest, size).await?;
         let (config, parsed) = image::parse(manifest, &content)?;
-        let config = self.document(config, parsed.config_size).await?;
+        let config = self.load_document(config, parsed.config_size).await?;
         let image = describe(manifest, &content, &config)?;
         for (digest, size) in blobs(&image) {
-            self.present(digest, size).await?;
+            self.ensure_with_size(digest, size).await?;
         }
         Ok(image)
     }
 
-    /// A manifest or config.
-    async fn document(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
-        self.present(digest, size).await?;
+    /// Reads a manifest or config.
+    async fn load_document(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
+        self.ensure_with_size(digest, size).await?;
         Ok(self.store.read_document(digest).await?)
     }
 
-    /// The blob is here and has the size that its descriptor says.
-    async fn present(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
+    /// Ensures that the blob is stored locally and has the size in its descriptor.
+    async fn ensure_with_size(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
         self.ensure(digest).await?;
         match self.store.touch(digest).await {
             Some(found) if found == size => Ok(()),
             Some(found) => Err(ImageError::Size { digest, size, found }),
-            None => Err(BlobError::Absent(digest).into()),
+            None => Err(BlobError::NotFound(digest).into()),
         }
     }
 
-    /// The blob is on this manager when this returns.
+    /// Ensures that the blob is stored locally, fetching it from a peer if needed.
     pub(crate) async fn ensure(&self, digest: Digest) -> Result<(), BlobError> {
-        self.take(digest, self.peers.others()).await
+        self.fetch_from_peers(digest, self.peers.others()).await
     }
 
-    async fn take(&self, digest: Digest, others: Vec<(MemberId, Channel)>) -> Result<(), BlobError> {
+    async fn fetch_from_peers(
+        &self,
+        digest: Digest,
+        others: Vec<(MemberId, Channel)>,
+    ) -> Result<(), BlobError> {
         if self.store.touch(digest).await.is_some() {
             return Ok(());
         }
-        let turn = self.turn(digest);
-        let _turn = turn.lock().await;
+        let pull_lock = self.pull_lock(digest);
+        let _guard = pull_lock.lock().await;
         if self.store.touch(digest).await.is_some() {
             return Ok(());
         }
         for (member, channel) in others {
-            match timeout(TRANSFER, transfer::take(&self.store, digest, channel)).await {
+            match timeout(
+                TRANSFER_TIMEOUT,
+                transfer::fetch_from_peer(&self.store, digest, channel),
+            )
+            .await
+            {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => {
-                    tracing::debug!(%digest, %member, error = %error.message(), "blob not taken from peer")
+                    tracing::debug!(%digest, %member, error = %error.message(), "failed to fetch blob from peer")
                 }
-                Err(_) => tracing::warn!(%digest, %member, "blob not taken from peer in time"),
+                Err(_) => tracing::warn!(%digest, %member, "timed out fetching blob from peer"),
             }
         }
-        Err(BlobError::Absent(digest))
+        Err(BlobError::NotFound(digest))
     }
 
-    fn turn(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+    fn pull_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
         let mut pulls = lock(&self.pulls);
-        pulls.retain(|_, turn| turn.strong_count() > 0);
-        let turn = pulls.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
-        pulls.insert(digest, Arc::downgrade(&turn));
-        turn
+        pulls.retain(|_, mutex| mutex.strong_count() > 0);
+        let mutex = pulls.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
+        pulls.insert(digest, Arc::downgrade(&mutex));
+        mutex
     }
 
-    /// A majority of the managers holds these blobs when this returns. All of them must be here.
+    /// Copies these blobs to other managers until a majority holds them. All must be stored locally.
     pub(crate) async fn replicate(&self, blobs: &[Digest]) -> Result<(), Status> {
         let others = self.peers.others();
         let managers = others.len() + 1;
@@ -150,19 +161,19 @@ impl Registry {
             .into_iter()
             .map(|(member, channel)| async move { (member, copy(blobs, channel).await) })
             .collect();
-        // Whoever is still under way when the majority stands is given up: it pulls what it needs.
+        // Cancel the remaining copies once a majority is reached. Those managers fetch blobs on demand.
         while holding < needed {
             match copies.next().await {
                 Some((_, Ok(()))) => holding += 1,
                 Some((member, Err(error))) => {
-                    tracing::warn!(%member, error = %error.message(), "image not copied to peer");
+                    tracing::warn!(%member, error = %error.message(), "failed to copy image to peer");
                 }
                 None => {
                     let why = format!(
                         "{holding} of {managers} managers hold the image's blobs; {needed} are needed"
                     );
-                    let hint = "bring more managers up, then send the request again; what was copied stays";
-                    return Err(refuse(Code::NoQuorum, Grpc::Unavailable, why, hint));
+                    let hint = "bring more managers up, then retry; blobs that were already copied are kept";
+                    return Err(error_status(Code::NoQuorum, Grpc::Unavailable, why, hint));
                 }
             }
         }
@@ -170,12 +181,15 @@ impl Registry {
     }
 }
 
-/// Has a peer take the blobs that it does not have.
+/// Asks a peer to fetch the blobs that it is missing.
 async fn copy(blobs: &[Digest], channel: Channel) -> Result<(), Status> {
     let mut peer = PeerClient::new(channel);
     for digest in blobs {
         let digest = digest.as_bytes().to_vec();
-        let held = timeout(TRANSFER, peer.hold_blob(HoldBlobRequest { digest }));
+        let held = timeout(
+            TRANSFER_TIMEOUT,
+            peer.replicate_blob(ReplicateBlobRequest { digest }),
+        );
         held.await
             .map_err(|_| Status::deadline_exceeded("the copy took too long"))??;
     }
@@ -186,32 +200,32 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs what blocks beside the runtime's own threads.
+/// Runs blocking work on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match bulkhead_identity::seam::blocking(work).await {
         Ok(value) => value,
         Err(ended) => match ended.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // Only a runtime that shuts down cancels it, and then nobody waits for the answer.
+            // The work is canceled only at runtime shutdown, when no caller needs the result.
             Err(_) => futures::future::pending().await,
         },
     }
 }
 
-/// A digest of a request.
-pub(crate) fn digest(bytes: &[u8]) -> Result<Digest, Status> {
+/// Parses a digest in a request.
+pub(crate) fn parse_digest(bytes: &[u8]) -> Result<Digest, Status> {
     bytes.try_into().map(Digest::from_bytes).map_err(|_| {
-        let why = format!("a digest has 32 bytes, this one {}", bytes.len());
+        let why = format!("a digest must have 32 bytes, got {}", bytes.len());
         let hint = "send the SHA-256 of the blob";
-        refuse(Code::Invalid, Grpc::InvalidArgument, why, hint)
+        error_status(Code::Invalid, Grpc::InvalidArgument, why, hint)
     })
 }
 
-/// What a caller learns about a blob that could not be stored or read.
+/// Converts a blob error to the status for the caller.
 impl From<BlobError> for Status {
     fn from(error: BlobError) -> Self {
         let (code, grpc, hint) = match &error {
-            BlobError::Absent(_) => (
+            BlobError::NotFound(_) => (
                 Code::NotFound,
                 Grpc::NotFound,
                 "push the image again with `bulkhead image load`",
@@ -219,12 +233,12 @@ impl From<BlobError> for Status {
             BlobError::TooLarge { .. } => (
                 Code::OverLimit,
                 Grpc::InvalidArgument,
-                "make it smaller, or split it",
+                "reduce the size of the layer, or split it",
             ),
-            BlobError::Damaged(_) => (
+            BlobError::Corrupt(_) => (
                 Code::DamagedBlob,
                 Grpc::DataLoss,
-                "send the image again; if the error persists, its source is damaged",
+                "send the image again; if the error persists, its source is corrupt",
             ),
             BlobError::Offset(_) => (Code::Invalid, Grpc::OutOfRange, "fetch the blob from its start"),
             BlobError::Full { .. } => (
@@ -234,7 +248,7 @@ impl From<BlobError> for Status {
             ),
             BlobError::Disk { .. } => return internal("could not use its blob store", &error),
         };
-        refuse(code, grpc, error.to_string(), hint)
+        error_status(code, grpc, error.to_string(), hint)
     }
 }
 

@@ -1,8 +1,8 @@
-//! Blobs on this manager's disk: one file for each, named by the digest of its content.
+//! Content-addressed blob storage on this manager's disk, with one file per blob.
 //!
-//! A blob is written to a file of its own beside, hashed while it is written, flushed, and only then renamed to its
-//! name: what has a name was whole and true when it got it. The folder is the only record, so there is no index that
-//! could disagree with it.
+//! A blob is written to a temporary file, hashed as it is written, flushed, and only then renamed to its
+//! digest. A named file was therefore complete and verified when it got its name. The directory is the only
+//! record, so there is no index that could disagree with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -23,75 +23,76 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{blocking, lock};
 
-/// Blobs that are received at once; more wait. Each holds one chunk in memory and keeps the disk busy.
-const RECEIVING: usize = 8;
+/// Maximum number of blobs received concurrently. Each holds one chunk in memory and loads the disk.
+const MAX_CONCURRENT_RECEIVES: usize = 8;
 
-/// Why a blob was not stored or read.
+/// An error from storing or reading a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
-    /// No blob of this digest is here.
-    #[error("no manager that can be reached has {0}")]
-    Absent(Digest),
-    /// Larger than any blob may be.
-    #[error("{digest} has {size} bytes; the limit is {}", limits::BLOB_BYTES)]
+    /// The blob was not found.
+    #[error("no reachable manager has {0}")]
+    NotFound(Digest),
+    /// The blob exceeds the size limit.
+    #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_BLOB_BYTES)]
     TooLarge {
         /// The blob.
         digest: Digest,
-        /// Bytes announced.
+        /// The declared size in bytes.
         size: u64,
     },
-    /// The content is not what its digest or its announced size says.
+    /// The content does not match its digest or declared size.
     #[error("the content received for {0} does not match its digest and size")]
-    Damaged(Digest),
-    /// Reading from past the end.
-    #[error("{0} is shorter than the offset asked for")]
+    Corrupt(Digest),
+    /// The read offset is past the end of the blob.
+    #[error("{0} is shorter than the requested offset")]
     Offset(Digest),
-    /// The disk is kept free for the log.
+    /// Storing the blob would use disk space that is reserved for the Raft log.
     #[error(
-        "this manager's disk has no room for {size} bytes more beside its reserve of {}",
+        "this manager does not have enough disk space for {size} more bytes in addition to its reserve of \
+         {}",
         limits::DISK_RESERVE_BYTES
     )]
     Full {
-        /// Bytes announced.
+        /// The declared size in bytes.
         size: u64,
     },
-    /// The disk failed.
+    /// An I/O operation failed.
     #[error("the blob store could not {action}")]
     Disk {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-pub(super) fn disk(action: &'static str) -> impl FnOnce(io::Error) -> BlobError {
+pub(super) fn disk_error(action: &'static str) -> impl FnOnce(io::Error) -> BlobError {
     move |source| BlobError::Disk { action, source }
 }
 
-/// The folder of blobs. Once it is open, its methods use the disk beside the runtime's threads.
+/// The blob directory. After opening, its async methods do their I/O on the blocking thread pool.
 pub(super) struct BlobStore {
     blobs: PathBuf,
     incoming: PathBuf,
     next_file: AtomicU64,
     receiving: Arc<Semaphore>,
-    /// Held while a blob's age is looked at to remove it, and while it is renewed: neither overtakes the other.
-    ages: Mutex<()>,
-    /// CRC-32C of each blob whose digest this program has computed. Reading one again, that is enough to see whether it rotted, at
-    /// a hundredth of the cost: who receives it computes the digest anyhow.
-    sums: Mutex<BTreeMap<Digest, u32>>,
+    /// Serializes checking a blob's age for removal with refreshing that age.
+    mtime_lock: Mutex<()>,
+    /// CRC-32C of each blob whose digest this process has verified. On later reads this detects disk
+    /// corruption at a hundredth of the cost, and the receiver verifies the digest anyway.
+    checksums: Mutex<BTreeMap<Digest, u32>>,
 }
 
 impl BlobStore {
-    /// Opens or makes the store under `folder`, and clears what a crash left half received.
-    pub(super) fn open(folder: &Path) -> io::Result<Arc<Self>> {
+    /// Opens or creates the store in the given directory, and deletes partial blobs left by a crash.
+    pub(super) fn open(directory: &Path) -> io::Result<Arc<Self>> {
         let store = Self {
-            blobs: folder.join("blobs/sha256"),
-            incoming: folder.join("incoming"),
+            blobs: directory.join("blobs/sha256"),
+            incoming: directory.join("incoming"),
             next_file: AtomicU64::new(0),
-            receiving: Arc::new(Semaphore::new(RECEIVING)),
-            ages: Mutex::new(()),
-            sums: Mutex::default(),
+            receiving: Arc::new(Semaphore::new(MAX_CONCURRENT_RECEIVES)),
+            mtime_lock: Mutex::new(()),
+            checksums: Mutex::default(),
         };
         fs::create_dir_all(&store.blobs)?;
         fs::create_dir_all(&store.incoming)?;
@@ -105,26 +106,28 @@ impl BlobStore {
         self.blobs.join(digest.hex())
     }
 
-    /// The size of a stored blob, whose grace starts anew: whoever asks is about to rely on it.
+    /// Returns the size of a stored blob, and restarts its grace period because the caller is about to rely
+    /// on it.
     pub(super) async fn touch(self: &Arc<Self>, digest: Digest) -> Option<u64> {
         let store = self.clone();
         let touch = move || {
-            let _ages = lock(&store.ages);
+            let _ages = lock(&store.mtime_lock);
             let file = File::open(store.path(digest)).ok()?;
-            // An age that cannot be renewed is only the older one.
+            // Best effort: on failure the blob keeps its older timestamp.
             let _ = futimens(&file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
             Some(file.metadata().ok()?.len())
         };
         blocking(touch).await
     }
 
-    /// Starts to receive a blob; waits while too many are under way. Without a size the digest alone decides, up to the largest size.
+    /// Starts receiving a blob, waiting if too many are in progress. Without `size`, only the digest and the
+    /// size limit are checked.
     pub(super) async fn receive(
         self: &Arc<Self>,
         digest: Digest,
         size: Option<u64>,
-    ) -> Result<Incoming, BlobError> {
-        if let Some(size) = size.filter(|size| *size > limits::BLOB_BYTES) {
+    ) -> Result<IncomingBlob, BlobError> {
+        if let Some(size) = size.filter(|size| *size > limits::MAX_BLOB_BYTES) {
             return Err(BlobError::TooLarge { digest, size });
         }
         let permit = self.receiving.clone().acquire_owned().await;
@@ -133,53 +136,54 @@ impl BlobStore {
         let path = self.incoming.join(format!("{}.{number}", digest.hex()));
         let store = self.clone();
         let begin = move || {
-            store.check_room(size.unwrap_or(0))?;
-            let partial = Partial {
+            store.check_free_space(size.unwrap_or(0))?;
+            let partial = PartialBlob {
                 store,
-                file: File::create_new(&path).map_err(disk("create a file"))?,
+                file: File::create_new(&path).map_err(disk_error("create a file"))?,
                 path,
                 digest,
                 size,
                 written: 0,
-                check: Check::default(),
+                check: BlobVerifier::default(),
                 _permit: permit,
             };
-            // The room is taken now, so that two large blobs cannot both be promised the same. A file system that
-            // cannot do that finds out while writing.
+            // Reserve the space now, so that two large blobs cannot both count on it. Without `fallocate`
+            // support, a write fails instead.
             if let Some(size @ 1..) = size
                 && fallocate(&partial.file, FallocateFlags::empty(), 0, size.cast_signed())
                     == Err(Errno::ENOSPC)
             {
                 return Err(BlobError::Full { size });
             }
-            Ok(Incoming(Arc::new(Mutex::new(partial))))
+            Ok(IncomingBlob(Arc::new(Mutex::new(partial))))
         };
         blocking(begin).await
     }
 
-    fn check_room(&self, size: u64) -> Result<(), BlobError> {
-        let about = statvfs(&self.incoming).map_err(|errno| disk("read the free space")(errno.into()))?;
-        let free = about.blocks_available().saturating_mul(about.fragment_size());
+    fn check_free_space(&self, size: u64) -> Result<(), BlobError> {
+        let stats =
+            statvfs(&self.incoming).map_err(|errno| disk_error("read the free space")(errno.into()))?;
+        let free = stats.blocks_available().saturating_mul(stats.fragment_size());
         if free < size.saturating_add(limits::DISK_RESERVE_BYTES) {
             return Err(BlobError::Full { size });
         }
         Ok(())
     }
 
-    /// The content of a blob from `offset` on, in chunks.
+    /// Streams the content of a blob from `offset` in chunks.
     pub(super) async fn read(self: &Arc<Self>, digest: Digest, offset: u64) -> Result<Chunks, BlobError> {
         let store = self.clone();
         let reader = blocking(move || BlobReader::open(store, digest, offset)).await?;
         Ok(try_unfold(reader, |reader| blocking(|| reader.next_chunk())).boxed())
     }
 
-    /// A whole manifest or config, checked.
+    /// Reads and verifies a whole manifest or config.
     pub(super) async fn read_document(self: &Arc<Self>, digest: Digest) -> Result<Vec<u8>, BlobError> {
         let mut chunks = self.read(digest, 0).await?;
         let mut content = Vec::new();
         while let Some(chunk) = chunks.next().await {
             content.extend(chunk?);
-            if content.len() > limits::MANIFEST_BYTES {
+            if content.len() > limits::MAX_MANIFEST_BYTES {
                 let size = content.len() as u64;
                 return Err(BlobError::TooLarge { digest, size });
             }
@@ -187,7 +191,8 @@ impl BlobStore {
         Ok(content)
     }
 
-    /// Removes what nothing refers to and nobody asked for since `before_ms` (milliseconds since 1970). Answers how many. It blocks.
+    /// Removes the unreferenced blobs that were last used before `before_ms` (Unix milliseconds), and returns
+    /// their number. Blocks the thread.
     pub(super) fn collect(&self, referenced: &BTreeSet<Digest>, before_ms: i64) -> io::Result<usize> {
         let mut removed = 0;
         for entry in fs::read_dir(&self.blobs)? {
@@ -196,12 +201,12 @@ impl BlobStore {
             if digest.is_some_and(|digest: Digest| referenced.contains(&digest)) {
                 continue;
             }
-            let _ages = lock(&self.ages);
-            let about = entry.metadata()?;
-            if about.mtime() * 1000 + about.mtime_nsec() / 1_000_000 < before_ms {
+            let _ages = lock(&self.mtime_lock);
+            let metadata = entry.metadata()?;
+            if metadata.mtime() * 1000 + metadata.mtime_nsec() / 1_000_000 < before_ms {
                 fs::remove_file(entry.path())?;
                 if let Some(digest) = digest {
-                    lock(&self.sums).remove(&digest);
+                    lock(&self.checksums).remove(&digest);
                 }
                 removed += 1;
             }
@@ -213,16 +218,17 @@ impl BlobStore {
 /// The content of a blob, at most [`limits::CHUNK_BYTES`] at a time.
 pub(super) type Chunks = BoxStream<'static, Result<Vec<u8>, BlobError>>;
 
-/// Whether content that passes by is what a blob has to be.
+/// Incremental verification of a blob's content.
 #[derive(Default)]
-struct Check {
-    /// What the sum was when the digest was found to be right. With it, the digest is not computed again.
+struct BlobVerifier {
+    /// The checksum recorded when the digest was last verified. If it is set, the digest is not computed
+    /// again.
     known: Option<u32>,
     sum: u32,
     hasher: Sha256,
 }
 
-impl Check {
+impl BlobVerifier {
     fn update(&mut self, bytes: &[u8]) {
         self.sum = crc32c::crc32c_append(self.sum, bytes);
         if self.known.is_none() {
@@ -230,8 +236,8 @@ impl Check {
         }
     }
 
-    /// Whether what was seen is the blob of this digest.
-    fn is_of(&self, digest: Digest) -> bool {
+    /// Returns whether the content so far is the blob with this digest.
+    fn matches(&self, digest: Digest) -> bool {
         match self.known {
             Some(sum) => sum == self.sum,
             None => Digest::from_bytes(self.hasher.clone().finalize().into()) == digest,
@@ -239,97 +245,97 @@ impl Check {
     }
 }
 
-/// A blob under way. Dropped before [`Incoming::finish`], it leaves nothing.
-pub(super) struct Incoming(Arc<Mutex<Partial>>);
+/// A blob that is being received. Dropping it before [`IncomingBlob::finish`] deletes the partial file.
+pub(super) struct IncomingBlob(Arc<Mutex<PartialBlob>>);
 
-impl Incoming {
-    /// Takes the next bytes.
+impl IncomingBlob {
+    /// Appends bytes.
     pub(super) async fn write(&self, bytes: impl AsRef<[u8]> + Send + 'static) -> Result<(), BlobError> {
         let partial = self.0.clone();
         blocking(move || lock(&partial).write(bytes.as_ref())).await
     }
 
-    /// Bytes that came.
+    /// Returns the number of bytes received.
     pub(super) fn written(&self) -> u64 {
         lock(&self.0).written
     }
 
-    /// Checks the whole, makes it durable and gives it its name.
+    /// Verifies the content, flushes it, and renames the file to its digest.
     pub(super) async fn finish(self) -> Result<(), BlobError> {
         blocking(move || lock(&self.0).finish()).await
     }
 }
 
-struct Partial {
+struct PartialBlob {
     store: Arc<BlobStore>,
     file: File,
     path: PathBuf,
     digest: Digest,
     size: Option<u64>,
     written: u64,
-    check: Check,
+    check: BlobVerifier,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Partial {
+impl PartialBlob {
     fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
         let size = bytes.len() as u64;
         self.written = self.written.saturating_add(size);
-        if self.written > self.size.unwrap_or(limits::BLOB_BYTES) {
-            return Err(BlobError::Damaged(self.digest));
+        if self.written > self.size.unwrap_or(limits::MAX_BLOB_BYTES) {
+            return Err(BlobError::Corrupt(self.digest));
         }
         if self.size.is_none() {
-            self.store.check_room(size)?;
+            self.store.check_free_space(size)?;
         }
         self.check.update(bytes);
         match self.file.write_all(bytes) {
             Err(e) if e.kind() == io::ErrorKind::StorageFull => Err(BlobError::Full { size }),
-            written => written.map_err(disk("write a blob")),
+            written => written.map_err(disk_error("write a blob")),
         }
     }
 
     fn finish(&self) -> Result<(), BlobError> {
-        if self.size.is_some_and(|size| size != self.written) || !self.check.is_of(self.digest) {
-            return Err(BlobError::Damaged(self.digest));
+        if self.size.is_some_and(|size| size != self.written) || !self.check.matches(self.digest) {
+            return Err(BlobError::Corrupt(self.digest));
         }
-        self.file.sync_all().map_err(disk("flush a blob"))?;
-        let _ages = lock(&self.store.ages);
-        fs::rename(&self.path, self.store.path(self.digest)).map_err(disk("name a blob"))?;
-        lock(&self.store.sums).insert(self.digest, self.check.sum);
-        let flushed = File::open(&self.store.blobs).and_then(|folder| folder.sync_all());
-        flushed.map_err(disk("flush the blob folder"))
+        self.file.sync_all().map_err(disk_error("flush a blob"))?;
+        let _ages = lock(&self.store.mtime_lock);
+        fs::rename(&self.path, self.store.path(self.digest)).map_err(disk_error("rename a blob"))?;
+        lock(&self.store.checksums).insert(self.digest, self.check.sum);
+        let flushed = File::open(&self.store.blobs).and_then(|directory| directory.sync_all());
+        flushed.map_err(disk_error("flush the blob directory"))
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialBlob {
     fn drop(&mut self) {
-        // After `finish` there is nothing at the path; what stays after an error goes at the next start.
+        // After `finish` the path no longer exists. A file left after an error is deleted at the next start.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// A blob that is read in chunks. Read from its start, it is checked, and one that rotted on disk is removed, so that
-/// the next reader's manager takes a good one from a peer.
+/// A chunked blob reader. A read from offset 0 is verified, and a corrupt blob is deleted so that the next
+/// read fetches a good copy from a peer.
 struct BlobReader {
     store: Arc<BlobStore>,
     digest: Digest,
     file: File,
-    check: Option<Check>,
+    check: Option<BlobVerifier>,
 }
 
 impl BlobReader {
     fn open(store: Arc<BlobStore>, digest: Digest, offset: u64) -> Result<Self, BlobError> {
         let mut file = match File::open(store.path(digest)) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(BlobError::Absent(digest)),
-            file => file.map_err(disk("open a blob"))?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(BlobError::NotFound(digest)),
+            file => file.map_err(disk_error("open a blob"))?,
         };
-        if offset > file.metadata().map_err(disk("read a blob's size"))?.len() {
+        if offset > file.metadata().map_err(disk_error("read a blob's size"))?.len() {
             return Err(BlobError::Offset(digest));
         }
-        file.seek(SeekFrom::Start(offset)).map_err(disk("seek"))?;
-        let check = (offset == 0).then(|| Check {
-            known: lock(&store.sums).get(&digest).copied(),
-            ..Check::default()
+        file.seek(SeekFrom::Start(offset)).map_err(disk_error("seek"))?;
+        let check = (offset == 0).then(|| BlobVerifier {
+            known: lock(&store.checksums).get(&digest).copied(),
+            ..BlobVerifier::default()
         });
         Ok(Self {
             store,
@@ -339,23 +345,23 @@ impl BlobReader {
         })
     }
 
-    /// The next bytes, and the reader of the rest; nothing at the end.
+    /// Returns the next chunk and the reader for the rest, or `None` at the end.
     fn next_chunk(mut self) -> Result<Option<(Vec<u8>, Self)>, BlobError> {
         let mut chunk = vec![0; limits::CHUNK_BYTES];
-        let read = self.file.read(&mut chunk).map_err(disk("read a blob"))?;
+        let read = self.file.read(&mut chunk).map_err(disk_error("read a blob"))?;
         chunk.truncate(read);
         self.check.iter_mut().for_each(|check| check.update(&chunk));
         if read > 0 {
             return Ok(Some((chunk, self)));
         }
         let Some(check) = self.check else { return Ok(None) };
-        if !check.is_of(self.digest) {
+        if !check.matches(self.digest) {
             // If it cannot be removed, the next reader tries again.
             let _ = fs::remove_file(self.store.path(self.digest));
-            lock(&self.store.sums).remove(&self.digest);
-            return Err(BlobError::Damaged(self.digest));
+            lock(&self.store.checksums).remove(&self.digest);
+            return Err(BlobError::Corrupt(self.digest));
         }
-        lock(&self.store.sums).insert(self.digest, check.sum);
+        lock(&self.store.checksums).insert(self.digest, check.sum);
         Ok(None)
     }
 }

@@ -12,11 +12,11 @@ use tonic::{Request, Response, Streaming};
 
 use super::*;
 
-/// The managers beside one, which a test can add while it runs.
+/// A manager's peers, which a test can add to at any time.
 #[derive(Default)]
-struct Others(Mutex<Vec<(MemberId, Channel)>>);
+struct TestPeers(Mutex<Vec<(MemberId, Channel)>>);
 
-impl Peers for Others {
+impl Peers for TestPeers {
     fn others(&self) -> Vec<(MemberId, Channel)> {
         self.0.lock().expect("no panic").clone()
     }
@@ -24,18 +24,18 @@ impl Peers for Others {
 
 struct Manager {
     registry: Registry,
-    others: Arc<Others>,
-    folder: TempDir,
+    others: Arc<TestPeers>,
+    directory: TempDir,
 }
 
 fn manager() -> Manager {
-    let folder = tempfile::tempdir().expect("a folder");
-    let others = Arc::new(Others::default());
-    let registry = Registry::open(folder.path(), others.clone()).expect("a store");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let others = Arc::new(TestPeers::default());
+    let registry = Registry::open(directory.path(), others.clone()).expect("a store");
     Manager {
         registry,
         others,
-        folder,
+        directory,
     }
 }
 
@@ -65,14 +65,14 @@ async fn stored(registry: &Registry, content: &[u8]) -> Digest {
     let pushed = registry
         .push(push(digest, content.len() as u64, &[content]))
         .await;
-    pushed.expect("whole and true");
+    pushed.expect("a valid blob");
     digest
 }
 
 fn files(manager: &Manager) -> Vec<String> {
     let mut names = Vec::new();
-    for folder in ["blobs/sha256", "incoming"] {
-        for entry in std::fs::read_dir(manager.folder.path().join(folder)).expect("a folder") {
+    for directory in ["blobs/sha256", "incoming"] {
+        for entry in std::fs::read_dir(manager.directory.path().join(directory)).expect("a directory") {
             names.push(entry.expect("an entry").file_name().into_string().expect("ASCII"));
         }
     }
@@ -80,7 +80,7 @@ fn files(manager: &Manager) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_pushed_blob_reads_back_and_is_known() {
+async fn pushed_blob_is_deduplicated_and_reads_back() {
     let manager = manager();
     let digest = Digest::of(b"hello world");
     for existed in [false, true] {
@@ -103,13 +103,16 @@ async fn a_pushed_blob_reads_back_and_is_known() {
             .expect("there")
             .collect()
             .await;
-        let read: Vec<u8> = chunks.into_iter().flat_map(|it| it.expect("good").data).collect();
+        let read: Vec<u8> = chunks
+            .into_iter()
+            .flat_map(|chunk| chunk.expect("good").data)
+            .collect();
         assert_eq!(read, expected, "{offset}");
     }
 }
 
 #[tokio::test]
-async fn what_is_not_whole_and_true_leaves_nothing() {
+async fn invalid_push_leaves_no_files() {
     let manager = manager();
     let digest = Digest::of(b"hello");
     let cases: [(u64, &[&[u8]], tonic::Code); 5] = [
@@ -117,15 +120,19 @@ async fn what_is_not_whole_and_true_leaves_nothing() {
         (5, &[b"hellO"], tonic::Code::DataLoss),
         (5, &[b"hello!"], tonic::Code::DataLoss),
         (4, &[b"hello"], tonic::Code::DataLoss),
-        (limits::BLOB_BYTES + 1, &[b"hello"], tonic::Code::InvalidArgument),
+        (
+            limits::MAX_BLOB_BYTES + 1,
+            &[b"hello"],
+            tonic::Code::InvalidArgument,
+        ),
     ];
     for (size, data, code) in cases {
-        let refused = manager
+        let error = manager
             .registry
             .push(push(digest, size, data))
             .await
-            .expect_err("refused");
-        assert_eq!(refused.code(), code, "{size} {data:?}");
+            .expect_err("rejected");
+        assert_eq!(error.code(), code, "{size} {data:?}");
     }
     let without_header = stream::iter([Ok(PushBlobRequest {
         message: Some(push_blob_request::Message::Data(b"hello".to_vec())),
@@ -139,11 +146,11 @@ async fn what_is_not_whole_and_true_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_blob_that_rotted_is_reported_and_goes() {
+async fn corrupt_blob_is_reported_and_deleted() {
     let manager = manager();
     let digest = stored(&manager.registry, b"hello").await;
     std::fs::write(
-        manager.folder.path().join("blobs/sha256").join(digest.hex()),
+        manager.directory.path().join("blobs/sha256").join(digest.hex()),
         b"hellO",
     )
     .expect("written");
@@ -176,74 +183,79 @@ async fn only_old_blobs_without_an_image_are_collected() {
 }
 
 #[test]
-fn a_start_clears_what_a_crash_left() {
+fn open_deletes_partial_blobs() {
     let manager = manager();
-    std::fs::write(manager.folder.path().join("incoming/half"), b"x").expect("written");
-    BlobStore::open(manager.folder.path()).expect("opened");
+    std::fs::write(manager.directory.path().join("incoming/half"), b"x").expect("written");
+    BlobStore::open(manager.directory.path()).expect("opened");
     assert_eq!(files(&manager), [""; 0]);
 }
 
-/// A manager's peer service with the blob methods alone.
-struct Blobs(Registry);
+/// A peer service that implements only the blob methods.
+struct BlobOnlyPeer(Registry);
 
 type Chunks = BoxStream<'static, Result<BlobChunk, Status>>;
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-fn not_here<T>() -> Answer<T> {
+fn unsupported<T>() -> RpcResult<T> {
     Err(Status::unimplemented("only blobs"))
 }
 
 #[tonic::async_trait]
-impl Peer for Blobs {
-    async fn serves_worker(
+impl Peer for BlobOnlyPeer {
+    async fn has_session(
         &self,
-        _: Request<bulkhead_proto::wire::ServesWorkerRequest>,
-    ) -> Result<Response<bulkhead_proto::wire::ServesWorkerResponse>, Status> {
+        _: Request<bulkhead_proto::wire::HasSessionRequest>,
+    ) -> Result<Response<bulkhead_proto::wire::HasSessionResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 
-    async fn forward(&self, _: Request<wire::ForwardRequest>) -> Answer<wire::ForwardResponse> {
-        not_here()
+    async fn forward(&self, _: Request<wire::ForwardRequest>) -> RpcResult<wire::ForwardResponse> {
+        unsupported()
     }
-    async fn read_index(&self, _: Request<wire::ReadIndexRequest>) -> Answer<wire::ReadIndexResponse> {
-        not_here()
+    async fn read_index(&self, _: Request<wire::ReadIndexRequest>) -> RpcResult<wire::ReadIndexResponse> {
+        unsupported()
     }
     async fn report_liveness(
         &self,
         _: Request<wire::LivenessReport>,
-    ) -> Answer<wire::LivenessReportResponse> {
-        not_here()
+    ) -> RpcResult<wire::LivenessReportResponse> {
+        unsupported()
     }
     async fn register_envelope_key(
         &self,
         _: Request<wire::RegisterEnvelopeKeyRequest>,
-    ) -> Answer<wire::RegisterEnvelopeKeyResponse> {
-        not_here()
+    ) -> RpcResult<wire::RegisterEnvelopeKeyResponse> {
+        unsupported()
     }
-    async fn join_raft(&self, _: Request<wire::JoinRaftRequest>) -> Answer<wire::JoinRaftResponse> {
-        not_here()
+    async fn join_raft(&self, _: Request<wire::JoinRaftRequest>) -> RpcResult<wire::JoinRaftResponse> {
+        unsupported()
     }
-    async fn take_back(&self, _: Request<wire::TakeBackRequest>) -> Answer<wire::TakeBackResponse> {
-        not_here()
+    async fn readmit(&self, _: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
+        unsupported()
     }
-    async fn leave_raft(&self, _: Request<wire::LeaveRaftRequest>) -> Answer<wire::LeaveRaftResponse> {
-        not_here()
+    async fn leave_raft(&self, _: Request<wire::LeaveRaftRequest>) -> RpcResult<wire::LeaveRaftResponse> {
+        unsupported()
     }
-    async fn hold_blob(&self, request: Request<HoldBlobRequest>) -> Answer<HoldBlobResponse> {
+    async fn replicate_blob(
+        &self,
+        request: Request<ReplicateBlobRequest>,
+    ) -> RpcResult<ReplicateBlobResponse> {
         let from = MemberId(1);
-        Ok(Response::new(self.0.hold(request.into_inner(), from).await?))
+        Ok(Response::new(
+            self.0.store_from_peer(request.into_inner(), from).await?,
+        ))
     }
     type PullBlobStream = Chunks;
-    async fn pull_blob(&self, request: Request<FetchBlobRequest>) -> Answer<Chunks> {
+    async fn pull_blob(&self, request: Request<FetchBlobRequest>) -> RpcResult<Chunks> {
         Ok(Response::new(self.0.pull(request.into_inner()).await?))
     }
     type RelayLogsStream = BoxStream<'static, Result<wire::LogUp, Status>>;
-    async fn relay_logs(&self, _: Request<wire::RelayLogsRequest>) -> Answer<Self::RelayLogsStream> {
-        not_here()
+    async fn relay_logs(&self, _: Request<wire::RelayLogsRequest>) -> RpcResult<Self::RelayLogsStream> {
+        unsupported()
     }
     type RelayExecStream = BoxStream<'static, Result<wire::ExecOutput, Status>>;
-    async fn relay_exec(&self, _: Request<Streaming<wire::ExecInput>>) -> Answer<Self::RelayExecStream> {
-        not_here()
+    async fn relay_exec(&self, _: Request<Streaming<wire::ExecInput>>) -> RpcResult<Self::RelayExecStream> {
+        unsupported()
     }
 }
 
@@ -253,7 +265,7 @@ async fn serve(manager: &Manager) -> Channel {
         .await
         .expect("a port");
     let address = listener.local_addr().expect("an address");
-    let service = PeerServer::new(Blobs(manager.registry.clone()));
+    let service = PeerServer::new(BlobOnlyPeer(manager.registry.clone()));
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
     tokio::spawn(
         Server::builder()
@@ -265,7 +277,7 @@ async fn serve(manager: &Manager) -> Channel {
         .connect_lazy()
 }
 
-/// Nobody listens there.
+/// Returns a channel to a port with no listener.
 fn dead() -> Channel {
     Endpoint::from_static("http://127.0.0.1:1").connect_lazy()
 }
@@ -280,7 +292,7 @@ fn join(manager: &Manager, member: u64, channel: Channel) {
 }
 
 #[tokio::test]
-async fn an_image_reaches_a_majority_and_the_rest_pulls_it() {
+async fn image_is_replicated_to_majority_and_fetched_by_the_rest() {
     let (one, two, three) = (manager(), manager(), manager());
     let large: Vec<u8> = (0..limits::CHUNK_BYTES * 3 + 7)
         .map(|n| u8::try_from(n % 251).expect("below 251"))
@@ -310,37 +322,40 @@ async fn an_image_reaches_a_majority_and_the_rest_pulls_it() {
         .expect("from two")
         .collect()
         .await;
-    let read: Vec<u8> = chunks.into_iter().flat_map(|it| it.expect("good").data).collect();
+    let read: Vec<u8> = chunks
+        .into_iter()
+        .flat_map(|chunk| chunk.expect("good").data)
+        .collect();
     assert!(read == large);
     assert_eq!(three.registry.store.touch(big).await, Some(large.len() as u64));
 }
 
 #[tokio::test]
-async fn without_a_majority_an_image_is_not_acknowledged() {
+async fn replication_fails_without_majority() {
     let one = manager();
     let digest = stored(&one.registry, b"x").await;
     one.registry.replicate(&[digest]).await.expect("one of one");
     join(&one, 2, dead());
     join(&one, 3, dead());
-    let refused = one.registry.replicate(&[digest]).await.expect_err("one of three");
+    let error = one.registry.replicate(&[digest]).await.expect_err("one of three");
     assert_eq!(
-        refused.message(),
+        error.message(),
         "1 of 3 managers hold the image's blobs; 2 are needed"
     );
 }
 
 #[tokio::test]
-async fn a_peer_that_sends_something_else_is_not_believed() {
+async fn corrupt_blob_from_peer_is_rejected() {
     let (one, liar) = (manager(), manager());
     let digest = stored(&liar.registry, b"hello").await;
     std::fs::write(
-        liar.folder.path().join("blobs/sha256").join(digest.hex()),
+        liar.directory.path().join("blobs/sha256").join(digest.hex()),
         b"evil!",
     )
     .expect("written");
     join(&one, 2, serve(&liar).await);
-    let refused = one.registry.ensure(digest).await.expect_err("not the content");
-    assert!(matches!(refused, BlobError::Absent(_)));
+    let error = one.registry.ensure(digest).await.expect_err("not the content");
+    assert!(matches!(error, BlobError::NotFound(_)));
     assert_eq!(files(&one), [""; 0]);
 }
 
@@ -369,7 +384,7 @@ fn manifest(config: &[u8], layer: &[u8]) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn a_whole_image_is_described() {
+async fn complete_image_is_described() {
     let manager = manager();
     let layer = b"layer".to_vec();
     let config = config(&[&Digest::of(&layer).to_string()])
@@ -385,7 +400,7 @@ async fn a_whole_image_is_described() {
         .describe(named, size)
         .await
         .expect_err("no layer yet");
-    assert!(matches!(missing, ImageError::Blob(BlobError::Absent(digest)) if digest == Digest::of(&layer)));
+    assert!(matches!(missing, ImageError::Blob(BlobError::NotFound(digest)) if digest == Digest::of(&layer)));
     stored(&manager.registry, &layer).await;
     let described = manager.registry.describe(named, size).await.expect("whole");
     assert_eq!(blobs(&described).len(), 3);
@@ -401,7 +416,7 @@ async fn a_whole_image_is_described() {
 }
 
 #[test]
-fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
+fn unsupported_image_is_rejected_with_reason() {
     let layer = Digest::of(b"layer").to_string();
     type Edit = fn(&mut serde_json::Value, &mut serde_json::Value);
     let check = |edit: Edit, expected: &str| {
@@ -417,28 +432,31 @@ fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
         let message = result.expect_err(expected).to_string();
         assert!(message.contains(expected), "'{message}' lacks '{expected}'");
     };
-    check(|m, _| m["schemaVersion"] = 1.into(), "not of the OCI kind");
+    check(
+        |m, _| m["schemaVersion"] = 1.into(),
+        "not an OCI or Docker manifest",
+    );
     check(
         |m, _| m["mediaType"] = "application/x".into(),
-        "not of the OCI kind",
+        "not an OCI or Docker manifest",
     );
     check(
         |m, _| m["config"]["mediaType"] = "application/x".into(),
-        "its config is a 'application/x'",
+        "its config has the media type 'application/x'",
     );
     check(
-        |m, _| m["config"]["size"] = (limits::MANIFEST_BYTES + 1).into(),
+        |m, _| m["config"]["size"] = (limits::MAX_MANIFEST_BYTES + 1).into(),
         "the config has",
     );
     check(|m, _| m["config"]["size"] = (-1).into(), "manifest is not valid");
     check(|m, _| m["layers"] = serde_json::json!([]), "it has 0 layers");
     check(
-        |m, _| m["layers"] = vec![m["layers"][0].clone(); limits::IMAGE_LAYERS + 1].into(),
+        |m, _| m["layers"] = vec![m["layers"][0].clone(); limits::MAX_IMAGE_LAYERS + 1].into(),
         "it has 129 layers",
     );
     check(
         |m, _| m["layers"][0]["mediaType"] = "application/x".into(),
-        "a layer is a 'application/x'",
+        "a layer has the media type 'application/x'",
     );
     check(
         |m, _| m["layers"][0]["digest"] = "sha512:00".into(),
@@ -449,7 +467,7 @@ fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
         "is not a digest",
     );
     check(
-        |m, _| m["layers"][0]["size"] = (limits::BLOB_BYTES + 1).into(),
+        |m, _| m["layers"][0]["size"] = (limits::MAX_BLOB_BYTES + 1).into(),
         "the limit is",
     );
     check(
@@ -458,17 +476,20 @@ fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
             twin["size"] = 6.into();
             m["layers"].as_array_mut().expect("an array").push(twin);
         },
-        "is said to have 6 bytes",
+        "expected 6 bytes",
     );
-    check(|_, c| c["os"] = "windows".into(), "it is for windows/");
-    check(|_, c| c["architecture"] = "s390x".into(), "it is for linux/s390x");
+    check(|_, c| c["os"] = "windows".into(), "it is built for windows/");
+    check(
+        |_, c| c["architecture"] = "s390x".into(),
+        "it is built for linux/s390x",
+    );
     check(
         |_, c| c["rootfs"]["diff_ids"] = serde_json::json!([]),
-        "the content of 0 layers",
+        "its config lists 0 layers",
     );
     check(|_, c| c["rootfs"]["diff_ids"][0] = "x".into(), "is not a digest");
     check(
-        |_, c| c["config"]["Entrypoint"] = vec!["x"; limits::ARGUMENTS + 1].into(),
+        |_, c| c["config"]["Entrypoint"] = vec!["x"; limits::MAX_ARGUMENTS + 1].into(),
         "its entry point has more",
     );
     check(
@@ -493,7 +514,7 @@ fn unknown_fields_of_a_config_are_skipped() {
 }
 
 #[test]
-fn a_document_nested_without_end_is_refused() {
+fn deeply_nested_document_is_rejected() {
     let deep = "[".repeat(100_000);
     assert!(matches!(
         image::parse(Digest::of(b""), deep.as_bytes()),

@@ -12,40 +12,40 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{BlobError, BlobStore, Registry, digest};
-use crate::refusal::refuse;
+use super::{BlobError, BlobStore, Registry, parse_digest};
+use crate::refusal::error_status;
 
-/// A sender that falls silent for this long is given up: it holds one of few places.
-const IDLE: Duration = Duration::from_secs(30);
+/// Idle timeout for a sender, which holds one of the few receive slots.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn out_of_order() -> Status {
     let (why, hint) = (
-        "a blob's stream is one header and then its data",
+        "a blob stream must consist of one header followed by data",
         "send the header first",
     );
-    refuse(Code::Invalid, tonic::Code::InvalidArgument, why, hint)
+    error_status(Code::Invalid, tonic::Code::InvalidArgument, why, hint)
 }
 
 async fn next(
     parts: &mut (impl Stream<Item = Result<PushBlobRequest, Status>> + Unpin),
 ) -> Result<Option<Part>, Status> {
-    match timeout(IDLE, parts.next()).await {
+    match timeout(IDLE_TIMEOUT, parts.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(part)) => part?.message.map(Some).ok_or_else(out_of_order),
-        Err(_) => Err(refuse(
+        Err(_) => Err(error_status(
             Code::Unreachable,
             tonic::Code::DeadlineExceeded,
-            format!("no data came for {} s", IDLE.as_secs()),
+            format!("no data was received for {} s", IDLE_TIMEOUT.as_secs()),
             "send the blob again",
         )),
     }
 }
 
-/// A blob as managers send it.
+/// A stream of blob chunks from a manager.
 pub(crate) type BlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
 
 impl Registry {
-    /// `Control.PushBlob`: stores the blob of this stream, unless it is here already.
+    /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists.
     pub(crate) async fn push(
         &self,
         mut parts: impl Stream<Item = Result<PushBlobRequest, Status>> + Send + Unpin,
@@ -53,10 +53,10 @@ impl Registry {
         let Some(Part::Header(BlobHeader { digest: bytes, size })) = next(&mut parts).await? else {
             return Err(out_of_order());
         };
-        let digest = digest(&bytes)?;
+        let digest = parse_digest(&bytes)?;
         match self.store.touch(digest).await {
             Some(found) if found == size => return Ok(PushBlobResponse { existed: true }),
-            Some(_) => return Err(BlobError::Damaged(digest).into()),
+            Some(_) => return Err(BlobError::Corrupt(digest).into()),
             None => {}
         }
         let incoming = self.store.receive(digest, Some(size)).await?;
@@ -70,32 +70,41 @@ impl Registry {
         Ok(PushBlobResponse { existed: false })
     }
 
-    /// `Peer.PullBlob`: a blob of this manager.
+    /// Handles `Peer.PullBlob`: streams a locally stored blob.
     pub(crate) async fn pull(&self, request: FetchBlobRequest) -> Result<BlobStream, Status> {
-        let chunks = self.store.read(digest(&request.digest)?, request.offset).await?;
+        let chunks = self
+            .store
+            .read(parse_digest(&request.digest)?, request.offset)
+            .await?;
         Ok(chunks.map(|data| Ok(BlobChunk { data: data?.into() })).boxed())
     }
 
-    /// `Dispatcher.FetchBlob`: a blob of the cluster, taken from a peer first where it is not here. Whether the caller
-    /// may have it is decided before.
+    /// Handles `Dispatcher.FetchBlob`: streams a blob, first fetching it from a peer if needed. The caller
+    /// must already be authorized.
     pub(crate) async fn fetch(&self, request: FetchBlobRequest) -> Result<BlobStream, Status> {
-        self.ensure(digest(&request.digest)?).await?;
+        self.ensure(parse_digest(&request.digest)?).await?;
         self.pull(request).await
     }
 }
 
-/// Takes a blob from a peer, which is believed no more than anyone else: the digest decides.
-pub(super) async fn take(store: &Arc<BlobStore>, digest: Digest, channel: Channel) -> Result<(), Status> {
+/// Fetches a blob from a peer. The peer is not trusted: the digest is verified.
+pub(super) async fn fetch_from_peer(
+    store: &Arc<BlobStore>,
+    digest: Digest,
+    channel: Channel,
+) -> Result<(), Status> {
     let mut peer = crate::peers::client(channel);
     let request = FetchBlobRequest {
         digest: digest.as_bytes().to_vec(),
         offset: 0,
     };
-    let late = |_| Status::deadline_exceeded("no data came in time");
-    let answer = timeout(IDLE, peer.pull_blob(request)).await.map_err(late)?;
-    let mut chunks = answer?.into_inner();
+    let late = |_| Status::deadline_exceeded("timed out waiting for data");
+    let response = timeout(IDLE_TIMEOUT, peer.pull_blob(request))
+        .await
+        .map_err(late)?;
+    let mut chunks = response?.into_inner();
     let incoming = store.receive(digest, None).await?;
-    while let Some(chunk) = timeout(IDLE, chunks.message()).await.map_err(late)?? {
+    while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message()).await.map_err(late)?? {
         incoming.write(chunk.data).await?;
     }
     Ok(incoming.finish().await?)

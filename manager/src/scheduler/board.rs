@@ -1,38 +1,41 @@
-//! The board: the free resources of every node and the tasks that wait for a node, kept up to date from one state to the next.
+//! The scheduler cache: the free resources of every node and the pending tasks, updated incrementally from
+//! one state to the next.
 //!
-//! It follows from the state alone, so it is never replicated: whoever needs it builds it once, and lets it follow. Two states say
-//! themselves in what they differ, so nothing can be missed, and following costs what changed.
+//! The cache is derived from the state alone, so it is never replicated. Its owner builds it once and then
+//! updates it from the difference between two states, so no change can be missed and the cost is proportional
+//! to what changed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _};
 use imbl::OrdMap;
 
-use super::room::{Count, Id};
-use super::rooms::Rooms;
+use super::room::{Adjustment, Id};
+use super::rooms::NodeSet;
 use crate::view::spec_of;
 
-/// A state, and what placing tasks needs to know of it.
+/// A state, with the indexes that the scheduler needs.
 #[derive(Debug, Default)]
-pub(crate) struct Board {
+pub(crate) struct SchedulerCache {
     state: State,
-    pub(super) rooms: Rooms,
-    /// With the tasks themselves: each is looked at once more, and finding it again would cost more than that.
-    wishes: BTreeMap<Wish, Arc<Object>>,
-    /// Tasks that have a node, and wait until others made room for them there.
-    held: BTreeMap<Id, Arc<Object>>,
+    pub(super) nodes: NodeSet,
+    /// The pending tasks. Holds the objects themselves, because each is read again and a lookup would cost
+    /// more.
+    pending: BTreeMap<PendingTask, Arc<Object>>,
+    /// Assigned tasks that wait for preempted tasks on their node to stop.
+    preempting: BTreeMap<Id, Arc<Object>>,
     /// The tasks of a service by slot and attempt.
     slots: OrdMap<(Id, u32, u32), Id>,
 }
 
-/// A task without a node that is to have one. Those of the highest priority come first, and of them the oldest wish.
+/// Sort key of a task that needs a node: highest priority first, then the one that has waited longest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Wish {
+struct PendingTask {
     priority: Reverse<i32>,
     since_ms: i64,
     service: Id,
@@ -40,10 +43,11 @@ struct Wish {
     task: Id,
 }
 
-impl Wish {
-    /// The wish of a task that wants a node. The spec that it was made from never changes its priority.
+impl PendingTask {
+    /// Returns the key of a task that needs a node. It is stable, because the priority of a spec version
+    /// never changes.
     fn of(state: &State, task: &Task) -> Option<Self> {
-        if !is_waiting(task) {
+        if !needs_node(task) {
             return None;
         }
         Some(Self {
@@ -56,71 +60,72 @@ impl Wish {
     }
 }
 
-/// Two boards of one index are equal, however they came to be.
+/// Two caches for the same index are equal, regardless of how they were built.
 #[cfg(test)]
-impl PartialEq for Board {
+impl PartialEq for SchedulerCache {
     fn eq(&self, other: &Self) -> bool {
-        let of = |board: &Self| board.state.index();
+        let of = |cache: &Self| cache.state.index();
         let same = of(self) == of(other) && self.slots == other.slots;
-        let waiting = self.wishes.keys().eq(other.wishes.keys()) && self.held.keys().eq(other.held.keys());
-        same && self.rooms == other.rooms && waiting
+        let waiting = self.pending.keys().eq(other.pending.keys())
+            && self.preempting.keys().eq(other.preempting.keys());
+        same && self.nodes == other.nodes && waiting
     }
 }
 
-impl Board {
-    /// The board of a state. This one looks at all there is.
+impl SchedulerCache {
+    /// Builds the cache by scanning the whole state.
     pub(crate) fn of(state: State) -> Self {
-        let mut board = Self::default();
-        board.follow(state, |_| {});
-        board
+        let mut cache = Self::default();
+        cache.follow(state, |_| {});
+        cache
     }
 
-    /// Goes on to a newer state, and tells in what it differs.
-    pub(crate) fn follow(&mut self, state: State, mut tell: impl FnMut(&Difference<'_>)) {
+    /// Advances to a newer state, and calls `on_change` for each difference.
+    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&Difference<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
                 if let Some(task) = old {
-                    self.count(&older, task, Count::Out);
-                    self.unlist(&older, task);
+                    self.count(&older, task, Adjustment::Remove);
+                    self.untrack(&older, task);
                 }
                 if let Some((task, object)) = new.zip(difference.new) {
-                    self.count(&state, task, Count::In);
-                    self.list(&state, task, object);
+                    self.count(&state, task, Adjustment::Add);
+                    self.track(&state, task, object);
                 }
-                self.enter(old, new);
+                self.update_slot_index(old, new);
             }
             if let Some((old, new)) = difference.of::<Node>()
                 && let Some(id) = old.or(new).and_then(|node| id(&node.id))
-                && (old.is_none() || !planted(Bug::BoardMissesNodes))
+                && (old.is_none() || !is_injected(Bug::BoardMissesNodes))
             {
-                self.rooms.set(id, difference.new.cloned());
+                self.nodes.set(id, difference.new.cloned());
             }
-            tell(&difference);
+            on_change(&difference);
         }
     }
 
-    /// The state that the board is of.
+    /// Returns the state that the cache reflects.
     pub(crate) fn state(&self) -> &State {
         &self.state
     }
 
-    /// Whether a task wants a node, or room on the one that it has.
-    pub(crate) fn has_wishes(&self) -> bool {
-        !self.wishes.is_empty() || !self.held.is_empty()
+    /// Returns whether any task is waiting for a node or for preempted tasks.
+    pub(crate) fn has_pending_tasks(&self) -> bool {
+        !self.pending.is_empty() || !self.preempting.is_empty()
     }
 
-    /// The tasks that wait for room on the node that they have.
-    pub(super) fn held(&self) -> impl Iterator<Item = &Task> {
-        self.held.values().filter_map(|task| Task::of(task))
+    /// Returns the assigned tasks that wait for preempted tasks to stop.
+    pub(super) fn preempting_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.preempting.values().filter_map(|task| Task::of(task))
     }
 
-    /// The tasks that want a node, in the order in which they get one.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = &Task> {
-        self.wishes.values().filter_map(|task| Task::of(task))
+    /// Returns the tasks that need a node, in scheduling order.
+    pub(super) fn pending_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.pending.values().filter_map(|task| Task::of(task))
     }
 
-    /// The tasks of some slots of a service, the oldest attempt of each first.
+    /// Returns the tasks in a range of a service's slots, oldest attempt first in each slot.
     pub(crate) fn tasks_of(
         &self,
         service: &Service,
@@ -131,67 +136,68 @@ impl Board {
         tasks.filter_map(|(_, task)| self.state.one(Key::new(Kind::Task, task.to_be_bytes())))
     }
 
-    /// Gives a new task its place in its service, and takes one that is gone out. No task ever changes its place.
-    fn enter(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        let place = |task: &Task| Some((id(&task.service_id)?, task.slot, task.attempt));
+    /// Adds a new task to the slot index, or removes a deleted one. A task's slot and attempt never change.
+    fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
+        let slot_key = |task: &Task| Some((id(&task.service_id)?, task.slot, task.attempt));
         match (old, new) {
-            (None, Some(task)) => self.slots.extend(place(task).zip(id(&task.id))),
+            (None, Some(task)) => self.slots.extend(slot_key(task).zip(id(&task.id))),
             (Some(task), None) => {
-                place(task).and_then(|place| self.slots.remove(&place));
+                slot_key(task).and_then(|slot_key| self.slots.remove(&slot_key));
             }
             _ => {}
         }
     }
 
-    /// Lists a task that wants a node, or waits for room on the one that it has.
-    fn list(&mut self, state: &State, task: &Task, object: &Arc<Object>) {
-        self.wishes
-            .extend(Wish::of(state, task).map(|wish| (wish, object.clone())));
-        self.held.extend(held_id(task).map(|id| (id, object.clone())));
+    /// Tracks a task if it needs a node or waits for preempted tasks.
+    fn track(&mut self, state: &State, task: &Task, object: &Arc<Object>) {
+        self.pending
+            .extend(PendingTask::of(state, task).map(|key| (key, object.clone())));
+        self.preempting
+            .extend(preempting_id(task).map(|id| (id, object.clone())));
     }
 
-    /// Takes back what [`Board::list`] noted of this version of the task.
-    fn unlist(&mut self, state: &State, task: &Task) {
-        if let Some(wish) = Wish::of(state, task) {
-            self.wishes.remove(&wish);
+    /// Undoes [`SchedulerCache::track`] for this version of the task.
+    fn untrack(&mut self, state: &State, task: &Task) {
+        if let Some(key) = PendingTask::of(state, task) {
+            self.pending.remove(&key);
         }
-        if let Some(id) = held_id(task) {
-            self.held.remove(&id);
+        if let Some(id) = preempting_id(task) {
+            self.preempting.remove(&id);
         }
     }
 
-    /// Counts what a task holds, as this state has it.
-    fn count(&mut self, state: &State, task: &Task, count: Count) {
+    /// Adds or subtracts a task's resources and failures, according to `state`.
+    fn count(&mut self, state: &State, task: &Task, count: Adjustment) {
         let [Some(task_id), Some(service), Some(node)] =
-            [&task.id, &task.service_id, &task.node_id].map(|it| id(it))
+            [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))
         else {
             return;
         };
         if matches!(task.state(), TaskState::Failed | TaskState::Rejected) {
             let at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
-            self.rooms.count_failure(node, service, at, task_id, count);
+            self.nodes.adjust_failures(node, service, at, task_id, count);
         }
-        // Being asked to stop frees nothing: the process is still there.
+        // A task that is shutting down still holds its resources until it exits.
         if task.is_live()
             && let Some(spec) = spec_of(state, task)
         {
-            self.rooms.count(node, service, spec, count);
+            self.nodes.adjust(node, service, spec, count);
         }
     }
 }
 
-/// An id, unless it stands for nothing.
+/// Parses an id. Returns `None` if it is empty or malformed.
 pub(super) fn id(bytes: &[u8]) -> Option<Id> {
     bytes.try_into().ok().map(Id::from_be_bytes)
 }
 
-/// Whether the task is to have a node, and has none.
-pub(crate) fn is_waiting(task: &Task) -> bool {
+/// Returns whether the task needs a node and has none.
+pub(crate) fn needs_node(task: &Task) -> bool {
     let wanted = matches!(task.desired(), DesiredState::Ready | DesiredState::Running);
     wanted && task.node_id.is_empty() && task.state() <= TaskState::Pending
 }
 
-/// The id of a task that waits for others to make room for it.
-fn held_id(task: &Task) -> Option<Id> {
-    id(&task.id).filter(|_| !task.waits_for.is_empty() && task.is_live())
+/// Returns the task's id if it waits for preempted tasks to stop.
+fn preempting_id(task: &Task) -> Option<Id> {
+    id(&task.id).filter(|_| !task.preempted_task_ids.is_empty() && task.is_live())
 }

@@ -1,138 +1,152 @@
-//! In which order the nodes are asked for the tasks of one spec: the least loaded first, spread over labels, or the fullest first.
+//! The order in which nodes are tried for the tasks of one spec: least loaded first, spread over labels, or
+//! fullest first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use super::Request;
-use super::draft::{Draft, Rank, Seat};
-use super::room::Room;
+use super::PlacementRequest;
+use super::draft::{NodeIndex, Rank, Reservations};
+use super::room::NodeInfo;
 
-/// The nodes that may take tasks of one spec. It is made once for such tasks that follow each other. A node that refuses is not asked again.
-pub(super) enum Choice {
+/// The candidate nodes for one spec, built once for consecutive tasks of that spec. A node that does not fit
+/// is not tried again.
+pub(super) enum NodeRanking {
     /// The least loaded node first.
-    Loads {
-        /// Nodes of which more counts than their load: they have replicas of the service, or it fails there.
+    LeastLoaded {
+        /// Nodes that are ranked by more than their load, because the service has replicas or failures there.
         known: BinaryHeap<Reverse<Rank>>,
-        /// Those of them that were known from the beginning, and come up among all others, too.
-        passed_over: BTreeSet<Seat>,
+        /// The initial members of `known`, which are skipped when iterating over all nodes by load.
+        passed_over: BTreeSet<NodeIndex>,
     },
     /// The zone or rack with the fewest replicas first.
     Spread(Spread),
-    /// One node is filled up after the other, so that the others stay empty. The fullest is the last.
-    Packed(Vec<Seat>),
+    /// Bin packing: fills one node at a time, so that the others stay empty. The fullest node is last.
+    Packed(Vec<NodeIndex>),
 }
 
-impl Choice {
-    pub(super) fn new(draft: &mut Draft<'_>, request: &Request<'_>, now_ms: i64) -> Self {
-        draft.restart();
+impl NodeRanking {
+    pub(super) fn new(
+        reservations: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
+        now_ms: i64,
+    ) -> Self {
+        reservations.restart();
         if !request.spec.spread.is_empty() {
-            return Self::Spread(Spread::new(draft, request, now_ms));
+            return Self::Spread(Spread::new(reservations, request, now_ms));
         }
         if request.spec.pack {
-            let mut seats: Vec<Seat> = std::iter::from_fn(|| draft.least_loaded()).collect();
-            // They came by their number of tasks, which decides where nothing is reserved.
+            let mut seats: Vec<NodeIndex> = std::iter::from_fn(|| reservations.least_loaded()).collect();
+            // The nodes are ordered by task count, which the stable sort keeps as a tiebreaker.
             seats.sort_by_cached_key(|seat| {
-                let fails = draft.rank(*seat, request.service, now_ms).fails;
-                (!fails, draft.room(*seat).fullness())
+                let fails = reservations.rank(*seat, request.service, now_ms).fails;
+                (!fails, reservations.node_info(*seat).reserved_permille())
             });
             return Self::Packed(seats);
         }
-        let known = draft.known(request.service, now_ms);
-        Self::Loads {
-            passed_over: known.iter().map(|rank| rank.seat).collect(),
+        let known = reservations.known(request.service, now_ms);
+        Self::LeastLoaded {
+            passed_over: known.iter().map(|rank| rank.index).collect(),
             known: known.into_iter().map(Reverse).collect(),
         }
     }
 
-    /// The best node that `fits`, for one more task.
+    /// Returns the best node for one more task among those that `fits` accepts.
     pub(super) fn take(
         &mut self,
-        draft: &mut Draft<'_>,
-        request: &Request<'_>,
-        mut fits: impl FnMut(&Room) -> bool,
+        reservations: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
+        mut fits: impl FnMut(&NodeInfo) -> bool,
         now_ms: i64,
-    ) -> Option<Seat> {
+    ) -> Option<NodeIndex> {
         match self {
-            Self::Spread(spread) => spread.take(draft, fits),
-            // The node is fuller then, and stays the first to be asked.
+            Self::Spread(spread) => spread.take(reservations, fits),
+            // The chosen node only gets fuller, so it stays the first candidate.
             Self::Packed(seats) => {
-                while seats.pop_if(|seat| !fits(draft.room(*seat))).is_some() {}
+                while seats
+                    .pop_if(|seat| !fits(reservations.node_info(*seat)))
+                    .is_some()
+                {}
                 seats.last().copied()
             }
-            // Nothing but its load tells the best node from others, or it is the first of the known ones.
-            Self::Loads { known, passed_over } => {
+            // Prefer the least loaded node without replicas or failures, and otherwise the best of the known
+            // nodes.
+            Self::LeastLoaded { known, passed_over } => {
                 let rank = loop {
-                    match draft.least_loaded() {
-                        Some(seat) if passed_over.contains(&seat) || !fits(draft.room(seat)) => {}
-                        Some(seat) => break draft.rank(seat, request.service, now_ms),
+                    match reservations.least_loaded() {
+                        Some(seat) if passed_over.contains(&seat) || !fits(reservations.node_info(seat)) => {}
+                        Some(seat) => break reservations.rank(seat, request.service, now_ms),
                         None => {
                             let mut ranks = std::iter::from_fn(|| Some(known.pop()?.0));
-                            break ranks.find(|rank| fits(draft.room(rank.seat)))?;
+                            break ranks.find(|rank| fits(reservations.node_info(rank.index)))?;
                         }
                     }
                 };
                 known.push(Reverse(rank.with_another()));
-                Some(rank.seat)
+                Some(rank.index)
             }
         }
     }
 }
 
-/// The values that a node has for the labels, in their order; empty where it lacks one.
-type Place = Vec<String>;
+/// A node's values for the spread labels, in order. A missing label has an empty value.
+type TopologyDomain = Vec<String>;
 
-/// All workers by place: by zone, rack and whatever else operators label nodes with.
+/// The workers grouped by topology domain, such as zone and rack.
 #[derive(Debug, Default)]
 pub(super) struct Spread {
-    workers: BTreeMap<Place, BinaryHeap<Reverse<Rank>>>,
-    /// Replicas of the service in each place, and in what the places have in common from the front.
-    replicas: BTreeMap<Place, u64>,
+    workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<Rank>>>,
+    /// Replica count of the service in each domain and in each of its prefixes.
+    replicas: BTreeMap<TopologyDomain, u64>,
 }
 
 impl Spread {
-    fn new(draft: &mut Draft<'_>, request: &Request<'_>, now_ms: i64) -> Self {
+    fn new(reservations: &mut Reservations<'_>, request: &PlacementRequest<'_>, now_ms: i64) -> Self {
         let mut spread = Self::default();
-        while let Some(seat) = draft.least_loaded() {
-            let rank = draft.rank(seat, request.service, now_ms);
-            let labels = &draft.room(seat).node().labels;
+        while let Some(seat) = reservations.least_loaded() {
+            let rank = reservations.rank(seat, request.service, now_ms);
+            let labels = &reservations.node_info(seat).node().labels;
             let value = |key: &String| {
                 let label = labels.iter().find(|label| label.key == *key);
                 label.map_or_else(String::new, |label| label.value.clone())
             };
-            let place: Place = request.spec.spread.iter().map(value).collect();
-            spread.count(&place, rank.replicas);
-            spread.workers.entry(place).or_default().push(Reverse(rank));
+            let domain: TopologyDomain = request.spec.spread.iter().map(value).collect();
+            spread.count(&domain, rank.replicas);
+            spread.workers.entry(domain).or_default().push(Reverse(rank));
         }
         spread
     }
 
-    fn count(&mut self, place: &[String], replicas: u64) {
-        for length in 1..=place.len() {
-            *self.replicas.entry(place[..length].to_vec()).or_default() += replicas;
+    fn count(&mut self, domain: &[String], replicas: u64) {
+        for length in 1..=domain.len() {
+            *self.replicas.entry(domain[..length].to_vec()).or_default() += replicas;
         }
     }
 
-    /// How many replicas there are where a place is: the first label counts most.
-    fn crowd(&self, place: &[String]) -> Vec<u64> {
-        let counts = (1..=place.len()).map(|length| self.replicas.get(&place[..length]));
+    /// Returns the replica count at each level of a domain, most significant label first.
+    fn replica_counts(&self, domain: &[String]) -> Vec<u64> {
+        let counts = (1..=domain.len()).map(|length| self.replicas.get(&domain[..length]));
         counts.map(|count| count.copied().unwrap_or(0)).collect()
     }
 
-    /// The best worker that fits, of the place with the fewest replicas that has one.
-    fn take(&mut self, draft: &Draft<'_>, mut fits: impl FnMut(&Room) -> bool) -> Option<Seat> {
+    /// Returns the best fitting worker from the domain with the fewest replicas that has one.
+    fn take(
+        &mut self,
+        reservations: &Reservations<'_>,
+        mut fits: impl FnMut(&NodeInfo) -> bool,
+    ) -> Option<NodeIndex> {
         loop {
-            let places = self
+            let domains = self
                 .workers
                 .iter()
-                .filter_map(|(place, workers)| Some((place, workers.peek()?.0)));
-            let (place, _) = places.min_by_key(|(place, best)| (self.crowd(place), *best))?;
-            let place = place.clone();
-            let workers = self.workers.get_mut(&place)?;
+                .filter_map(|(domain, workers)| Some((domain, workers.peek()?.0)));
+            let (domain, _) = domains.min_by_key(|(domain, best)| (self.replica_counts(domain), *best))?;
+            let domain = domain.clone();
+            let workers = self.workers.get_mut(&domain)?;
             let Reverse(rank) = workers.pop()?;
-            if fits(draft.room(rank.seat)) {
+            if fits(reservations.node_info(rank.index)) {
                 workers.push(Reverse(rank.with_another()));
-                self.count(&place, 1);
-                return Some(rank.seat);
+                self.count(&domain, 1);
+                return Some(rank.index);
             }
         }
     }

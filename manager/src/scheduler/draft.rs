@@ -1,4 +1,5 @@
-//! The free resources of the nodes during one pass: those on the board, less what the pass itself has placed.
+//! The free resources of the nodes during one pass: those in the scheduler cache, minus the pass's own
+//! placements.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -6,173 +7,182 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 
 use bulkhead_proto::wire::ServiceSpec;
 
-use super::room::{Count, Id, Load, Room};
-use super::rooms::Rooms;
+use super::room::{Adjustment, Id, Load, NodeInfo};
+use super::rooms::NodeSet;
 
-/// The board does not know of a placement before it is committed. So a pass has rooms of its own where it places something: what that
-/// costs follows from how much it places, and not from how many nodes there are.
+/// Copy-on-write view of the nodes for one pass. The cache sees a placement only after it is committed, so
+/// the pass copies each node on which it places a task. The cost depends on the number of placements, not of
+/// nodes.
 #[derive(Debug)]
-pub(super) struct Draft<'a> {
-    board: &'a Rooms,
-    /// Those of the board that were not looked at, the least loaded first.
-    rest: btree_map::Iter<'a, Load, Room>,
-    workers: Vec<(Id, Cow<'a, Room>)>,
-    /// The first workers, as many as it has.
-    by_id: BTreeMap<Id, Seat>,
-    /// Workers that were looked at, by their load as it is now.
-    seen: BinaryHeap<Reverse<(Load, Seat)>>,
-    /// Those that were given out since the last [`Draft::restart`].
-    out: Vec<Seat>,
-    /// Where the pass placed tasks of a service.
-    placed: BTreeSet<(Id, Seat)>,
+pub(super) struct Reservations<'a> {
+    cached: &'a NodeSet,
+    /// The cached nodes that have not been visited yet, least loaded first.
+    unvisited: btree_map::Iter<'a, Load, NodeInfo>,
+    workers: Vec<(Id, Cow<'a, NodeInfo>)>,
+    /// Index by node id, built lazily. Covers the first `by_id.len()` entries of `workers`.
+    by_id: BTreeMap<Id, NodeIndex>,
+    /// The visited workers, ordered by current load.
+    visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
+    /// The workers returned since the last [`Reservations::restart`].
+    yielded: Vec<NodeIndex>,
+    /// The (service, worker) pairs for which this pass placed tasks.
+    placed: BTreeSet<(Id, NodeIndex)>,
 }
 
-/// Which worker of a draft.
-pub(super) type Seat = usize;
+/// Index of a worker in [`Reservations`].
+pub(super) type NodeIndex = usize;
 
-impl<'a> Draft<'a> {
-    /// With nothing placed yet.
-    pub(super) fn of(board: &'a Rooms) -> Self {
+impl<'a> Reservations<'a> {
+    /// Creates a view without any placements.
+    pub(super) fn of(cached: &'a NodeSet) -> Self {
         Self {
-            board,
-            rest: board.by_load(),
+            cached: cached,
+            unvisited: cached.by_load(),
             workers: Vec::new(),
             by_id: BTreeMap::new(),
-            seen: BinaryHeap::new(),
-            out: Vec::new(),
+            visited: BinaryHeap::new(),
+            yielded: Vec::new(),
             placed: BTreeSet::new(),
         }
     }
 
-    /// Every worker is given out again by [`Draft::least_loaded`].
+    /// Makes [`Reservations::least_loaded`] start over with all workers.
     pub(super) fn restart(&mut self) {
-        for seat in std::mem::take(&mut self.out) {
-            self.seen.push(Reverse((self.load(seat), seat)));
+        for seat in std::mem::take(&mut self.yielded) {
+            self.visited.push(Reverse((self.load(seat), seat)));
         }
     }
 
-    /// The worker with the fewest tasks of those that were not given out; of those alike the one with the smaller id.
-    pub(super) fn least_loaded(&mut self) -> Option<Seat> {
+    /// Returns the worker with the fewest tasks that has not been returned yet. Ties go to the smaller id.
+    pub(super) fn least_loaded(&mut self) -> Option<NodeIndex> {
         let seat = loop {
-            let rest = self.next_of_rest();
-            let seen = self.seen.peek().map(|Reverse(seen)| *seen);
+            let rest = self.peek_unvisited();
+            let seen = self.visited.peek().map(|Reverse(seen)| *seen);
             match (seen, rest) {
                 (Some((load, seat)), rest) if rest.is_none_or(|(next, _)| load < *next) => {
-                    self.seen.pop();
+                    self.visited.pop();
                     let now = self.load(seat);
                     if now == load {
                         break seat;
                     }
-                    // It was given a task that only it could take.
-                    self.seen.push(Reverse((now, seat)));
+                    // Its load changed, because it got a task that no other node could run.
+                    self.visited.push(Reverse((now, seat)));
                 }
                 (_, rest) => {
-                    let ((_, id), room) = rest?;
-                    self.rest.next();
-                    break self.look_at(*id, room);
+                    let ((_, id), info) = rest?;
+                    self.unvisited.next();
+                    break self.visit(*id, info);
                 }
             }
         };
-        self.out.push(seat);
+        self.yielded.push(seat);
         Some(seat)
     }
 
-    fn next_of_rest(&mut self) -> Option<(&'a Load, &'a Room)> {
+    fn peek_unvisited(&mut self) -> Option<(&'a Load, &'a NodeInfo)> {
         loop {
-            let next = self.rest.clone().next()?;
+            let next = self.unvisited.clone().next()?;
             if next.1.worker.is_some() && !self.by_id.contains_key(&next.0.1) {
                 return Some(next);
             }
-            self.rest.next();
+            self.unvisited.next();
         }
     }
 
-    fn look_at(&mut self, id: Id, room: &'a Room) -> Seat {
-        self.workers.push((id, Cow::Borrowed(room)));
+    fn visit(&mut self, id: Id, info: &'a NodeInfo) -> NodeIndex {
+        self.workers.push((id, Cow::Borrowed(info)));
         self.workers.len() - 1
     }
 
-    /// The worker of this id.
-    pub(super) fn find(&mut self, id: Id) -> Option<Seat> {
+    /// Returns the index of the worker with this id.
+    pub(super) fn find(&mut self, id: Id) -> Option<NodeIndex> {
         let new = self.workers.iter().enumerate().skip(self.by_id.len());
         self.by_id.extend(new.map(|(seat, (id, _))| (*id, seat)));
         if let Some(seat) = self.by_id.get(&id) {
             return Some(*seat);
         }
-        let room = self.board.room(id).filter(|it| it.worker.is_some())?;
-        let seat = self.look_at(id, room);
+        let info = self
+            .cached
+            .get(id)
+            .filter(|candidate| candidate.worker.is_some())?;
+        let seat = self.visit(id, info);
         self.by_id.insert(id, seat);
-        self.seen.push(Reverse((self.load(seat), seat)));
+        self.visited.push(Reverse((self.load(seat), seat)));
         Some(seat)
     }
 
-    /// Counts a task that was given a node.
-    pub(super) fn place(&mut self, seat: Seat, service: Id, spec: &ServiceSpec) {
-        self.workers[seat].1.to_mut().count(service, spec, Count::In);
+    /// Reserves the resources of a task that was placed on a worker.
+    pub(super) fn place(&mut self, seat: NodeIndex, service: Id, spec: &ServiceSpec) {
+        self.workers[seat]
+            .1
+            .to_mut()
+            .adjust(service, spec, Adjustment::Add);
         self.placed.insert((service, seat));
     }
 
-    /// Every worker, by id.
-    pub(super) fn all(&mut self) -> Vec<Seat> {
+    /// Returns all workers, ordered by id.
+    pub(super) fn all(&mut self) -> Vec<NodeIndex> {
         while self.least_loaded().is_some() {}
-        let mut seats: Vec<Seat> = (0..self.workers.len()).collect();
+        let mut seats: Vec<NodeIndex> = (0..self.workers.len()).collect();
         seats.sort_unstable_by_key(|seat| self.id(*seat));
         seats
     }
 
-    /// The rooms of all workers, by id.
-    pub(super) fn rooms(&mut self) -> Vec<&Room> {
+    /// Returns the node info of all workers, ordered by id.
+    pub(super) fn node_infos(&mut self) -> Vec<&NodeInfo> {
         let seats = self.all().into_iter();
-        seats.map(|seat| self.room(seat)).collect()
+        seats.map(|seat| self.node_info(seat)).collect()
     }
 
-    /// A worker as it is now.
-    pub(super) fn room(&self, seat: Seat) -> &Room {
+    /// Returns a worker's node info, including this pass's placements.
+    pub(super) fn node_info(&self, seat: NodeIndex) -> &NodeInfo {
         &self.workers[seat].1
     }
 
-    /// The id of a worker.
-    pub(super) fn id(&self, seat: Seat) -> Id {
+    /// Returns the id of a worker.
+    pub(super) fn id(&self, seat: NodeIndex) -> Id {
         self.workers[seat].0
     }
 
-    fn load(&self, seat: Seat) -> Load {
-        (self.room(seat).tasks, self.id(seat))
+    fn load(&self, seat: NodeIndex) -> Load {
+        (self.node_info(seat).tasks, self.id(seat))
     }
 
-    /// The workers that are not like any other to a service, because it has replicas there or keeps failing there.
+    /// Returns the ranks of the workers on which the service has replicas or keeps failing.
     pub(super) fn known(&mut self, service: Id, now_ms: i64) -> Vec<Rank> {
-        let known = self.board.known(service);
-        let mut seats: BTreeSet<Seat> = known.filter_map(|node| self.find(node)).collect();
-        let placed = self.placed.range((service, Seat::MIN)..=(service, Seat::MAX));
+        let known = self.cached.nodes_used_by(service);
+        let mut seats: BTreeSet<NodeIndex> = known.filter_map(|node| self.find(node)).collect();
+        let placed = self
+            .placed
+            .range((service, NodeIndex::MIN)..=(service, NodeIndex::MAX));
         seats.extend(placed.map(|(_, seat)| *seat));
         let ranks = seats.into_iter().map(|seat| self.rank(seat, service, now_ms));
         ranks.filter(|rank| rank.fails || rank.replicas > 0).collect()
     }
 
-    /// How good a worker is for the next task of a service.
-    pub(super) fn rank(&self, seat: Seat, service: Id, now_ms: i64) -> Rank {
+    /// Ranks a worker for the next task of a service.
+    pub(super) fn rank(&self, seat: NodeIndex, service: Id, now_ms: i64) -> Rank {
         Rank {
-            fails: self.board.fails(self.id(seat), service, now_ms),
-            replicas: self.room(seat).replicas(service),
+            fails: self.cached.keeps_failing(self.id(seat), service, now_ms),
+            replicas: self.node_info(seat).replicas(service),
             load: self.load(seat),
-            seat,
+            index: seat,
         }
     }
 }
 
-/// How good a worker is for a task of one service; less is better. One where the service keeps failing comes last; then its replicas
-/// are spread, then the load.
+/// A worker's rank for a task of one service; lower is better. Workers on which the service keeps failing
+/// come last. The rest are ordered by the service's replica count, then by load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub(super) fails: bool,
     pub(super) replicas: u64,
     load: Load,
-    pub(super) seat: Seat,
+    pub(super) index: NodeIndex,
 }
 
 impl Rank {
-    /// The same worker with one more task of the service.
+    /// Returns the rank after adding one more task of the service.
     #[must_use]
     pub(super) fn with_another(mut self) -> Self {
         self.replicas += 1;

@@ -1,81 +1,88 @@
-//! The filters: each says why a node cannot take a task, and all are asked, so that the reader sees every obstacle.
+//! The scheduler's filters. Each returns why a node cannot run a task, and all of them run, so that the user
+//! sees every reason.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::constraint::{Attribute, Constraint, Guards};
+use bulkhead_proto::constraint::{Attribute, Constraint, SecretExposure};
 use bulkhead_proto::{policy, wire};
 use bulkhead_raft::state::State;
 
 use super::board;
-use super::grants::{self, Wish};
+use super::grants::{self, HostAccessRequest};
 use super::refusal::Refusal;
-use super::room::{Class, Id, Room};
-use super::volumes::Held;
+use super::room::{Id, NodeClass, NodeInfo};
+use super::volumes::VolumeConstraint;
 
-/// What a task of a service asks of a node.
+/// The requirements that a service's task places on a node.
 #[derive(Debug, Clone)]
-pub(crate) struct Request<'a> {
+pub(crate) struct PlacementRequest<'a> {
     pub(super) service: Id,
     pub(super) spec: &'a wire::ServiceSpec,
-    /// The volumes that it uses and that are somewhere already.
-    pub(super) held: Vec<Held>,
-    conditions: Vec<Condition>,
-    guards: Guards,
-    of_host: Vec<Wish<'a>>,
+    /// The task's volumes that already exist.
+    pub(super) volumes: Vec<VolumeConstraint>,
+    conditions: Vec<ParsedConstraint>,
+    guards: SecretExposure,
+    host_access: Vec<HostAccessRequest<'a>>,
 }
 
-/// A constraint, read once for all nodes.
+/// A constraint, parsed once for all nodes.
 #[derive(Debug, Clone)]
-struct Condition {
+struct ParsedConstraint {
     text: Arc<str>,
     constraint: Option<Constraint>,
 }
 
-impl<'a> Request<'a> {
-    /// What a task of this service asks for, if the id is one.
+impl<'a> PlacementRequest<'a> {
+    /// Builds the request for a task of this service. Returns `None` if the service id is malformed.
     pub(crate) fn new(state: &State, service: &[u8], spec: &'a wire::ServiceSpec) -> Option<Self> {
         let guards = match spec.secrets.is_empty() {
-            true => Guards::Nothing,
-            false => Guards::Secret,
+            true => SecretExposure::NoSecrets,
+            false => SecretExposure::HasSecrets,
         };
         Some(Self {
             service: board::id(service)?,
             spec,
-            held: Vec::new(),
-            conditions: spec.constraints.iter().map(Condition::of).collect(),
+            volumes: Vec::new(),
+            conditions: spec.constraints.iter().map(ParsedConstraint::of).collect(),
             guards,
-            of_host: grants::wishes(state, spec),
+            host_access: grants::host_access_requests(state, spec),
         })
     }
 
-    /// The node that has a volume of the task, without which it runs nowhere.
-    pub(super) fn holder(&self) -> Option<Id> {
-        self.held.iter().find_map(|it| board::id(&it.node))
+    /// Returns the node that hosts one of the task's volumes, which is the only node that can run it.
+    pub(super) fn volume_node(&self) -> Option<Id> {
+        self.volumes.iter().find_map(|volume| board::id(&volume.node))
     }
 
-    /// Whether a constraint or a grant tells nodes from others of their class.
-    fn names_nodes(&self) -> bool {
-        let mut constraints = self.conditions.iter().filter_map(|it| it.constraint.as_ref());
-        constraints.any(|it| matches!(it.attribute, Attribute::Id | Attribute::Hostname))
-            || self.of_host.iter().any(Wish::names_nodes)
+    /// Returns whether a constraint or a grant distinguishes between nodes of the same class.
+    fn is_node_specific(&self) -> bool {
+        let mut constraints = self
+            .conditions
+            .iter()
+            .filter_map(|condition| condition.constraint.as_ref());
+        constraints.any(|constraint| matches!(constraint.attribute, Attribute::Id | Attribute::Hostname))
+            || self.host_access.iter().any(HostAccessRequest::is_node_specific)
     }
 
-    /// Whether the node can run the service, whatever else it has to do at the moment.
+    /// Returns whether the node can run the service, regardless of its current load.
     pub(crate) fn suits(&self, node: &wire::Node) -> bool {
-        unsuited(node, self).next().is_none()
+        static_reasons(node, self).next().is_none()
     }
 
-    /// Whether the node is one that the constraints and grants allow.
+    /// Returns whether the constraints and grants allow the node.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
         let mut conditions = self.conditions.iter();
-        conditions.all(|it| it.refusal(node, self.guards).is_none())
-            && self.of_host.iter().all(|it| it.refusal(node).is_none())
+        conditions.all(|condition| condition.check(node, self.guards).is_none())
+            && self
+                .host_access
+                .iter()
+                .all(|access| access.filter_reason(node).is_none())
     }
 }
 
-impl Condition {
-    /// A constraint that cannot be read holds nowhere: it was meant to keep the task off some node.
+impl ParsedConstraint {
+    /// Parses a constraint. An invalid one matches no node, because it was meant to exclude some node.
     fn of(wire: &wire::Constraint) -> Self {
         let read = Constraint::try_from(wire);
         let text = read
@@ -87,125 +94,159 @@ impl Condition {
         }
     }
 
-    fn refusal(&self, node: &wire::Node, guards: Guards) -> Option<Refusal> {
-        let holds = |guards| self.constraint.as_ref().is_some_and(|it| it.holds(node, guards));
+    fn check(&self, node: &wire::Node, guards: SecretExposure) -> Option<Refusal> {
+        let holds = |guards| {
+            self.constraint
+                .as_ref()
+                .is_some_and(|constraint| constraint.is_satisfied_by(node, guards))
+        };
         if holds(guards) {
             return None;
         }
         let text = self.text.clone();
-        Some(match holds(Guards::Nothing) {
+        Some(match holds(SecretExposure::NoSecrets) {
             true => Refusal::SelfReported { text },
             false => Refusal::Constraint { text },
         })
     }
 }
 
-/// Whether two versions of a node's record are the same to every filter. When they are not, the leader looks again at the node's tasks and at those
-/// that wait. Most changes of a record are about its keys.
-pub(crate) fn is_alike(old: &wire::Node, new: &wire::Node) -> bool {
+/// Returns whether two versions of a node record are equivalent for every filter. If not, the leader
+/// reconciles the node's tasks and the pending tasks again. Most changes of a record affect only its keys.
+pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -> bool {
     (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
         && old.companion_role == new.companion_role
         && (&old.labels, &old.description) == (&new.labels, &new.description)
 }
 
-/// Whether the node can take the task. What holds for its whole class is looked up in `suits`, and noted there.
-pub(super) fn fits(room: &Room, request: &Request<'_>, suits: &mut BTreeMap<Class, bool>) -> bool {
-    let look = || request.suits(room.node());
-    busy(room, request).next().is_none()
-        && match request.names_nodes() {
-            true => look(),
-            false => *suits.entry(room.facts().class).or_insert_with(look),
+/// Returns whether the node can run the task. `suits` caches the result of the static filters per node class.
+pub(super) fn fits(
+    info: &NodeInfo,
+    request: &PlacementRequest<'_>,
+    suits: &mut BTreeMap<NodeClass, bool>,
+) -> bool {
+    let check_static = || request.suits(info.node());
+    dynamic_reasons(info, request).next().is_none()
+        && match request.is_node_specific() {
+            true => check_static(),
+            false => *suits.entry(info.summary().class).or_insert_with(check_static),
         }
 }
 
-/// Every reason why the node cannot take the task; none: it can.
-pub(super) fn refusals<'r>(room: &'r Room, request: &'r Request<'_>) -> impl Iterator<Item = Refusal> + 'r {
-    busy(room, request).chain(unsuited(room.node(), request))
+/// Returns every reason why the node cannot run the task. Empty if it can.
+pub(super) fn filter_reasons<'r>(
+    info: &'r NodeInfo,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
+    dynamic_reasons(info, request).chain(static_reasons(info.node(), request))
 }
 
-/// What stands against the node as it is at the moment: filters of what changes by itself, like room, availability and ports. Each is asked only
-/// once its answer is wanted.
-pub(super) fn busy<'r>(room: &'r Room, request: &'r Request<'_>) -> impl Iterator<Item = Refusal> + 'r {
+/// Returns the reasons from the dynamic filters, such as free resources, availability and ports. Evaluated
+/// lazily.
+pub(super) fn dynamic_reasons<'r>(
+    info: &'r NodeInfo,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
     let spec = request.spec;
-    let unready = (room.facts().status != wire::NodeStatus::Ready).then_some(Refusal::NotReady);
-    let unavailable = match room.facts().availability {
+    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(Refusal::NotReady);
+    let unavailable = match info.summary().availability {
         wire::Availability::Active => None,
-        // A record without a decision is not one that invites tasks.
+        // A node with unspecified availability accepts no tasks.
         wire::Availability::Unspecified | wire::Availability::Pause => Some(Refusal::Paused),
         wire::Availability::Drain => Some(Refusal::Draining),
     };
     let reserved = spec.reservation.unwrap_or_default();
     let wanted = reserved.cpu_millis;
-    let free = room.free_cpu_millis();
+    let free = info.free_cpu_millis();
     let cpu = (wanted > free).then_some(Refusal::Cpu { wanted, free });
     let wanted = reserved.memory_bytes;
-    let free = room.free_memory_bytes();
+    let free = info.free_memory_bytes();
     let memory = (wanted > free).then_some(Refusal::Memory { wanted, free });
-    let counted = spec.resources.iter().filter_map(|it| {
-        let free = room.free(&it.name);
-        (it.amount > free).then(|| Refusal::Resource {
-            name: it.name.clone(),
-            wanted: it.amount,
+    let counted = spec.resources.iter().filter_map(|resource| {
+        let free = info.free(&resource.name);
+        (resource.amount > free).then(|| Refusal::Resource {
+            name: resource.name.clone(),
+            wanted: resource.amount,
             free,
         })
     });
-    let most = if spec.global { 1 } else { spec.most_per_node };
+    let most = if spec.global {
+        1
+    } else {
+        spec.max_replicas_per_node
+    };
     let enough =
-        (most > 0 && room.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough { most });
+        (most > 0 && info.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough { most });
     let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
-    let taken = ports.filter(|port| room.port_taken(*port, request.service));
-    let volumes = request.held.iter();
+    let taken = ports.filter(|port| info.port_taken(*port, request.service));
+    let volumes = request.volumes.iter();
     [unready, unavailable, cpu, memory, enough]
         .into_iter()
         .flatten()
         .chain(counted)
         .chain(taken.map(|port| Refusal::HostPort { port }))
-        .chain(volumes.filter_map(|held| volume(held, room.node())))
+        .chain(volumes.filter_map(|held| check_volume(held, info.node())))
 }
 
-/// What stands against the node for as long as its record and the spec stay as they are: filters of what the node is. The answer for one node is
-/// taken for all of its class, that is of the same labels and description, but for what names single nodes.
-fn unsuited<'r>(node: &'r wire::Node, request: &'r Request<'_>) -> impl Iterator<Item = Refusal> + 'r {
+/// Returns the reasons from the static filters, which depend only on the node's record and the spec. The
+/// result holds for the node's whole class (same labels and description), unless the request names individual
+/// nodes.
+fn static_reasons<'r>(
+    node: &'r wire::Node,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
     let conditions = request.conditions.iter();
     conditions
-        .filter_map(|it| it.refusal(node, request.guards))
-        .chain(request.of_host.iter().filter_map(|it| it.refusal(node)))
-        .chain(lacks(node, request.spec))
+        .filter_map(|condition| condition.check(node, request.guards))
+        .chain(
+            request
+                .host_access
+                .iter()
+                .filter_map(|access| access.filter_reason(node)),
+        )
+        .chain(missing_features(node, request.spec))
 }
 
-/// What a worker that was not started as root cannot do for a service. Limits that the service did not ask for are left out there.
-fn lacks<'r>(node: &'r wire::Node, spec: &'r wire::ServiceSpec) -> impl Iterator<Item = Refusal> + 'r {
-    let said = node.description.iter();
-    said.flat_map(|said| {
+/// Returns the features that the service needs and that a rootless worker lacks. Limits that the service did
+/// not request are not applied on such a worker.
+fn missing_features<'r>(
+    node: &'r wire::Node,
+    spec: &'r wire::ServiceSpec,
+) -> impl Iterator<Item = Refusal> + 'r {
+    let descriptions = node.description.iter();
+    descriptions.flat_map(|description| {
         let limit = spec.limit.unwrap_or_default();
         let limits = [
-            ("cpu", said.no_cpu_limit && limit.cpu_millis > 0),
-            ("memory", said.no_memory_limit && limit.memory_bytes > 0),
-            ("pids", said.no_pids_limit && limit.pids > 0),
+            ("cpu", description.no_cpu_limit && limit.cpu_millis > 0),
+            ("memory", description.no_memory_limit && limit.memory_bytes > 0),
+            ("pids", description.no_pids_limit && limit.pids > 0),
         ];
         let limits = limits.into_iter().filter(|(_, lacks)| *lacks);
-        let is_called = policy::callers(spec).next().is_some();
-        let inside = !spec.calls.is_empty() || is_called || !spec.networks.is_empty();
-        let calls = inside || !spec.egress.is_empty() || spec.workload_api || spec.sees_cluster;
-        let first = said.first_port;
+        let has_clients = policy::callers(spec).next().is_some();
+        let uses_mesh = !spec.upstreams.is_empty() || has_clients || !spec.networks.is_empty();
+        let needs_proxy = uses_mesh || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
+        let first = description.min_published_port;
         let low = spec
             .ports
             .iter()
-            .map(|it| it.host)
+            .map(|published| published.host)
             .filter(move |port| *port < first);
         low.map(move |port| Refusal::LowPort { port, first })
             .chain(limits.map(|(limited, _)| Refusal::NoLimit { limited }))
-            .chain((said.no_calls && calls).then_some(Refusal::NoCalls))
+            .chain((description.no_mesh && needs_proxy).then_some(Refusal::NoCalls))
     })
 }
 
-fn volume(held: &Held, node: &wire::Node) -> Option<Refusal> {
+fn check_volume(held: &VolumeConstraint, node: &wire::Node) -> Option<Refusal> {
     let volume = held.volume.clone();
     match &held.node_name {
-        _ if held.leaves => Some(Refusal::VolumeLeaves { volume }),
+        _ if held.removing => Some(Refusal::VolumeRemoving { volume }),
         _ if held.node == node.id => None,
         _ if held.node.is_empty() => {
-            let sizeless = node.description.as_ref().is_some_and(|it| it.no_volume_size);
+            let sizeless = node
+                .description
+                .as_ref()
+                .is_some_and(|description| description.no_volume_size);
             sizeless.then_some(Refusal::NoVolumeSize { volume })
         }
         Some(home) => Some(Refusal::VolumeElsewhere {

@@ -1,52 +1,59 @@
-//! The filter for services that use a folder, device or network of their host: a node must offer it, and a grant must allow it there.
+//! Filter for services that use a host directory, a host device or the host network. The resource must be in
+//! the node's allowlist, and a grant must allow its use on that node.
 
 use std::path::Path;
 
-use bulkhead_proto::grant::{OfHost, covers, is_device};
+use bulkhead_proto::grant::{HostAccess, covers, is_device};
 use bulkhead_proto::wire::{Grant, Node, ServiceSpec};
 use bulkhead_raft::state::State;
 
 use super::refusal::Refusal;
 
-/// Something that a service asks for, and where it is granted that.
+/// A host resource that a service requests, and the nodes on which it is granted.
 #[derive(Debug, Clone)]
-pub(super) struct Wish<'a> {
-    asked: OfHost<'a>,
-    /// Ids of nodes; an empty one stands for all.
+pub(super) struct HostAccessRequest<'a> {
+    resource: HostAccess<'a>,
+    /// Node ids. An empty id matches all nodes.
     granted_on: Vec<Vec<u8>>,
 }
 
-/// What a service asks for.
-pub(super) fn wishes<'a>(state: &State, spec: &'a ServiceSpec) -> Vec<Wish<'a>> {
-    let wish = |asked: OfHost<'a>| {
-        let grants = state.all::<Grant>().filter(|it| covers(it, spec, asked));
-        let granted_on = grants.map(|it| it.node_id.clone()).collect();
-        Wish { asked, granted_on }
+/// Returns the host resources that `spec` requests.
+pub(super) fn host_access_requests<'a>(state: &State, spec: &'a ServiceSpec) -> Vec<HostAccessRequest<'a>> {
+    let to_request = |resource: HostAccess<'a>| {
+        let grants = state.all::<Grant>().filter(|grant| covers(grant, spec, resource));
+        let granted_on = grants.map(|grant| grant.node_id.clone()).collect();
+        HostAccessRequest {
+            resource: resource,
+            granted_on,
+        }
     };
-    OfHost::of(spec).map(wish).collect()
+    HostAccess::of(spec).map(to_request).collect()
 }
 
-impl Wish<'_> {
-    /// Whether it matters which node this is, besides what that offers.
-    pub(super) fn names_nodes(&self) -> bool {
+impl HostAccessRequest<'_> {
+    /// Returns whether any grant is restricted to a specific node.
+    pub(super) fn is_node_specific(&self) -> bool {
         self.granted_on.iter().any(|id| !id.is_empty())
     }
 
-    /// Why a node does not give it.
-    pub(super) fn refusal(&self, node: &Node) -> Option<Refusal> {
-        let what = || self.asked.to_string();
+    /// Returns the reason why `node` cannot provide the resource, if any.
+    pub(super) fn filter_reason(&self, node: &Node) -> Option<Refusal> {
+        let what = || self.resource.to_string();
         let mut granted = self.granted_on.iter();
         if !granted.any(|id| id.is_empty() || *id == node.id) {
             return Some(Refusal::NotGranted { what: what() });
         }
-        let said = node.description.as_ref();
-        let offers = match self.asked {
-            OfHost::Network => said.is_some_and(|it| it.offers_network),
-            OfHost::Path(folder) => said.into_iter().flat_map(|it| &it.offers).any(|offer| {
-                let is_enough = folder.read_only || !offer.read_only;
-                let is_alike = is_device(&folder.source) == is_device(&offer.path);
-                Path::new(&folder.source).starts_with(&offer.path) && is_enough && is_alike
-            }),
+        let reported = node.description.as_ref();
+        let offers = match self.resource {
+            HostAccess::Network => reported.is_some_and(|description| description.allows_host_network),
+            HostAccess::Path(directory) => reported
+                .into_iter()
+                .flat_map(|description| &description.allowed_paths)
+                .any(|offer| {
+                    let is_enough = directory.read_only || !offer.read_only;
+                    let is_alike = is_device(&directory.source) == is_device(&offer.path);
+                    Path::new(&directory.source).starts_with(&offer.path) && is_enough && is_alike
+                }),
         };
         (!offers).then(|| Refusal::NotOffered { what: what() })
     }
@@ -54,7 +61,7 @@ impl Wish<'_> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{HostFolder, NodeDescription, Offer};
+    use bulkhead_proto::wire::{AllowedPath, BindMount, NodeDescription};
 
     use super::*;
 
@@ -62,7 +69,7 @@ mod tests {
         Node {
             id: vec![id; 16],
             description: Some(NodeDescription {
-                offers: vec![Offer {
+                allowed_paths: vec![AllowedPath {
                     path: path.into(),
                     read_only,
                 }],
@@ -73,16 +80,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gives_what_it_offers_where_that_is_granted() {
-        let folder = HostFolder {
+    fn host_path_requires_grant_and_allowlist_entry() {
+        let directory = BindMount {
             source: "/srv/media/films".into(),
             ..Default::default()
         };
-        let wish = |granted_on: Vec<Vec<u8>>| Wish {
-            asked: OfHost::Path(&folder),
+        let request = |granted_on: Vec<Vec<u8>>| HostAccessRequest {
+            resource: HostAccess::Path(&directory),
             granted_on,
         };
-        let what = "/srv/media/films of the host".to_owned();
+        let what = "host path /srv/media/films".to_owned();
         let (none, lacks) = (
             Some(Refusal::NotGranted { what: what.clone() }),
             Some(Refusal::NotOffered { what }),
@@ -95,19 +102,19 @@ mod tests {
             (vec![vec![]], node(1, "/srv/media", true), lacks.clone()),
             (vec![vec![]], node(1, "/srv/med", false), lacks),
         ] {
-            assert_eq!(wish(granted_on).refusal(&node), refusal);
+            assert_eq!(request(granted_on).filter_reason(&node), refusal);
         }
     }
 
     #[test]
-    fn a_folder_is_no_network() {
-        let wish = Wish {
-            asked: OfHost::Network,
+    fn allowlisted_directory_does_not_allow_host_network() {
+        let request = HostAccessRequest {
+            resource: HostAccess::Network,
             granted_on: vec![vec![]],
         };
         let mut node = node(1, "/", false);
-        assert!(wish.refusal(&node).is_some());
-        node.description.get_or_insert_default().offers_network = true;
-        assert_eq!(wish.refusal(&node), None);
+        assert!(request.filter_reason(&node).is_some());
+        node.description.get_or_insert_default().allows_host_network = true;
+        assert_eq!(request.filter_reason(&node), None);
     }
 }

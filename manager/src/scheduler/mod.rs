@@ -1,7 +1,8 @@
-//! Which node a task runs on: a pure decision over one state.
+//! Assigns tasks to nodes, as a pure function of the cluster state.
 //!
-//! Every filter that refuses a node says why, and the reasons stay with the task, so "pending" is never a riddle.
-//! Nothing here reads a clock or draws a random number. What a pass stands on is a [`Board`], which its owner keeps.
+//! Every filter that rejects a node returns a reason. The reasons are stored in the task, so a pending task
+//! can always be explained. The scheduler reads no clock and uses no randomness. Each pass works on a
+//! [`SchedulerCache`], a cache that the caller maintains.
 
 mod board;
 mod choice;
@@ -17,11 +18,11 @@ mod room;
 mod rooms;
 mod volumes;
 
-pub(crate) use board::{Board, is_waiting};
+pub(crate) use board::{SchedulerCache, needs_node};
 pub(crate) use explain::explain;
-pub(crate) use filter::{Request, is_alike};
+pub(crate) use filter::{PlacementRequest, is_equivalent_for_scheduling};
 pub(crate) use placement::plan;
-pub(crate) use volumes::{SLOT, may_use};
+pub(crate) use volumes::{SLOT_PLACEHOLDER, may_use};
 
 #[cfg(test)]
 mod tests;

@@ -1,103 +1,111 @@
-//! Places waiting tasks: the least loaded node that no filter refuses, unless their service wants something else.
+//! Places each pending task on the least loaded node that passes all filters, unless its service selects
+//! another strategy.
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{self, Kind};
 use bulkhead_raft::state::{Key, unchanged_since};
 
-use super::Request;
-use super::board::{self, Board};
-use super::choice::Choice;
-use super::draft::{Draft, Seat};
+use super::PlacementRequest;
+use super::board::{self, SchedulerCache};
+use super::choice::NodeRanking;
+use super::draft::{NodeIndex, Reservations};
 use super::filter::fits;
-use super::priority::{self, Place, Priorities};
-use super::room::{Class, Room};
-use super::volumes::{Held, Volumes, has_volumes};
-use crate::orchestrator::{Plan, Step, goes_on_elsewhere};
+use super::priority::{self, Candidate, Preemptor};
+use super::room::{NodeClass, NodeInfo};
+use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
+use crate::orchestrator::{Plan, Step, can_overlap_when_moved};
 use crate::view::spec_of;
 
-/// Tasks that one pass changes, in several transactions; the next pass takes the rest, with what is known by then.
+/// Maximum number of tasks that one pass changes, in several transactions. The next pass handles the rest
+/// with fresh state.
 pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
 
-/// Tasks of a pass that are told why they wait. They leave room for those that get a place.
-const TOLD_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
+/// Maximum number of tasks whose pending reasons one pass updates. The rest of the pass is reserved for
+/// placements.
+const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
 
-/// Tasks that leave their node in one pass, for one that has room.
-const MOVED_PER_PASS: usize = 64;
+/// Maximum number of tasks that one pass considers for a move to a node with free capacity.
+const MAX_MOVES_PER_PASS: usize = 64;
 
-/// Nodes that a pass asks why they take no task of a kind, in all. Where that is not enough, a task that was told once keeps what it knows, and
-/// one that was not is told by the next pass: half of the questions are for those.
-const QUESTIONS: usize = 100_000;
+/// Maximum number of node checks that one pass spends on explaining pending tasks. Once the budget is used
+/// up, a task that has reasons keeps them, and a task without reasons waits for the next pass. Half of the
+/// budget is reserved for tasks without reasons.
+const MAX_EXPLAIN_CHECKS: usize = 100_000;
 
-/// Gives a node to each task that wants one: those of the highest priority first, and of them the oldest wish.
+/// Assigns a node to each pending task, highest priority first and then oldest first.
 ///
-/// Workers are kept by their load, so the best one is among the first that are asked; the choice is the same as if each task asked
-/// every node. A node that refuses one task of a spec refuses those that follow it: they are not asked for again.
-pub(crate) fn plan(board: &Board, now_ms: i64) -> Plan {
+/// Workers are ordered by load, so the best node is among the first ones checked. The result is the same as
+/// if every task checked every node. A node that is rejected for one task is not checked again for the
+/// following tasks of the same spec.
+pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
     let mut plan = Plan::default();
-    if !board.has_wishes() {
+    if !board.has_pending_tasks() {
         return plan;
     }
     plan.steps
-        .extend(priority::released(board).take(PLACEMENTS_PER_PASS));
-    plan.is_part = plan.steps.len() == PLACEMENTS_PER_PASS;
-    let mut priorities = Priorities::of(board);
-    let (mut questions, mut told) = (QUESTIONS, 0);
-    let mut draft = Draft::of(&board.rooms);
-    plan.steps.extend(elsewhere(board, &mut draft, now_ms));
-    let mut volumes = Volumes::of(board.state());
-    let mut group: Option<Group<'_>> = None;
-    for task in board.waiting() {
+        .extend(priority::release_steps(board).take(PLACEMENTS_PER_PASS));
+    plan.is_partial = plan.steps.len() == PLACEMENTS_PER_PASS;
+    let mut priorities = Preemptor::new(board);
+    let (mut check_budget, mut reason_updates) = (MAX_EXPLAIN_CHECKS, 0);
+    let mut draft = Reservations::of(&board.nodes);
+    plan.steps
+        .extend(plan_moves_to_free_nodes(board, &mut draft, now_ms));
+    let mut volumes = VolumePlacements::new(board.state());
+    let mut group: Option<TaskGroup<'_>> = None;
+    for task in board.pending_tasks() {
         if plan.steps.len() >= PLACEMENTS_PER_PASS {
-            plan.is_part = true;
+            plan.is_partial = true;
             break;
         }
         let group = match &mut group {
-            Some(group) if group.is_of(task) => group,
-            other => match Group::of(board, task) {
+            Some(group) if group.includes(task) => group,
+            other => match TaskGroup::for_task(board, task) {
                 Some(new) => other.insert(new),
                 None => continue,
             },
         };
         if group.has_volumes {
-            group.hold(volumes.held(group.request.spec, Some(task.slot)));
+            group.set_volumes(volumes.constraints(group.request.spec, Some(task.slot)));
         }
         let mut step = Step::default();
-        // What was planned for a task or a node that changed meanwhile is planned again.
+        // If the task or the node has changed in the meantime, the step fails and is planned again.
         step.unless_changed(task);
-        let place = group.take(&mut draft, now_ms).map(Place::free);
-        let place = place.or_else(|| group.make_room(&mut draft, &mut priorities));
-        let changed = if let Some(place) = place {
-            let seat = place.seat;
+        let candidate = group
+            .reserve_node(&mut draft, now_ms)
+            .map(Candidate::without_preemption);
+        let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut draft, &mut priorities));
+        let changed = if let Some(candidate) = candidate {
+            let seat = candidate.seat;
             let node = draft.id(seat).to_be_bytes();
             let record = Key::new(Kind::Node, node);
-            let version = draft.room(seat).facts().version;
+            let version = draft.node_info(seat).summary().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
-            for other in &place.ending {
-                priority::end_for(group.request.spec, other, now_ms, &mut step);
+            for victim in &candidate.victims {
+                priority::preempt_task(group.request.spec, victim, now_ms, &mut step);
             }
             wire::Task {
                 volumes: volumes.place(group.request.spec, task, &node, &mut step),
-                waits_for: place.waits_for(),
-                ..assigned(task, &node, now_ms)
+                preempted_task_ids: candidate.blocking_task_ids(),
+                ..assign_to_node(task, &node, now_ms)
             }
         } else {
-            let knows = !task.refusals.is_empty();
-            let spare = if knows { QUESTIONS / 2 } else { 0 };
-            match group.why(&mut draft, &mut questions, spare) {
-                Some(reasons) if is_alike(reasons, &task.refusals) => continue,
-                Some(reasons) if told < TOLD_PER_PASS => {
-                    told += 1;
+            let has_reasons = !task.pending_reasons.is_empty();
+            let reserve = if has_reasons { MAX_EXPLAIN_CHECKS / 2 } else { 0 };
+            match group.explain_pending(&mut draft, &mut check_budget, reserve) {
+                Some(reasons) if are_equivalent_reasons(reasons, &task.pending_reasons) => continue,
+                Some(reasons) if reason_updates < MAX_REASON_UPDATES_PER_PASS => {
+                    reason_updates += 1;
                     wire::Task {
-                        refusals: reasons.to_vec(),
+                        pending_reasons: reasons.to_vec(),
                         ..task.clone()
                     }
                 }
-                None if knows => continue,
+                None if has_reasons => continue,
                 None | Some(_) => {
-                    plan.is_part = true;
+                    plan.is_partial = true;
                     continue;
                 }
             }
@@ -105,89 +113,93 @@ pub(crate) fn plan(board: &Board, now_ms: i64) -> Plan {
         step.replace(changed);
         plan.steps.push(step);
     }
-    plan.is_part |= priorities.is_part;
+    plan.is_partial |= priorities.is_partial;
     plan
 }
 
-/// Tasks that wait on their node for the end of others, while another node has room for them by now: they leave for it. Who ends may take its time.
-fn elsewhere(board: &Board, draft: &mut Draft<'_>, now_ms: i64) -> Vec<Step> {
+/// Evicts tasks that are waiting for preempted tasks to stop if another node now has capacity for them.
+/// Preempted tasks may take a long time to stop.
+fn plan_moves_to_free_nodes(board: &SchedulerCache, draft: &mut Reservations<'_>, now_ms: i64) -> Vec<Step> {
     let mut steps = Vec::new();
-    let waits = |it: &&wire::Task| {
-        it.desired() == wire::DesiredState::Running
-            && it.leaves.is_empty()
-            && !priority::has_room(board.state(), it)
+    let waits = |task: &&wire::Task| {
+        task.desired() == wire::DesiredState::Running
+            && task.eviction_reason.is_empty()
+            && !priority::victims_have_stopped(board.state(), task)
     };
-    for task in board.held().filter(waits).take(MOVED_PER_PASS) {
-        let Some(mut group) = Group::of(board, task) else {
+    for task in board.preempting_tasks().filter(waits).take(MAX_MOVES_PER_PASS) {
+        let Some(mut group) = TaskGroup::for_task(board, task) else {
             continue;
         };
-        let may_move = goes_on_elsewhere(group.request.spec) && !group.has_volumes;
-        let seat = may_move.then(|| group.take(draft, now_ms)).flatten();
+        let may_move = can_overlap_when_moved(group.request.spec) && !group.has_volumes;
+        let seat = may_move.then(|| group.reserve_node(draft, now_ms)).flatten();
         if seat.is_some_and(|seat| board::id(&task.node_id) != Some(draft.id(seat))) {
-            steps.push(Step::editing(task, |it| {
-                it.leaves = "another node has room for it by now".into()
+            steps.push(Step::editing(task, |task| {
+                task.eviction_reason = "another node now has capacity for the task".into()
             }));
         }
     }
     steps
 }
 
-/// Whether reasons differ at most in what is free. That changes with each task that starts or ends, and thousands may wait.
-fn is_alike(reasons: &[String], known: &[String]) -> bool {
+/// Returns whether two lists of reasons differ only in the amounts of free resources. Those change whenever a
+/// task starts or stops, and thousands of tasks may be pending.
+fn are_equivalent_reasons(reasons: &[String], known: &[String]) -> bool {
     fn words(line: &str) -> impl Iterator<Item = u8> {
         let parts = line.split(super::explain::AT_BEST);
-        parts.flat_map(str::bytes).filter(|it| !it.is_ascii_digit())
+        parts.flat_map(str::bytes).filter(|byte| !byte.is_ascii_digit())
     }
     reasons.len() == known.len() && reasons.iter().zip(known).all(|(a, b)| words(a).eq(words(b)))
 }
 
-/// Tasks of one spec that follow each other.
-struct Group<'a> {
-    request: Request<'a>,
+/// Placement state for consecutive pending tasks of the same spec.
+struct TaskGroup<'a> {
+    request: PlacementRequest<'a>,
     spec_version: u64,
     has_volumes: bool,
-    /// Whether nodes of a class suit the spec, as far as one of them was asked.
-    suits: BTreeMap<Class, bool>,
-    choice: Option<Choice>,
-    /// Why no node can, once that is so. It stays so: no other task is placed meanwhile.
-    refusals: Option<Vec<String>>,
+    /// Cached results of checking the spec against each node class.
+    class_matches: BTreeMap<NodeClass, bool>,
+    choice: Option<NodeRanking>,
+    /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the
+    /// meantime.
+    pending_reasons: Option<Vec<String>>,
 }
 
-impl<'a> Group<'a> {
-    fn of(board: &'a Board, task: &'a wire::Task) -> Option<Self> {
+impl<'a> TaskGroup<'a> {
+    fn for_task(board: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
         let spec = spec_of(board.state(), task)?;
         Some(Self {
-            request: Request::new(board.state(), &task.service_id, spec)?,
+            request: PlacementRequest::new(board.state(), &task.service_id, spec)?,
             spec_version: task.spec_version,
             has_volumes: has_volumes(spec),
-            suits: BTreeMap::new(),
+            class_matches: BTreeMap::new(),
             choice: None,
-            refusals: None,
+            pending_reasons: None,
         })
     }
 
-    fn is_of(&self, task: &wire::Task) -> bool {
-        planted(Bug::PlacesAllAlike)
+    fn includes(&self, task: &wire::Task) -> bool {
+        is_injected(Bug::PlacesAllAlike)
             || self.spec_version == task.spec_version
                 && Some(self.request.service) == board::id(&task.service_id)
     }
 
-    /// The next task uses these volumes. They differ from task to task, and are somewhere once the first one has them.
-    fn hold(&mut self, held: Vec<Held>) {
-        if held != self.request.held {
-            self.request.held = held;
-            (self.choice, self.refusals) = (None, None);
+    /// Sets the volumes of the next task. They differ between tasks, and are bound to a node once the first
+    /// task that uses them is placed.
+    fn set_volumes(&mut self, held: Vec<VolumeConstraint>) {
+        if held != self.request.volumes {
+            self.request.volumes = held;
+            (self.choice, self.pending_reasons) = (None, None);
         }
     }
 
-    /// Takes the best node for one task.
-    fn take(&mut self, draft: &mut Draft<'_>, now_ms: i64) -> Option<Seat> {
-        let (request, suits) = (&self.request, &mut self.suits);
-        let mut fits = |room: &Room| fits(room, request, suits);
-        let seat = match request.holder() {
-            Some(holder) => draft.find(holder).filter(|seat| fits(draft.room(*seat)))?,
+    /// Reserves the best node for one task.
+    fn reserve_node(&mut self, draft: &mut Reservations<'_>, now_ms: i64) -> Option<NodeIndex> {
+        let (request, suits) = (&self.request, &mut self.class_matches);
+        let mut fits = |room: &NodeInfo| fits(room, request, suits);
+        let seat = match request.volume_node() {
+            Some(holder) => draft.find(holder).filter(|seat| fits(draft.node_info(*seat)))?,
             None => {
-                let new = || Choice::new(draft, request, now_ms);
+                let new = || NodeRanking::new(draft, request, now_ms);
                 let choice = self.choice.get_or_insert_with(new);
                 choice.take(draft, request, fits, now_ms)?
             }
@@ -196,35 +208,45 @@ impl<'a> Group<'a> {
         Some(seat)
     }
 
-    /// The same where tasks that matter less have to end for it.
-    fn make_room<'b>(&mut self, draft: &mut Draft<'_>, priorities: &mut Priorities<'b>) -> Option<Place<'b>> {
-        let place = priorities.make_room(draft, &self.request, self.spec_version)?;
-        draft.place(place.seat, self.request.service, self.request.spec);
-        Some(place)
+    /// Reserves a node for one task by preempting tasks of lower priority.
+    fn reserve_by_preemption<'b>(
+        &mut self,
+        draft: &mut Reservations<'_>,
+        priorities: &mut Preemptor<'b>,
+    ) -> Option<Candidate<'b>> {
+        let candidate = priorities.preempt(draft, &self.request, self.spec_version)?;
+        draft.place(candidate.seat, self.request.service, self.request.spec);
+        Some(candidate)
     }
 
-    /// Why no node takes the task. None: nobody asked the nodes yet, and of the `questions` no more than the `spare` ones are left.
-    fn why(&mut self, draft: &mut Draft<'_>, questions: &mut usize, spare: usize) -> Option<&[String]> {
-        if self.refusals.is_none() {
-            if *questions <= spare {
+    /// Returns the reasons why no node fits the task, or `None` if they are not cached and `check_budget` has
+    /// fallen to `reserve`.
+    fn explain_pending(
+        &mut self,
+        draft: &mut Reservations<'_>,
+        check_budget: &mut usize,
+        reserve: usize,
+    ) -> Option<&[String]> {
+        if self.pending_reasons.is_none() {
+            if *check_budget <= reserve {
                 return None;
             }
-            let rooms = draft.rooms();
-            *questions = questions.saturating_sub(rooms.len());
-            self.refusals = Some(super::explain::summary(&rooms, &self.request));
+            let rooms = draft.node_infos();
+            *check_budget = check_budget.saturating_sub(rooms.len());
+            self.pending_reasons = Some(super::explain::summary(&rooms, &self.request));
         }
-        self.refusals.as_deref()
+        self.pending_reasons.as_deref()
     }
 }
 
-fn assigned(task: &wire::Task, node: &[u8], now_ms: i64) -> wire::Task {
+fn assign_to_node(task: &wire::Task, node: &[u8], now_ms: i64) -> wire::Task {
     let mut status = task.status.clone().unwrap_or_default();
     status.state = wire::TaskState::Assigned as i32;
     status.at = now_ms;
     wire::Task {
         node_id: node.to_vec(),
         status: Some(status),
-        refusals: Vec::new(),
+        pending_reasons: Vec::new(),
         ..task.clone()
     }
 }

@@ -1,212 +1,231 @@
-//! Preemption: where no node has room for a task, tasks of a lower priority are stopped for it.
+//! Preemption: if no node has capacity for a task, tasks of lower priority are stopped to free some.
 //!
-//! The task gets its node at once, so that nobody else takes what comes free there, and runs when the others have ended. How many tasks
-//! end for one, and for how many that is done in one pass, is bounded.
+//! The task is assigned immediately, so that no other task takes the freed resources, and starts once the
+//! preempted tasks have stopped. The number of victims per task and the number of preemptions per pass are
+//! bounded.
 
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task};
-use bulkhead_raft::state::{State, Stored as _, newest};
+use bulkhead_raft::state::{State, Stored as _, current_spec};
 
-use super::board::{Board, id};
-use super::draft::{Draft, Seat};
-use super::filter::{Request, busy, refusals};
-use super::room::{Count, Id, Room};
+use super::board::{SchedulerCache, id};
+use super::draft::{NodeIndex, Reservations};
+use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
+use super::room::{Adjustment, Id, NodeInfo};
 use crate::orchestrator::{Step, task};
 use crate::view::spec_of;
 
-/// Tasks for which others end in one pass. The next one goes on, and knows then what that came to.
-const PER_PASS: usize = 16;
-/// Tasks that end for one: a node where it would be more is left as it is.
-const FOR_ONE: usize = 8;
-/// Nodes that could make room and are compared for one task.
-const COMPARED: usize = 64;
-/// Nodes that a pass asks in all: each means a look at its tasks. What matters most is asked for first.
-const QUESTIONS: usize = 100_000;
+/// Maximum number of tasks that preempt others in one pass. The next pass continues and sees the results.
+const MAX_PREEMPTIONS_PER_PASS: usize = 16;
+/// Maximum number of tasks that are stopped for one task. Nodes that would need more are skipped.
+const MAX_VICTIMS_PER_TASK: usize = 8;
+/// Maximum number of candidate nodes that are compared for one task.
+const MAX_CANDIDATES: usize = 64;
+/// Maximum number of node checks per pass. Each one scans the node's tasks. Tasks of higher priority use the
+/// budget first.
+const MAX_NODE_CHECKS: usize = 100_000;
 
-/// Whether all have ended whose end a task waits for.
-pub(super) fn has_room(state: &State, held: &Task) -> bool {
-    let mut others = held.waits_for.iter().filter_map(|id| state.by_id(id));
+/// Returns whether all tasks that `held` waits for have stopped.
+pub(super) fn victims_have_stopped(state: &State, held: &Task) -> bool {
+    let mut others = held.preempted_task_ids.iter().filter_map(|id| state.by_id(id));
     !others.any(Task::is_live)
 }
 
-/// Tasks for which the others have made room: they may run now.
-pub(super) fn released(board: &Board) -> impl Iterator<Item = Step> {
-    let free = board.held().filter(|it| has_room(board.state(), it));
-    free.map(|held| Step::editing(held, |it| it.waits_for.clear()))
+/// Returns the steps that release tasks whose victims have all stopped, so that they can start.
+pub(super) fn release_steps(board: &SchedulerCache) -> impl Iterator<Item = Step> {
+    let free = board
+        .preempting_tasks()
+        .filter(|task| victims_have_stopped(board.state(), task));
+    free.map(|held| Step::editing(held, |task| task.preempted_task_ids.clear()))
 }
 
-/// Who ends for whom in one pass.
+/// Preemption state of one scheduling pass.
 #[derive(Debug)]
-pub(super) struct Priorities<'a> {
-    board: &'a Board,
-    /// The lowest priority that a service has; none: it was not looked for.
+pub(super) struct Preemptor<'a> {
+    board: &'a SchedulerCache,
+    /// The lowest priority of any service, computed on first use.
     lowest: Option<i32>,
-    left: usize,
-    /// Nodes that this pass may still ask.
-    questions: usize,
-    /// Tasks that this pass asked to end.
-    ending: BTreeSet<Id>,
-    /// Specs of which a task found no room in this pass, each with the node that has its volumes. There only gets less.
-    refused: BTreeSet<(Id, u64, Option<Id>)>,
-    /// Whether the next pass may make more room.
-    pub(super) is_part: bool,
+    preemptions_left: usize,
+    /// Remaining node checks of this pass.
+    checks_left: usize,
+    /// Tasks that this pass has preempted.
+    victims: BTreeSet<Id>,
+    /// Specs for which preemption failed in this pass, each with the node that holds its volumes. Capacity
+    /// only shrinks during a pass, so they are not retried.
+    failed_specs: BTreeSet<(Id, u64, Option<Id>)>,
+    /// Whether the next pass may be able to preempt more tasks.
+    pub(super) is_partial: bool,
 }
 
-/// A node, and who makes room there.
+/// A candidate node, and the tasks that must stop to free capacity on it.
 #[derive(Debug, Default)]
-pub(super) struct Place<'a> {
-    pub(super) seat: Seat,
-    /// The highest priority of the tasks that are to end.
-    worst: Option<i32>,
-    /// Tasks that are to end for it.
-    pub(super) ending: Vec<&'a Task>,
-    /// Tasks that end already, for whatever reason.
-    leaving: Vec<&'a Task>,
+pub(super) struct Candidate<'a> {
+    pub(super) seat: NodeIndex,
+    /// The highest priority among the victims.
+    max_victim_priority: Option<i32>,
+    /// Tasks to preempt.
+    pub(super) victims: Vec<&'a Task>,
+    /// Tasks that are already stopping, for any reason.
+    stopping: Vec<&'a Task>,
 }
 
-impl Place<'_> {
-    /// One where nobody has to.
-    pub(super) fn free(seat: Seat) -> Self {
+impl Candidate<'_> {
+    /// Returns a candidate that needs no preemption.
+    pub(super) fn without_preemption(seat: NodeIndex) -> Self {
         Self {
             seat,
             ..Self::default()
         }
     }
 
-    /// All whose end is waited for.
-    pub(super) fn waits_for(&self) -> Vec<Vec<u8>> {
-        let tasks = self.ending.iter().chain(&self.leaving);
-        tasks.map(|it| it.id.clone()).collect()
+    /// Returns the ids of all tasks that must stop first.
+    pub(super) fn blocking_task_ids(&self) -> Vec<Vec<u8>> {
+        let tasks = self.victims.iter().chain(&self.stopping);
+        tasks.map(|task| task.id.clone()).collect()
     }
 }
 
-impl<'a> Priorities<'a> {
-    pub(super) fn of(board: &'a Board) -> Self {
+impl<'a> Preemptor<'a> {
+    pub(super) fn new(board: &'a SchedulerCache) -> Self {
         Self {
             board,
             lowest: None,
-            left: PER_PASS,
-            questions: QUESTIONS,
-            ending: BTreeSet::new(),
-            refused: BTreeSet::new(),
-            is_part: false,
+            preemptions_left: MAX_PREEMPTIONS_PER_PASS,
+            checks_left: MAX_NODE_CHECKS,
+            victims: BTreeSet::new(),
+            failed_specs: BTreeSet::new(),
+            is_partial: false,
         }
     }
 
-    /// The node where the least important tasks, and the fewest, make room for one of this spec that found none.
-    pub(super) fn make_room(
+    /// Finds a node for a task that fits nowhere. Prefers the node whose victims have the lowest priority,
+    /// then the one with the fewest victims.
+    pub(super) fn preempt(
         &mut self,
-        draft: &mut Draft<'_>,
-        request: &Request<'_>,
+        draft: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
         spec_version: u64,
-    ) -> Option<Place<'a>> {
+    ) -> Option<Candidate<'a>> {
         let state = self.board.state();
-        let priorities = || state.services().filter_map(newest).map(|spec| spec.priority);
+        let priorities = || {
+            state
+                .services()
+                .filter_map(current_spec)
+                .map(|spec| spec.priority)
+        };
         let lowest = *self
             .lowest
             .get_or_insert_with(|| priorities().min().unwrap_or(i32::MAX));
-        let kind = (request.service, spec_version, request.holder());
-        if request.spec.priority <= lowest || self.questions == 0 || self.refused.contains(&kind) {
+        let kind = (request.service, spec_version, request.volume_node());
+        if request.spec.priority <= lowest || self.checks_left == 0 || self.failed_specs.contains(&kind) {
             return None;
         }
-        if self.left == 0 {
-            self.is_part = true;
+        if self.preemptions_left == 0 {
+            self.is_partial = true;
             return None;
         }
         let seats = draft.all();
-        self.questions = self.questions.saturating_sub(seats.len());
-        let rooms = seats.into_iter().map(|seat| (seat, draft.room(seat)));
-        let rooms = rooms.filter(|(_, room)| lacks_room_only(room, request));
-        let places = rooms.filter_map(|(seat, room)| self.room_on(seat, room, request));
-        let best = places
-            .take(COMPARED)
-            .min_by_key(|it| (it.worst, it.ending.len(), it.seat));
-        // What ends for another task of this pass may be enough for both. That is known when it was written down.
-        let mut leaving = best.iter().flat_map(|place| &place.leaving);
-        if leaving.any(|it| self.was_asked(it)) {
-            self.is_part = true;
-        } else if let Some(room) = best {
-            self.left -= 1;
-            self.ending
-                .extend(room.ending.iter().filter_map(|task| id(&task.id)));
-            return Some(room);
+        self.checks_left = self.checks_left.saturating_sub(seats.len());
+        let rooms = seats.into_iter().map(|seat| (seat, draft.node_info(seat)));
+        let rooms = rooms.filter(|(_, room)| lacks_only_capacity(room, request));
+        let places = rooms.filter_map(|(seat, room)| self.select_victims(seat, room, request));
+        let best = places.take(MAX_CANDIDATES).min_by_key(|candidate| {
+            (
+                candidate.max_victim_priority,
+                candidate.victims.len(),
+                candidate.seat,
+            )
+        });
+        // The victims of another task in this pass may free enough for both. That is known only after this
+        // pass is committed.
+        let mut leaving = best.iter().flat_map(|place| &place.stopping);
+        if leaving.any(|task| self.is_victim(task)) {
+            self.is_partial = true;
+        } else if let Some(candidate) = best {
+            self.preemptions_left -= 1;
+            self.victims
+                .extend(candidate.victims.iter().filter_map(|task| id(&task.id)));
+            return Some(candidate);
         }
-        self.refused.insert(kind);
+        self.failed_specs.insert(kind);
         None
     }
 
-    fn was_asked(&self, task: &Task) -> bool {
-        id(&task.id).is_some_and(|id| self.ending.contains(&id))
+    fn is_victim(&self, task: &Task) -> bool {
+        id(&task.id).is_some_and(|id| self.victims.contains(&id))
     }
 
-    /// Who would make room on a node.
-    fn room_on(&self, seat: Seat, room: &Room, request: &Request<'_>) -> Option<Place<'a>> {
+    /// Selects the tasks that would have to stop on one node.
+    fn select_victims(
+        &self,
+        seat: NodeIndex,
+        room: &NodeInfo,
+        request: &PlacementRequest<'_>,
+    ) -> Option<Candidate<'a>> {
         let state = self.board.state();
         let node = room.node().key()?;
-        let live = state.users::<Task>(node).filter(|it| it.is_live());
+        let live = state.users::<Task>(node).filter(|task| task.is_live());
         let live = live.filter_map(|task| Some((task, spec_of(state, task)?)));
-        let is_leaving = |task: &Task| task.desired() >= DesiredState::Shutdown || self.was_asked(task);
-        let (leaving, mut less): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_leaving(task));
-        less.retain(|(task, spec)| {
+        let is_leaving = |task: &Task| task.desired() >= DesiredState::Shutdown || self.is_victim(task);
+        let (leaving, mut preemptible): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_leaving(task));
+        preemptible.retain(|(task, spec)| {
             let is_own = id(&task.service_id) == Some(request.service);
-            // One that runs at most once would never come back.
-            let is_once = spec.restart.is_some_and(|it| it.once);
+            // A run-once task would never be restarted.
+            let is_once = spec.restart.is_some_and(|policy| policy.once);
             spec.priority < request.spec.priority && !is_own && !is_once
         });
-        // Who leaves anyway comes first, then the least important, and of those alike the one that began last.
-        less.sort_by_key(|(task, spec)| (spec.priority, std::cmp::Reverse(task.desired_since)));
-        let mut left = room.clone();
-        let count = |left: &mut Room, (task, spec): (&Task, &ServiceSpec), count| {
-            left.count(id(&task.service_id).unwrap_or_default(), spec, count);
+        // Tasks that are already stopping come first, then the lowest priority, then the most recently
+        // started.
+        preemptible.sort_by_key(|(task, spec)| (spec.priority, std::cmp::Reverse(task.desired_since)));
+        let mut remaining = room.clone();
+        let count = |remaining: &mut NodeInfo, (task, spec): (&Task, &ServiceSpec), count| {
+            remaining.adjust(id(&task.service_id).unwrap_or_default(), spec, count);
         };
-        let is_enough = |left: &Room| busy(left, request).next().is_none();
+        let is_enough = |remaining: &NodeInfo| dynamic_reasons(remaining, request).next().is_none();
         let mut chosen = Vec::new();
-        for one in leaving.into_iter().chain(less) {
-            if is_enough(&left) {
+        for one in leaving.into_iter().chain(preemptible) {
+            if is_enough(&remaining) {
                 break;
             }
-            count(&mut left, one, Count::Out);
+            count(&mut remaining, one, Adjustment::Remove);
             chosen.push(one);
         }
-        // Some of them may be too small to matter.
+        // Drop the chosen tasks that are too small to make a difference.
         for number in (0..chosen.len()).rev() {
-            count(&mut left, chosen[number], Count::In);
-            if is_enough(&left) {
+            count(&mut remaining, chosen[number], Adjustment::Add);
+            if is_enough(&remaining) {
                 chosen.remove(number);
             } else {
-                count(&mut left, chosen[number], Count::Out);
+                count(&mut remaining, chosen[number], Adjustment::Remove);
             }
         }
         let (leaving, ending): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(task, _)| is_leaving(task));
         let worst = ending.iter().map(|(_, spec)| spec.priority).max();
         let has_any = !leaving.is_empty() || !ending.is_empty();
         let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
-        let fits = is_enough(&left) && has_any && ending.len() <= FOR_ONE;
-        fits.then(|| Place {
+        let fits = is_enough(&remaining) && has_any && ending.len() <= MAX_VICTIMS_PER_TASK;
+        fits.then(|| Candidate {
             seat,
-            worst,
-            ending: tasks(ending),
-            leaving: tasks(leaving),
+            max_victim_priority: worst,
+            victims: tasks(ending),
+            stopping: tasks(leaving),
         })
     }
 }
 
-/// Whether nothing stands against a node but what its tasks hold.
-fn lacks_room_only(room: &Room, request: &Request<'_>) -> bool {
-    refusals(room, request).all(|refusal| refusal.is_room())
-        && busy(&room.emptied(), request).next().is_none()
+/// Returns whether the node is rejected only because of resources that its tasks have reserved.
+fn lacks_only_capacity(room: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
+    filter_reasons(room, request).all(|refusal| refusal.is_capacity_shortage())
+        && dynamic_reasons(&room.without_tasks(), request).next().is_none()
 }
 
-/// Asks a task to end for another one, and says for whom.
-pub(super) fn end_for(spec: &ServiceSpec, ending: &Task, now_ms: i64, step: &mut Step) {
-    step.unless_changed(ending);
-    let why = format!(
-        "makes room for {}, whose priority is {}",
-        spec.name, spec.priority
-    );
+/// Adds a change to `step` that stops `victim` and records the service that preempts it.
+pub(super) fn preempt_task(spec: &ServiceSpec, victim: &Task, now_ms: i64, step: &mut Step) {
+    step.unless_changed(victim);
+    let reason = format!("preempted by {} (priority {})", spec.name, spec.priority);
     step.replace(Task {
-        leaves: why,
-        ..task::wanted(ending, DesiredState::Shutdown, now_ms)
+        eviction_reason: reason,
+        ..task::with_desired_state(victim, DesiredState::Shutdown, now_ms)
     });
 }

@@ -1,6 +1,7 @@
-//! Why a node cannot take a task. Each reason is one entry of the table below, with everything that people read about it.
+//! Reasons why a filter rejects a node for a task. Each reason is one entry in the table below, together with
+//! its user-facing text.
 //!
-//! A refusal holds numbers and names only: a pass makes many thousands, and puts few of them into words.
+//! A reason holds only numbers and names, because a pass creates many thousands of them and formats few.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,35 +9,36 @@ use std::sync::Arc;
 use bulkhead_proto::constraint::{Attribute, Constraint, Relation};
 use bulkhead_proto::port::HostPort;
 
-/// What people read about one refusal.
-pub(super) struct Words {
-    /// The name of the filter, in the table of `service explain`.
+/// The user-facing text of one filter reason.
+pub(super) struct ReasonText {
+    /// The name of the filter in the output of `service explain`.
     pub(super) filter: &'static str,
-    /// Why the node refuses.
+    /// The reason why the node is rejected.
     pub(super) reason: String,
-    /// What helps on this node, in the same table.
+    /// The suggested fix for this node in the output of `service explain`.
     pub(super) advice: String,
-    /// The same as a part of the sentence "would fit if …, after …"; none where nothing simple helps.
+    /// The fix as a clause of the sentence "would fit if …, after …", or `None` if there is no simple fix.
     pub(super) fix: Option<Fix>,
 }
 
-/// Declares [`Refusal`], and the [`Words`] of each of its variants. They may use the variant's fields, and the name of the node.
+/// Declares [`Refusal`] and the [`ReasonText`] of each variant. The texts may use the variant's fields and
+/// the node's name.
 macro_rules! refusals {
     (on $node:ident; $(
         $name:ident $({ $($field:ident: $type:ty),* })? in $filter:literal {
             reason: $reason:expr, advice: $advice:expr, fix: $fix:expr,
         }
     )*) => {
-        /// Why a node cannot take a task.
+        /// The reason why a filter rejects a node for a task.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
         pub(super) enum Refusal { $($name $({ $($field: $type),* })?,)* }
 
         impl Refusal {
-            /// What people read about it on the node of this name.
-            pub(super) fn words(&self, $node: &str) -> Words {
+            /// Returns the user-facing text of this reason for the named node.
+            pub(super) fn words(&self, $node: &str) -> ReasonText {
                 match self {$(
                     Self::$name $({ $($field),* })? => {
-                        Words { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
+                        ReasonText { filter: $filter, reason: $reason.into(), advice: $advice.into(), fix: $fix }
                     }
                 )*}
             }
@@ -49,133 +51,136 @@ refusals! {
     NotReady in "ready" {
         reason: "not ready",
         advice: format!("start the worker on {node}"),
-        fix: done(8, format!("the worker of {node} is started")),
+        fix: node_action(8, format!("the worker on {node} is started")),
     }
     Paused in "availability" {
         reason: "paused",
         advice: format!("bulkhead node activate {node}"),
-        fix: done(2, format!("bulkhead node activate {node}")),
+        fix: node_action(2, format!("bulkhead node activate {node}")),
     }
     Draining in "availability" {
         reason: "draining",
         advice: format!("bulkhead node activate {node}"),
-        fix: done(2, format!("bulkhead node activate {node}")),
+        fix: node_action(2, format!("bulkhead node activate {node}")),
     }
-    // In thousandths of a processor.
+    // In millicores.
     Cpu { wanted: u64, free: u64 } in "cpu" {
-        reason: format!("cpu: {wanted}m wanted, {free}m free"),
+        reason: format!("cpu: {wanted}m requested, {free}m free"),
         advice: format!("--reserve-cpu {free}m or less"),
-        fix: less(*free, format!("--reserve-cpu <= {free}m")),
+        fix: reserve_less(*free, format!("--reserve-cpu <= {free}m")),
     }
-    // In bytes. The wish rounds up and the offer down: a refusal never reads as if it fitted.
+    // In bytes. The request is rounded up and the free amount down, so the message never suggests that the
+    // task fits.
     Memory { wanted: u64, free: u64 } in "memory" {
-        reason: format!("memory: {}MiB wanted, {}MiB free", wanted.div_ceil(1 << 20), free >> 20),
+        reason: format!("memory: {}MiB requested, {}MiB free", wanted.div_ceil(1 << 20), free >> 20),
         advice: format!("--reserve-memory {}MiB or less", free >> 20),
-        fix: less(free >> 20, format!("--reserve-memory <= {}MiB", free >> 20)),
+        fix: reserve_less(free >> 20, format!("--reserve-memory <= {}MiB", free >> 20)),
     }
     Constraint { text: Arc<str> } in "constraint" {
-        reason: format!("{text} does not hold"),
+        reason: format!("constraint {text} is not satisfied"),
         advice: "change the --constraint or the node's labels",
         fix: match label_command(text, node) {
-            Some(command) => done(3, command),
-            None => asked(format!("the constraint {text} is dropped")),
+            Some(command) => node_action(3, command),
+            None => change_spec(format!("the constraint {text} is removed")),
         },
     }
-    // A constraint on what the node says of itself cannot place a secret.
+    // A constraint on a self-reported node attribute must not decide where a secret goes.
     SelfReported { text: Arc<str> } in "constraint" {
-        reason: format!("{text} is the node's own word and cannot place a secret; use node.id or node.labels"),
+        reason: format!("{text} is self-reported by the node and cannot place a service with secrets; use node.id or \
+         node.labels"),
         advice: "use node.id or node.labels",
-        fix: asked(format!("the constraint {text} names the node by node.id or a label")),
+        fix: change_spec(format!("the constraint {text} selects the node by node.id or a label")),
     }
-    // The service has as many replicas there as it may.
+    // The service has reached its maximum number of replicas on the node.
     Enough { most: u32 } in "replicas" {
         reason: match most {
-            1 => "it has a replica, and one is the most for a node".to_owned(),
-            most => format!("it has {most} replicas, the most allowed for a node"),
+            1 => "limit of 1 replica per node reached".to_owned(),
+            most => format!("limit of {most} replicas per node reached"),
         },
-        advice: "add a node, or allow more on each",
-        fix: asked(format!("more than {most} of it may run on a node")),
+        advice: "add a node, or raise the limit of replicas per node",
+        fix: change_spec(format!("the limit of replicas per node is raised above {most}")),
     }
     HostPort { port: HostPort } in "port" {
-        reason: format!("host port {port} is taken by another service"),
+        reason: format!("host port {port} is in use by another service"),
         advice: "publish another host port",
-        fix: asked(format!("another host port than {port} is published")),
+        fix: change_spec(format!("a host port other than {port} is published")),
     }
-    // The node's worker was not started as root, and the port is one of root's.
+    // The port is privileged, and the node is rootless.
     LowPort { port: u32, first: u32 } in "port" {
-        reason: format!("port {port}: without root it can publish ports from {first} only"),
-        advice: format!("publish a port from {first}, or start the launcher of {node} as root"),
-        fix: asked(format!("a host port from {first} is published")),
+        reason: format!("port {port}: a rootless node can only publish ports {first} and above"),
+        advice: format!("publish port {first} or above, or start the launcher on {node} as root"),
+        fix: change_spec(format!("host port {first} or above is published")),
     }
-    // The service has a limit that the node cannot hold it to.
+    // The service has a resource limit that the node cannot enforce.
     NoLimit { limited: &'static str } in "limit" {
-        reason: format!("nothing enforces a limit of {limited} there"),
-        advice: format!("--limit-{limited} 0, or start the launcher of {node} as root"),
-        fix: asked(format!("it has no limit of {limited}")),
+        reason: format!("the node cannot enforce a {limited} limit"),
+        advice: format!("--limit-{limited} 0, or start the launcher on {node} as root"),
+        fix: change_spec(format!("the {limited} limit is removed")),
     }
-    // The service calls others or is called, for which the node's kernel or its worker's rights do not suffice.
+    // The service uses the mesh, but the node lacks the kernel support or the privileges for it.
     NoCalls in "calls" {
-        reason: "calls between services need root and BPF there",
-        advice: format!("start the launcher of {node} as root, on a kernel with BPF"),
-        fix: done(9, format!("the launcher of {node} is started as root")),
+        reason: "traffic between services requires root and BPF on the node",
+        advice: format!("start the launcher on {node} as root, on a kernel with BPF"),
+        fix: node_action(9, format!("the launcher on {node} is started as root")),
     }
     VolumeElsewhere { volume: String, home: String } in "volume" {
         reason: format!("volume {volume} is on {home}"),
-        advice: format!("its tasks run on {home}"),
-        fix: None, // it stays where it is; what stands against that node is what can be mended
+        advice: format!("tasks that use the volume run on {home}"),
+        fix: None, // the volume cannot move; only the reasons against its own node can be fixed
     }
     NoVolumeSize { volume: String } in "volume" {
-        reason: format!("volume {volume} has a size, which that node does not support"),
+        reason: format!("volume {volume} has a size limit, which the node does not support"),
         advice: format!("install e2fsprogs on {node}, and start its launcher as root"),
-        fix: done(9, format!("volume {volume} is removed, and made again without --size")),
+        fix: node_action(9, format!("volume {volume} is removed and recreated without --size")),
     }
     VolumeLost { volume: String } in "volume" {
         reason: format!("volume {volume} was on a node that is no longer in the cluster"),
-        advice: format!("bulkhead volume rm {volume}; a new one is made, without the content"),
-        fix: done(9, format!("bulkhead volume rm {volume}, which begins anew without its content")),
+        advice: format!("bulkhead volume rm {volume}; a new, empty volume is then created"),
+        fix: node_action(9, format!("bulkhead volume rm {volume} (it is recreated empty)")),
     }
-    VolumeLeaves { volume: String } in "volume" {
+    VolumeRemoving { volume: String } in "volume" {
         reason: format!("volume {volume} is being removed"),
-        advice: "wait until it is gone",
-        fix: done(0, format!("volume {volume} is removed")),
+        advice: "wait until the volume is removed",
+        fix: node_action(0, format!("volume {volume} is removed")),
     }
-    // `what` is a folder, a device or the network of the host.
+    // `what` is a host directory, a host device or the host network.
     NotGranted { what: String } in "grant" {
-        reason: format!("no grant lets it have {what} there"),
+        reason: format!("no grant allows access to {what} on the node"),
         advice: "bulkhead grant create",
-        fix: done(5, format!("'bulkhead grant create' lets it have {what}")),
+        fix: node_action(5, format!("'bulkhead grant create' allows access to {what}")),
     }
-    // The host does not offer it, or only to be read.
+    // The resource is not in the host's allowlist, or only as read-only.
     NotOffered { what: String } in "offer" {
-        reason: format!("its host does not offer {what}, or not in this way"),
-        advice: offer(what, node),
-        fix: done(6, offer(what, node)),
+        reason: format!("the node's allowlist does not allow {what}, or not in this mode"),
+        advice: allowlist_advice(what, node),
+        fix: node_action(6, allowlist_advice(what, node)),
     }
-    // Something that the node counts, like graphics cards.
+    // A countable generic resource, such as GPUs.
     Resource { name: String, wanted: u64, free: u64 } in "resource" {
-        reason: format!("{name}: {wanted} wanted, {free} free"),
+        reason: format!("{name}: {wanted} requested, {free} free"),
         advice: match free {
-            0 => format!("end another task that has {name}, or declare more in /etc/bulkhead/offers"),
+            0 => format!("stop another task that reserves {name}, or declare more in /etc/bulkhead/allowlist"),
             free => format!("--resource {name}={free}, or less"),
         },
-        fix: less(*free, format!("--resource {name}={free}"))
-            .or_else(|| done(7, format!("another task ends that has {name}"))),
+        fix: reserve_less(*free, format!("--resource {name}={free}"))
+            .or_else(|| node_action(7, format!("another task that reserves {name} stops"))),
     }
 }
 
 impl Refusal {
-    /// Whether it is for want of what other tasks have reserved.
-    pub(super) fn is_room(&self) -> bool {
+    /// Returns whether the node lacks a resource that other tasks may have reserved.
+    pub(super) fn is_capacity_shortage(&self) -> bool {
         matches!(
             self,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. }
         )
     }
 
-    /// Whether it may end without a change of the spec or of what the node is: waiting is not in vain.
-    pub(super) fn is_passing(&self) -> bool {
+    /// Returns whether the reason can go away without a change to the spec or to the node's properties, so
+    /// that waiting may help.
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::NotReady | Self::Paused | Self::Draining | Self::VolumeLeaves { .. } => true,
+            Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } => false,
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::Enough { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoCalls => false,
@@ -184,7 +189,7 @@ impl Refusal {
         }
     }
 
-    /// The same without what is free at the moment.
+    /// Returns this reason with the free amount set to zero.
     pub(super) fn kind(&self) -> Self {
         let mut kind = self.clone();
         if let Self::Cpu { free, .. } | Self::Memory { free, .. } | Self::Resource { free, .. } = &mut kind {
@@ -200,42 +205,55 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// What lifts one refusal.
+/// A change that resolves one filter reason.
 pub(super) struct Fix {
-    /// The service asks for something else, and this much is free where it is to ask for less. None: something is done to the node.
-    pub(super) asks: Option<u64>,
-    /// From 0 to 9; the fix with the least effort is suggested. Waiting is 0, asking for less 1, one command 2 or 3, another
-    /// spec 4, a grant 5, and work on the node's machine 6 or more.
+    /// `Some` if the fix changes the spec; if it lowers a reservation, the value is the free amount. `None`
+    /// if the fix is an action on the node.
+    pub(super) spec_change: Option<u64>,
+    /// From 0 to 9; the fix with the least effort is suggested. Waiting is 0, lowering a reservation 1, one
+    /// command 2 or 3, another spec change 4, a grant 5, and work on the node's host 6 or more.
     pub(super) effort: u32,
     pub(super) text: String,
 }
 
-/// The service asks for something else.
-fn asked(text: String) -> Option<Fix> {
+/// Returns a fix that changes the spec.
+fn change_spec(text: String) -> Option<Fix> {
     let asks = Some(0);
     let effort = 4;
-    Some(Fix { asks, effort, text })
+    Some(Fix {
+        spec_change: asks,
+        effort,
+        text,
+    })
 }
 
-/// The service asks for less. Where nothing is left no number helps.
-fn less(left: u64, text: String) -> Option<Fix> {
+/// Returns a fix that lowers a reservation, or `None` if nothing is free.
+fn reserve_less(left: u64, text: String) -> Option<Fix> {
     let asks = Some(left);
     let effort = 1;
-    (left > 0).then_some(Fix { asks, effort, text })
+    (left > 0).then_some(Fix {
+        spec_change: asks,
+        effort,
+        text,
+    })
 }
 
-/// Something is done to the node.
-fn done(effort: u32, text: String) -> Option<Fix> {
+/// Returns a fix that is an action on the node.
+fn node_action(effort: u32, text: String) -> Option<Fix> {
     let asks = None;
-    Some(Fix { asks, effort, text })
+    Some(Fix {
+        spec_change: asks,
+        effort,
+        text,
+    })
 }
 
-/// What a host's administrator does to offer something.
-fn offer(what: &str, node: &str) -> String {
-    format!("{what} is offered in /etc/bulkhead/offers on {node}, and its launcher started again")
+/// Describes how an administrator adds a resource to the host's allowlist.
+fn allowlist_advice(what: &str, node: &str) -> String {
+    format!("{what} is added to /etc/bulkhead/allowlist on {node} and the launcher is restarted")
 }
 
-/// The command that makes a node satisfy a constraint on a label.
+/// Returns the command that makes a node satisfy a label constraint.
 fn label_command(constraint: &str, node: &str) -> Option<String> {
     let constraint: Constraint = constraint.parse().ok()?;
     let Attribute::Label(key) = &constraint.attribute else {

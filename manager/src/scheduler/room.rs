@@ -3,54 +3,56 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{self, Object, ServiceSpec};
 use bulkhead_raft::state::Stored as _;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-/// An object's id as the number that orders it.
+/// An object id as an integer, for ordering.
 pub(super) type Id = u128;
 
-/// How many tasks a node has, and which node: the least loaded comes first, and of those alike the smaller id.
+/// A node's task count and id. Sorts the least loaded node first and breaks ties by id.
 pub(super) type Load = (u64, Id);
 
-/// Whether something is added or taken away.
+/// The direction in which a task changes the counters: added or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Count {
-    In,
-    Out,
+pub(super) enum Adjustment {
+    Add,
+    Remove,
 }
 
-/// What placements ask for with every node. The record itself is large, and lies elsewhere in memory: reading it would take longer than
-/// all the rest of a placement.
+/// The node properties that a placement checks on every node. They are copied here because the node record is
+/// large and stored elsewhere in memory: reading it would take longer than the rest of the placement.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Facts {
+pub(super) struct NodeSummary {
     pub(super) status: wire::NodeStatus,
     pub(super) availability: wire::Availability,
     cpu_millis: u64,
     memory_bytes: u64,
-    pub(super) class: Class,
-    /// That of the record.
+    pub(super) class: NodeClass,
+    /// The version of the node record.
     pub(super) version: u64,
 }
 
-/// Nodes of one class are alike to all constraints, but for those on one node's id or host name, and lack the same.
+/// An equivalence class of nodes. Its nodes lack the same features and satisfy the same constraints, except
+/// for constraints on the node id or hostname.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Class([u8; 32]);
+pub(super) struct NodeClass([u8; 32]);
 
-impl Facts {
-    pub(super) fn of(node: &wire::Node) -> Self {
-        let said = node.description.clone().unwrap_or_default();
-        let (cpu_millis, memory_bytes) = (said.cpu_millis, said.memory_bytes);
+impl NodeSummary {
+    pub(super) fn from_node(node: &wire::Node) -> Self {
+        let description = node.description.clone().unwrap_or_default();
+        let (cpu_millis, memory_bytes) = (description.cpu_millis, description.memory_bytes);
         // The leader updates the status a moment after the description. No task may be placed in between.
         let status = match node.status() {
-            wire::NodeStatus::Ready if !said.sandbox_error.is_empty() => wire::NodeStatus::NotReady,
+            wire::NodeStatus::Ready if !description.sandbox_error.is_empty() => wire::NodeStatus::NotReady,
             status => status,
         };
-        // Without what every machine says of itself alone: more classes would be right, too, but of less use.
-        let alike = wire::Node {
+        // Leave out the fields that are unique to each machine. More classes would be correct too, but less
+        // useful.
+        let shared_fields = wire::Node {
             role: node.role,
             companion_role: node.companion_role,
             labels: node.labels.clone(),
@@ -59,7 +61,7 @@ impl Facts {
                 publish_address: String::new(),
                 cpu_millis: 0,
                 memory_bytes: 0,
-                ..said
+                ..description
             }),
             ..Default::default()
         };
@@ -68,113 +70,122 @@ impl Facts {
             availability: node.availability(),
             cpu_millis,
             memory_bytes,
-            class: Class(Sha256::digest(alike.encode_to_vec()).into()),
+            class: NodeClass(Sha256::digest(shared_fields.encode_to_vec()).into()),
             version: node.version(),
         }
     }
 }
 
-/// A node and what is left of it.
+/// A node and the resources that its tasks have reserved.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Room {
-    /// None where it is a manager, which runs no tasks, or where only ended tasks still name it.
-    pub(super) worker: Option<(Facts, Arc<Object>)>,
-    /// How many tasks it has.
+pub(super) struct NodeInfo {
+    /// `None` if the node is a manager, which runs no tasks, or if only terminated tasks still refer to it.
+    pub(super) worker: Option<(NodeSummary, Arc<Object>)>,
+    /// The number of tasks on the node.
     pub(super) tasks: u64,
     cpu_millis: u64,
     memory_bytes: u64,
-    /// How many tasks each service has there.
+    /// The number of tasks on the node, by service.
     replicas: BTreeMap<Id, u64>,
-    /// How many tasks of which service have a host port.
+    /// The number of tasks that publish a host port, by port and service.
     ports: BTreeMap<(HostPort, Id), u64>,
-    /// How much tasks hold of what the node counts.
-    counted: BTreeMap<String, u64>,
+    /// The reserved amount of each generic resource.
+    generic_resources: BTreeMap<String, u64>,
 }
 
-impl Room {
-    /// Counts one task of a service.
-    pub(super) fn count(&mut self, service: Id, spec: &ServiceSpec, count: Count) {
+impl NodeInfo {
+    /// Adds or removes the reservations of one task.
+    pub(super) fn adjust(&mut self, service: Id, spec: &ServiceSpec, count: Adjustment) {
         fn change<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, change: impl FnOnce(u64) -> u64) {
             match change(counts.get(&key).copied().unwrap_or(0)) {
                 0 => counts.remove(&key),
                 now => counts.insert(key, now),
             };
         }
-        // Nothing is placed beyond what a node has, so the sums stay below the largest number that a node said.
+        // Placements never exceed a node's capacity, so the sums stay below the largest value that a node has
+        // reported.
         let sum = match count {
-            Count::In => u64::wrapping_add,
-            Count::Out => u64::wrapping_sub,
+            Adjustment::Add => u64::wrapping_add,
+            Adjustment::Remove => u64::wrapping_sub,
         };
-        let held = spec.reservation.unwrap_or_default();
+        let reserved = spec.reservation.unwrap_or_default();
         self.tasks = sum(self.tasks, 1);
-        self.cpu_millis = sum(self.cpu_millis, held.cpu_millis);
-        self.memory_bytes = sum(self.memory_bytes, held.memory_bytes);
-        if count == Count::Out && planted(Bug::GivesRoomBackTwice) {
-            self.memory_bytes = sum(self.memory_bytes, held.memory_bytes);
+        self.cpu_millis = sum(self.cpu_millis, reserved.cpu_millis);
+        self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
+        if count == Adjustment::Remove && is_injected(Bug::GivesRoomBackTwice) {
+            self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
         }
         change(&mut self.replicas, service, |now| sum(now, 1));
         for port in &spec.ports {
             change(&mut self.ports, (port.on_host(), service), |now| sum(now, 1));
         }
         for resource in &spec.resources {
-            change(&mut self.counted, resource.name.clone(), |now| {
+            change(&mut self.generic_resources, resource.name.clone(), |now| {
                 sum(now, resource.amount)
             });
         }
     }
 
-    fn worker(&self) -> &(Facts, Arc<Object>) {
-        self.worker.as_ref().expect("only workers are asked")
+    fn worker(&self) -> &(NodeSummary, Arc<Object>) {
+        self.worker
+            .as_ref()
+            .expect("only workers are scheduling candidates")
     }
 
-    pub(super) fn facts(&self) -> &Facts {
+    pub(super) fn summary(&self) -> &NodeSummary {
         &self.worker().0
     }
 
-    /// The node's record.
+    /// Returns the node's record.
     pub(super) fn node(&self) -> &wire::Node {
-        wire::Node::of(&self.worker().1).expect("facts are those of a node")
+        wire::Node::of(&self.worker().1).expect("the summary was built from a node object")
     }
 
-    /// The node with nothing on it.
-    pub(super) fn emptied(&self) -> Self {
+    /// Returns a copy of the node without any tasks.
+    pub(super) fn without_tasks(&self) -> Self {
         Self {
             worker: self.worker.clone(),
             ..Self::default()
         }
     }
 
-    /// Unreserved processor time. A node that shrank below what it gave has nothing free, not less than nothing.
+    /// Returns the unreserved CPU, or zero if the node has shrunk below its reservations.
     pub(super) fn free_cpu_millis(&self) -> u64 {
-        self.facts().cpu_millis.saturating_sub(self.cpu_millis)
+        self.summary().cpu_millis.saturating_sub(self.cpu_millis)
     }
 
-    /// Unreserved memory.
+    /// Returns the unreserved memory.
     pub(super) fn free_memory_bytes(&self) -> u64 {
-        self.facts().memory_bytes.saturating_sub(self.memory_bytes)
+        self.summary().memory_bytes.saturating_sub(self.memory_bytes)
     }
 
-    /// What is left of something that the node counts.
+    /// Returns the unreserved amount of a generic resource.
     pub(super) fn free(&self, resource: &str) -> u64 {
-        let said = self.node().description.iter().flat_map(|it| &it.resources);
-        let amounts = said.filter(|it| it.name == resource).map(|it| it.amount);
-        let there = amounts.fold(0, u64::saturating_add);
-        there.saturating_sub(self.counted.get(resource).copied().unwrap_or(0))
+        let reported = self
+            .node()
+            .description
+            .iter()
+            .flat_map(|description| &description.resources);
+        let amounts = reported
+            .filter(|entry| entry.name == resource)
+            .map(|entry| entry.amount);
+        let total = amounts.fold(0, u64::saturating_add);
+        total.saturating_sub(self.generic_resources.get(resource).copied().unwrap_or(0))
     }
 
-    /// How much of it is reserved, in thousandths: of its processors or of its memory, whichever is more.
-    pub(super) fn fullness(&self) -> u64 {
+    /// Returns the reserved share of CPU or memory, whichever is higher, in permille.
+    pub(super) fn reserved_permille(&self) -> u64 {
         let share = |held: u64, all: u64| held.saturating_mul(1_000) / all.max(1);
-        let cpu = share(self.cpu_millis, self.facts().cpu_millis);
-        cpu.max(share(self.memory_bytes, self.facts().memory_bytes))
+        let cpu = share(self.cpu_millis, self.summary().cpu_millis);
+        cpu.max(share(self.memory_bytes, self.summary().memory_bytes))
     }
 
-    /// How many tasks a service has there.
+    /// Returns the number of tasks of `service` on the node.
     pub(super) fn replicas(&self, service: Id) -> u64 {
         self.replicas.get(&service).copied().unwrap_or(0)
     }
 
-    /// Whether another service than this one has the host port.
+    /// Returns whether a service other than `service` uses the host port.
     pub(super) fn port_taken(&self, port: HostPort, service: Id) -> bool {
         let mut holders = self.ports.range((port, Id::MIN)..=(port, Id::MAX));
         holders.any(|((_, holder), _)| *holder != service)

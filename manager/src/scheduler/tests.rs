@@ -1,7 +1,7 @@
 mod priorities;
 
 use bulkhead_proto::wire::{self, change, object};
-use bulkhead_raft::state::{LEVEL, State, create};
+use bulkhead_raft::state::{FEATURE_VERSION, State, create};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -70,96 +70,112 @@ pub(super) fn pending(service: u8, slot: u8) -> wire::Task {
     }
 }
 
-/// What the node without root cannot do is asked of the other one; what was not asked for is no obstacle.
+/// A rootless node is rejected only for unsupported features that the service requests.
 #[test]
-fn a_node_without_root_is_spared_low_ports_and_limits() {
+fn rootless_node_is_rejected_for_privileged_ports_and_limits() {
     let mut rootless = node(1, 1_000);
-    let said = rootless.description.as_mut().expect("said");
-    (said.first_port, said.no_memory_limit, said.no_pids_limit) = (1_024, true, true);
+    let description = rootless.description.as_mut().expect("a description");
+    (
+        description.min_published_port,
+        description.no_memory_limit,
+        description.no_pids_limit,
+    ) = (1_024, true, true);
     let explained = |service: &wire::Service| {
-        let world = World {
+        let world = ClusterFixture {
             nodes: vec![rootless.clone()],
             services: vec![service.clone()],
             tasks: vec![],
         };
         let explanation = world.explain();
         let reasons = explanation.groups[0].0.iter().map(ToString::to_string);
-        (reasons.collect::<Vec<_>>().join("; "), explanation.ever)
+        (
+            reasons.collect::<Vec<_>>().join("; "),
+            explanation.schedulable_when_empty,
+        )
     };
     assert_eq!(explained(&service(1, 1, &[8080])), (String::new(), true));
-    let mut asks = service(1, 1, &[80]);
-    asks.versions[0].spec.as_mut().expect("a spec").limit = Some(wire::Resources {
+    let mut demanding = service(1, 1, &[80]);
+    demanding.versions[0].spec.as_mut().expect("a spec").limit = Some(wire::Resources {
         memory_bytes: MIB,
         cpu_millis: 100,
         pids: 0,
     });
     assert_eq!(
-        explained(&asks),
+        explained(&demanding),
         (
-            "port 80: without root it can publish ports from 1024 only; nothing enforces a limit of memory there"
+            "port 80: a rootless node can only publish ports 1024 and above; the node cannot enforce a \
+             memory limit"
                 .to_owned(),
             false
         )
     );
 }
 
-pub(super) struct World {
+pub(super) struct ClusterFixture {
     pub(super) nodes: Vec<wire::Node>,
     pub(super) services: Vec<wire::Service>,
     pub(super) tasks: Vec<wire::Task>,
 }
 
-impl World {
-    /// Each object is written at the time that its metadata says.
-    pub(super) fn board(&self) -> Board {
-        let specs = self.services.iter().flat_map(|it| &it.versions[0].spec);
-        let secrets = specs.flat_map(|it| &it.secrets).map(|it| wire::Secret {
-            id: it.secret_id.clone(),
-            name: it.name.clone(),
-            ..Default::default()
-        });
-        let secrets = secrets.map(|it| (0, create(it)));
-        let nodes = self.nodes.iter().map(|it| (0, create(it.clone())));
-        let services = self.services.iter().map(|it| (0, create(it.clone())));
-        let tasks = self.tasks.iter().map(|it| {
-            let at = it.meta.as_ref().map_or(0, |meta| meta.updated_at);
-            (at, create(it.clone()))
+impl ClusterFixture {
+    /// Builds the scheduler cache. Each object is written at the time in its metadata.
+    pub(super) fn cache(&self) -> SchedulerCache {
+        let specs = self.services.iter().flat_map(|service| &service.versions[0].spec);
+        let secrets = specs
+            .flat_map(|spec| &spec.secrets)
+            .map(|reference| wire::Secret {
+                id: reference.secret_id.clone(),
+                name: reference.name.clone(),
+                ..Default::default()
+            });
+        let secrets = secrets.map(|secret| (0, create(secret)));
+        let nodes = self.nodes.iter().map(|node| (0, create(node.clone())));
+        let services = self.services.iter().map(|service| (0, create(service.clone())));
+        let tasks = self.tasks.iter().map(|task| {
+            let at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
+            (at, create(task.clone()))
         });
         let mut state = State::default();
         for (at, change) in secrets.chain(nodes).chain(services).chain(tasks) {
             let transaction = wire::Transaction {
-                level: LEVEL,
+                feature_version: FEATURE_VERSION,
                 at,
                 changes: vec![change],
                 ..Default::default()
             };
             let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
-            assert_eq!(applied.expect("a known level").outcome.rejection, None);
+            assert_eq!(
+                applied.expect("a supported feature version").outcome.rejection,
+                None
+            );
         }
-        Board::of(state)
+        SchedulerCache::of(state)
     }
 
-    /// Why the first service's next task could run where.
+    /// Explains where the first service's next task could run.
     fn explain(&self) -> Explanation {
         let service = &self.services[0];
         let spec = service.versions[0].spec.as_ref().expect("a spec");
-        let board = self.board();
+        let board = self.cache();
         explain(&board, &service.id, spec, None).expect("an id")
     }
 
-    /// Applies one pass; how many tasks it changed.
-    fn pass(&mut self) -> usize {
-        let board = self.board();
+    /// Applies one scheduling pass and returns the number of changed tasks.
+    fn run_pass(&mut self) -> usize {
+        let board = self.cache();
         let (mut state, steps) = (board.state().clone(), plan(&board, 1).steps);
         for step in &steps {
             let transaction = wire::Transaction {
-                level: LEVEL,
+                feature_version: FEATURE_VERSION,
                 preconditions: step.preconditions.clone(),
                 changes: step.changes.clone(),
                 ..Default::default()
             };
             let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
-            assert_eq!(applied.expect("a known level").outcome.rejection, None);
+            assert_eq!(
+                applied.expect("a supported feature version").outcome.rejection,
+                None
+            );
         }
         let changes: Vec<_> = steps.into_iter().flat_map(|step| step.changes).collect();
         for change in &changes {
@@ -188,17 +204,17 @@ impl World {
 }
 
 #[track_caller]
-fn check(mut world: World, expected: &[Option<u8>]) -> World {
-    world.pass();
+fn check(mut world: ClusterFixture, expected: &[Option<u8>]) -> ClusterFixture {
+    world.run_pass();
     assert_eq!(world.nodes_of_tasks(), expected);
-    assert_eq!(world.pass(), 0, "a second pass finds nothing to do");
+    assert_eq!(world.run_pass(), 0, "a second pass finds nothing to do");
     world
 }
 
 #[test]
 fn replicas_spread_and_ties_go_to_the_smaller_id() {
     let tasks = (1..=4).map(|slot| pending(9, slot)).collect();
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![node(2, 1024), node(1, 1024)],
         services: vec![service(9, 10, &[])],
         tasks,
@@ -220,7 +236,7 @@ fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
     };
     let mut spread = service(9, 10, &[]);
     spread.versions[0].spec.as_mut().expect("a spec").spread = vec!["zone".into(), "rack".into()];
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![
             in_zone(1, "a", "1"),
             in_zone(2, "a", "1"),
@@ -235,22 +251,22 @@ fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
 }
 
 #[test]
-fn memory_is_not_overcommitted_and_the_rest_says_why() {
+fn task_without_free_memory_stays_pending_with_reason() {
     let tasks = (1..=3).map(|slot| pending(9, slot)).collect();
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![node(1, 700)],
         services: vec![service(9, 300, &[])],
         tasks,
     };
     let world = check(world, &[Some(1), Some(1), None]);
     assert_eq!(
-        world.tasks[2].refusals,
-        ["1 node: memory: 300MiB wanted, 100MiB free"]
+        world.tasks[2].pending_reasons,
+        ["1 node: memory: 300MiB requested, 100MiB free"]
     );
 }
 
 #[test]
-fn a_stopping_task_holds_its_memory_until_it_ended() {
+fn stopping_task_keeps_its_reservation_until_it_exits() {
     let mut stopping = pending(9, 1);
     stopping.node_id = vec![1; 16];
     stopping.desired = wire::DesiredState::Shutdown as i32;
@@ -263,7 +279,7 @@ fn a_stopping_task_holds_its_memory_until_it_ended() {
         state: wire::TaskState::Shutdown as i32,
         ..Default::default()
     });
-    let world = |first| World {
+    let world = |first| ClusterFixture {
         nodes: vec![node(1, 400)],
         services: vec![service(9, 300, &[])],
         tasks: vec![first, pending(9, 2)],
@@ -273,21 +289,21 @@ fn a_stopping_task_holds_its_memory_until_it_ended() {
 }
 
 #[test]
-fn a_host_port_is_shared_by_replicas_but_not_by_services() {
-    let world = World {
+fn host_port_is_shared_by_replicas_but_not_by_services() {
+    let world = ClusterFixture {
         nodes: vec![node(1, 400)],
         services: vec![service(8, 1, &[80]), service(9, 1, &[80])],
         tasks: vec![pending(8, 1), pending(8, 2), pending(9, 1)],
     };
     let world = check(world, &[Some(1), Some(1), None]);
     assert_eq!(
-        world.tasks[2].refusals,
-        ["1 node: host port 80 is taken by another service"]
+        world.tasks[2].pending_reasons,
+        ["1 node: host port 80 is in use by another service"]
     );
 }
 
 #[test]
-fn nodes_that_are_not_for_tasks_get_none() {
+fn unavailable_nodes_and_managers_get_no_tasks() {
     let mut down = node(1, 400);
     down.status = wire::NodeStatus::Down as i32;
     let mut paused = node(2, 400);
@@ -298,7 +314,7 @@ fn nodes_that_are_not_for_tasks_get_none() {
     manager.role = wire::Role::Manager as i32;
     let nodes = vec![down, paused, draining, manager];
     let world = check(
-        World {
+        ClusterFixture {
             nodes,
             services: vec![service(9, 1, &[])],
             tasks: vec![pending(9, 1)],
@@ -315,14 +331,14 @@ fn nodes_that_are_not_for_tasks_get_none() {
         reasons,
         [[Refusal::NotReady], [Refusal::Paused], [Refusal::Draining]]
     );
-    assert!(explanation.ever);
+    assert!(explanation.schedulable_when_empty);
 }
 
 #[test]
 fn ready_node_that_reports_a_shutdown_gets_no_task() {
     let mut stopping = node(1, 1024);
     stopping.description.as_mut().expect("described").sandbox_error = "the host is shutting down".into();
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![stopping, node(2, 1024)],
         services: vec![service(1, 0, &[])],
         tasks: vec![pending(1, 1), pending(1, 2)],
@@ -331,7 +347,7 @@ fn ready_node_that_reports_a_shutdown_gets_no_task() {
 }
 
 #[test]
-fn a_self_reported_name_does_not_attract_a_secret() {
+fn hostname_constraint_cannot_place_service_with_secrets() {
     let mut liar = node(1, 400);
     liar.description.as_mut().expect("described").hostname = "vault".into();
     let mut wanted = service(9, 1, &[]);
@@ -342,12 +358,12 @@ fn a_self_reported_name_does_not_attract_a_secret() {
         value: "vault".into(),
         ..Default::default()
     }];
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![liar],
         services: vec![wanted],
         tasks: vec![pending(9, 1)],
     };
-    let mut guarded = World {
+    let mut guarded = ClusterFixture {
         services: world.services.clone(),
         nodes: world.nodes.clone(),
         tasks: world.tasks.clone(),
@@ -360,13 +376,13 @@ fn a_self_reported_name_does_not_attract_a_secret() {
         ..Default::default()
     }];
     let guarded = check(guarded, &[None]);
-    assert!(!guarded.explain().ever);
+    assert!(!guarded.explain().schedulable_when_empty);
 }
 
 #[test]
 fn explain_groups_nodes_and_names_the_nearest_fix() {
     let nodes = vec![node(1, 310), node(2, 310), node(3, 200)];
-    let world = World {
+    let world = ClusterFixture {
         nodes,
         services: vec![service(9, 400, &[])],
         tasks: vec![],
@@ -377,13 +393,13 @@ fn explain_groups_nodes_and_names_the_nearest_fix() {
         explanation.nearest_fix.as_deref(),
         Some("would fit if --reserve-memory <= 310MiB")
     );
-    assert!(!explanation.ever);
+    assert!(!explanation.schedulable_when_empty);
 }
 
-/// What `explain` advises for a service on these nodes.
+/// Checks the fix that `explain` suggests for a service on these nodes.
 #[track_caller]
 fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Task>, fix: Option<&str>) {
-    let world = World {
+    let world = ClusterFixture {
         nodes,
         services: vec![wanted, service(8, 1, &[80])],
         tasks: others,
@@ -393,7 +409,7 @@ fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Ta
 }
 
 #[test]
-fn the_nearest_fix_is_the_least_effort() {
+fn nearest_fix_has_least_effort() {
     let available = |id, memory, availability: wire::Availability| wire::Node {
         availability: availability.into(),
         ..node(id, memory)
@@ -430,7 +446,7 @@ fn the_nearest_fix_is_the_least_effort() {
             vec![],
             service(9, 100, &[]),
             vec![],
-            Some("would fit once a worker has joined: bulkhead cluster ticket create --role worker"),
+            Some("would fit once a worker has joined: bulkhead cluster join-token create --role worker"),
         ),
         (
             vec![down(1), available(2, 400, drain)],
@@ -448,7 +464,7 @@ fn the_nearest_fix_is_the_least_effort() {
             vec![down(1)],
             service(9, 100, &[]),
             vec![],
-            Some("would fit after the worker of n1 is started"),
+            Some("would fit after the worker on n1 is started"),
         ),
         (
             vec![node(1, 400)],
@@ -466,15 +482,15 @@ fn the_nearest_fix_is_the_least_effort() {
             vec![node(1, 400)],
             with_constraint("node.hostname", true),
             vec![],
-            Some("would fit if the constraint node.hostname==eu is dropped"),
+            Some("would fit if the constraint node.hostname==eu is removed"),
         ),
         (
             vec![node(1, 400)],
             service(9, 100, &[80]),
             vec![on_node(pending(8, 1))],
-            Some("would fit if another host port than 80 is published"),
+            Some("would fit if a host port other than 80 is published"),
         ),
-        // Nothing is left of the only node: no number helps.
+        // The only node has no free memory, so no lower reservation helps.
         (vec![node(1, 0)], service(9, 100, &[]), vec![], None),
     ];
     for (nodes, wanted, others, fix) in cases {
@@ -483,38 +499,41 @@ fn the_nearest_fix_is_the_least_effort() {
 }
 
 #[test]
-fn what_nodes_count_is_given_to_no_more_tasks_than_there_is_of_it() {
+fn generic_resources_are_not_overcommitted() {
     let resource = |amount| wire::GenericResource {
         name: "gpu".into(),
         amount,
     };
     let mut large = node(1, 400);
-    large.description.as_mut().expect("said").resources = vec![resource(3)];
+    large.description.as_mut().expect("a description").resources = vec![resource(3)];
     let mut wanted = service(9, 1, &[]);
     wanted.versions[0].spec.as_mut().expect("a spec").resources = vec![resource(2)];
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![large, node(2, 400)],
         services: vec![wanted],
         tasks: vec![pending(9, 1), pending(9, 2)],
     };
     let world = check(world, &[Some(1), None]);
-    let told = ["1 node: gpu: 2 wanted, 1 free", "1 node: gpu: 2 wanted, 0 free"];
-    let refusals = &world.tasks[1].refusals;
+    let expected = [
+        "1 node: gpu: 2 requested, 1 free",
+        "1 node: gpu: 2 requested, 0 free",
+    ];
+    let refusals = &world.tasks[1].pending_reasons;
     assert!(
-        refusals.iter().all(|it| it.contains("gpu: 2 wanted")),
-        "{refusals:?} {told:?}"
+        refusals.iter().all(|reason| reason.contains("gpu: 2 requested")),
+        "{refusals:?} {expected:?}"
     );
 }
 
 #[test]
-fn a_packed_service_fills_one_node_before_the_next() {
+fn packed_service_fills_one_node_before_the_next() {
     let mut packed = service(9, 100, &[]);
     packed.versions[0].spec.as_mut().expect("a spec").pack = true;
     let mut busy = pending(8, 1);
     busy.node_id = vec![2; 16];
     let mut tasks: Vec<_> = (1..=4).map(|slot| pending(9, slot)).collect();
     tasks.push(busy);
-    let world = World {
+    let world = ClusterFixture {
         nodes: vec![node(1, 400), node(2, 400)],
         services: vec![packed, service(8, 100, &[])],
         tasks,
@@ -523,7 +542,7 @@ fn a_packed_service_fills_one_node_before_the_next() {
 }
 
 #[test]
-fn a_node_where_a_service_keeps_failing_comes_last() {
+fn node_with_repeated_failures_ranks_last() {
     let failed = |slot, at| wire::Task {
         meta: Some(wire::Meta {
             updated_at: at,
@@ -540,27 +559,34 @@ fn a_node_where_a_service_keeps_failing_comes_last() {
     let world = |failures: u8, at| {
         let mut tasks: Vec<_> = (10..10 + failures).map(|slot| failed(slot, at)).collect();
         tasks.push(pending(9, 1));
-        World {
+        ClusterFixture {
             nodes: vec![node(1, 400), node(2, 400)],
             services: vec![service(9, 1, &[])],
             tasks,
         }
     };
-    let placed = |mut world: World| {
-        world.pass();
-        world.nodes_of_tasks().pop().expect("the last one waits")
+    let placed = |mut world: ClusterFixture| {
+        world.run_pass();
+        world
+            .nodes_of_tasks()
+            .pop()
+            .expect("the last task is the pending one")
     };
     assert_eq!(placed(world(2, 0)), Some(1));
     assert_eq!(placed(world(3, 0)), Some(2));
-    assert_eq!(placed(world(3, -300_000)), Some(1), "long ago");
+    assert_eq!(placed(world(3, -300_000)), Some(1), "old failures are ignored");
     let mut alone = world(3, 0);
     alone.nodes.pop();
-    assert_eq!(placed(alone), Some(1), "better there than nowhere");
+    assert_eq!(
+        placed(alone),
+        Some(1),
+        "a failing node is used if there is no other"
+    );
 }
 
-/// One of many tasks of service 9.
+/// Returns one of many pending tasks of service 9.
 fn numbered(number: usize) -> wire::Task {
-    let slot = u16::try_from(number).expect("few");
+    let slot = u16::try_from(number).expect("the number fits in u16");
     let mut task = pending(9, 0);
     task.id[..2].copy_from_slice(&slot.to_be_bytes());
     wire::Task {
@@ -570,47 +596,48 @@ fn numbered(number: usize) -> wire::Task {
 }
 
 #[test]
-fn a_pass_is_bounded_and_the_next_one_goes_on() {
+fn pass_is_bounded_and_next_pass_continues() {
     let tasks = (0..PLACEMENTS_PER_PASS + 5).map(numbered).collect();
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 4096)],
         services: vec![service(9, 1, &[])],
         tasks,
     };
     assert_eq!(
-        [world.pass(), world.pass(), world.pass()],
+        [world.run_pass(), world.run_pass(), world.run_pass()],
         [PLACEMENTS_PER_PASS, 5, 0]
     );
 }
 
-/// Those that fit nowhere may be many, and older: they hold up none that fits, and all are told in the end.
+/// Many older unschedulable tasks do not delay a task that fits, and all of them eventually get reasons.
 #[test]
-fn a_pass_tells_some_and_the_next_ones_the_rest() {
+fn pending_reasons_are_written_over_several_passes() {
     const WAITING: usize = PLACEMENTS_PER_PASS + 5;
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 4_096), node(2, 4_096)],
         services: vec![service(9, 9_000, &[]), service(60, 100, &[])],
         tasks: (0..WAITING).map(numbered).collect(),
     };
     world.tasks.push(pending(60, 1));
-    assert!(plan(&world.board(), 1).is_part);
-    assert!(world.pass() < WAITING);
+    assert!(plan(&world.cache(), 1).is_partial);
+    assert!(world.run_pass() < WAITING);
     assert_eq!(world.nodes_of_tasks().last(), Some(&Some(1)));
-    while world.pass() > 0 {}
-    let told = world.tasks.iter().filter(|it| !it.refusals.is_empty());
-    assert_eq!(told.count(), WAITING);
-    assert!(!plan(&world.board(), 1).is_part);
+    while world.run_pass() > 0 {}
+    let explained = world.tasks.iter().filter(|task| !task.pending_reasons.is_empty());
+    assert_eq!(explained.count(), WAITING);
+    assert!(!plan(&world.cache(), 1).is_partial);
 
-    // Less is free now, which is no news to them.
+    // A change in the free amount does not rewrite the reasons.
     world.tasks.push(pending(60, 2));
-    assert_eq!(world.pass(), 1);
-    assert_eq!(world.pass(), 0);
+    assert_eq!(world.run_pass(), 1);
+    assert_eq!(world.run_pass(), 0);
 }
 
-/// One service of random worlds: what a task takes, where it may run, its host port, and its tasks: who has them, and how they are.
-type Sketch = (u64, Option<bool>, Option<u32>, Vec<(Option<u8>, wire::TaskState)>);
+/// A randomly generated service: memory reservation, zone constraint, host port, and the node and state of
+/// each task.
+type ServiceParams = (u64, Option<bool>, Option<u32>, Vec<(Option<u8>, wire::TaskState)>);
 
-fn sketch() -> impl Strategy<Value = Sketch> {
+fn arbitrary_service() -> impl Strategy<Value = ServiceParams> {
     use wire::TaskState::{Failed, Pending, Rejected, Running, Shutdown};
     let state = proptest::sample::select(vec![Running, Running, Failed, Rejected, Shutdown]);
     let task = prop_oneof![
@@ -622,22 +649,22 @@ fn sketch() -> impl Strategy<Value = Sketch> {
     (0u64..4, zone, port, proptest::collection::vec(task, 0..9))
 }
 
-fn drawn(nodes: &[(u64, bool, u8)], services: &[Sketch]) -> World {
+fn build_cluster(nodes: &[(u64, bool, u8)], services: &[ServiceParams]) -> ClusterFixture {
     let zone = |east: bool| if east { "east" } else { "west" }.to_owned();
-    let nodes = nodes.iter().zip(1..).map(|(&(memory, east, mood), id)| {
+    let nodes = nodes.iter().zip(1..).map(|(&(memory, east, condition), id)| {
         let mut node = node(id, memory);
         node.labels = vec![wire::Label {
             key: "zone".into(),
             value: zone(east),
         }];
-        match mood {
+        match condition {
             0 => node.set_status(wire::NodeStatus::Unknown),
             1 => node.set_availability(wire::Availability::Pause),
             _ => {}
         }
         node
     });
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: nodes.collect(),
         services: vec![],
         tasks: vec![],
@@ -652,7 +679,7 @@ fn drawn(nodes: &[(u64, bool, u8)], services: &[Sketch]) -> World {
         });
         let spec = service.versions[0].spec.as_mut().expect("a spec");
         spec.constraints = constraint.into_iter().collect();
-        spec.most_per_node = u32::try_from(tasks.len() % 3).expect("small");
+        spec.max_replicas_per_node = u32::try_from(tasks.len() % 3).expect("small");
         world.services.push(service);
         let tasks = tasks.iter().zip(1..).map(|(&(node, state), slot)| {
             let mut task = pending(id, slot);
@@ -668,10 +695,13 @@ fn drawn(nodes: &[(u64, bool, u8)], services: &[Sketch]) -> World {
     world
 }
 
-/// The plainest way to the same places: each task asks each node, and everything is counted anew.
-fn place_slowly(world: &mut World) {
+/// Reference scheduler: checks every node for every task and recomputes all counts.
+fn place_naively(world: &mut ClusterFixture) {
     let spec = |task: &wire::Task| {
-        let service = world.services.iter().find(|it| it.id == task.service_id);
+        let service = world
+            .services
+            .iter()
+            .find(|service| service.id == task.service_id);
         service.expect("known").versions[0].spec.clone().expect("a spec")
     };
     for n in 0..world.tasks.len() {
@@ -681,24 +711,24 @@ fn place_slowly(world: &mut World) {
         }
         let wanted = spec(task);
         let best = world.nodes.iter().filter_map(|node| {
-            let on_it = || world.tasks.iter().filter(|it| it.node_id == node.id);
-            let live = || on_it().filter(|it| it.is_live());
-            let of_service = |it: &&wire::Task| it.service_id == task.service_id;
-            let memory = |spec: &wire::ServiceSpec| spec.reservation.expect("said").memory_bytes;
-            let held: u64 = live().map(|it| memory(&spec(it))).sum();
+            let on_it = || world.tasks.iter().filter(|other| other.node_id == node.id);
+            let live = || on_it().filter(|other| other.is_live());
+            let of_service = |other: &&wire::Task| other.service_id == task.service_id;
+            let memory = |spec: &wire::ServiceSpec| spec.reservation.expect("a reservation").memory_bytes;
+            let held: u64 = live().map(|other| memory(&spec(other))).sum();
             let free = node
                 .description
                 .as_ref()
-                .expect("said")
+                .expect("a description")
                 .memory_bytes
                 .saturating_sub(held);
             let ports_free = wanted.ports.iter().all(|port| {
-                let others = live().filter(|it| !of_service(it));
+                let others = live().filter(|other| !of_service(other));
                 others
-                    .flat_map(|it| spec(it).ports)
-                    .all(|it| it.host != port.host)
+                    .flat_map(|other| spec(other).ports)
+                    .all(|used| used.host != port.host)
             });
-            let most = usize::try_from(wanted.most_per_node).expect("small");
+            let most = usize::try_from(wanted.max_replicas_per_node).expect("small");
             let fits = node.status() == wire::NodeStatus::Ready
                 && (most == 0 || live().filter(of_service).count() < most)
                 && node.availability() == wire::Availability::Active
@@ -706,11 +736,11 @@ fn place_slowly(world: &mut World) {
                 && wanted
                     .constraints
                     .iter()
-                    .all(|it| it.value == node.labels[0].value)
+                    .all(|constraint| constraint.value == node.labels[0].value)
                 && ports_free;
             let ended = on_it()
                 .filter(of_service)
-                .filter(|it| matches!(it.state(), wire::TaskState::Failed | wire::TaskState::Rejected));
+                .filter(|other| matches!(other.state(), wire::TaskState::Failed | wire::TaskState::Rejected));
             let rank = (
                 ended.count() >= 3,
                 live().filter(of_service).count(),
@@ -726,15 +756,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn tasks_get_the_places_that_a_plain_slow_scheduler_finds(
+    fn placements_match_reference_scheduler(
         nodes in proptest::collection::vec((0u64..12, any::<bool>(), 0u8..8), 5),
-        services in proptest::collection::vec(sketch(), 1..5),
+        services in proptest::collection::vec(arbitrary_service(), 1..5),
     ) {
-        let (mut quick, mut slow) = (drawn(&nodes, &services), drawn(&nodes, &services));
-        quick.pass();
-        place_slowly(&mut slow);
+        let (mut quick, mut slow) = (build_cluster(&nodes, &services), build_cluster(&nodes, &services));
+        quick.run_pass();
+        place_naively(&mut slow);
         prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks());
-        quick.pass(); // reasons may be told anew
+        quick.run_pass(); // may update the pending reasons
         prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks(), "nothing that fits is left");
     }
 }

@@ -9,53 +9,56 @@ use sha2::{Digest as _, Sha256};
 
 use crate::orchestrator::Step;
 
-/// What stands for the replica's number in the name of a volume, as with Docker.
-pub(crate) const SLOT: &str = "{{.Task.Slot}}";
+/// The placeholder for the slot number in a volume name, as in Docker.
+pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 
-/// A volume that decides where a task runs that uses it.
+/// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Held {
-    /// Its name.
+pub(crate) struct VolumeConstraint {
+    /// The name of the volume.
     pub(crate) volume: String,
-    /// The id of the node that has it; empty where it is to get one that can give it its size.
+    /// The id of the node that holds the volume. Empty if the volume still needs a node, which must support
+    /// size limits.
     pub(crate) node: Vec<u8>,
-    /// That node's name; none where the cluster does not have it any more.
+    /// The name of that node, or `None` if it is no longer in the cluster.
     pub(crate) node_name: Option<String>,
-    /// It is being removed, and no task gets it any more.
-    pub(crate) leaves: bool,
+    /// Whether the volume is being removed. No new task may use it.
+    pub(crate) removing: bool,
 }
 
-/// Whether a replica of a service that mounts this may use the volume of this name.
+/// Returns whether any replica of a service with `mount` may use the volume `name`.
 pub(crate) fn may_use(mount: &wire::VolumeMount, name: &str) -> bool {
-    let Some((before, after)) = mount.source.split_once(SLOT) else {
+    let Some((before, after)) = mount.source.split_once(SLOT_PLACEHOLDER) else {
         return mount.source == name;
     };
-    let slot = name.strip_prefix(before).and_then(|it| it.strip_suffix(after));
-    slot.is_some_and(|it| !it.is_empty() && it.bytes().all(|b| b.is_ascii_digit()))
+    let slot = name
+        .strip_prefix(before)
+        .and_then(|rest| rest.strip_suffix(after));
+    slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Whether a spec mounts a volume that outlives its task.
+/// Returns whether a spec mounts a named volume, which outlives its task.
 pub(super) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
-    spec.volumes.iter().any(|it| !it.source.is_empty())
+    spec.volumes.iter().any(|mount| !mount.source.is_empty())
 }
 
-/// The names of a spec's volumes for one replica, in their order.
-fn names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<Item = String> {
-    let named = spec.volumes.iter().filter(|it| !it.source.is_empty());
-    named.filter_map(move |it| match slot {
-        Some(slot) => Some(it.source.replace(SLOT, &slot.to_string())),
-        None => Some(it.source.clone()).filter(|name| !name.contains(SLOT)),
+/// Returns the names of a spec's volumes for one slot, in mount order.
+fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<Item = String> {
+    let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());
+    named.filter_map(move |mount| match slot {
+        Some(slot) => Some(mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string())),
+        None => Some(mount.source.clone()).filter(|name| !name.contains(SLOT_PLACEHOLDER)),
     })
 }
 
-/// The volumes as one pass sees them: those of the state, and what the pass itself made of them.
-pub(super) struct Volumes<'a> {
+/// The volumes as seen by one scheduling pass: the stored ones, overlaid with the pass's own placements.
+pub(super) struct VolumePlacements<'a> {
     state: &'a State,
     placed: BTreeMap<String, wire::Volume>,
 }
 
-impl<'a> Volumes<'a> {
-    pub(super) fn of(state: &'a State) -> Self {
+impl<'a> VolumePlacements<'a> {
+    pub(super) fn new(state: &'a State) -> Self {
         let placed = BTreeMap::new();
         Self { state, placed }
     }
@@ -64,23 +67,25 @@ impl<'a> Volumes<'a> {
         self.placed.get(name).or_else(|| self.state.named(name))
     }
 
-    /// The volumes that decide where a replica of this spec runs. Without a slot only those that all replicas share.
-    pub(super) fn held(&self, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<Held> {
-        let found = names(spec, slot).filter_map(|name| self.find(&name));
-        let somewhere = found.filter(|it| it.removing || !it.node_id.is_empty() || it.size_bytes > 0);
-        let held = somewhere.map(|volume| {
+    /// Returns the volumes that restrict where a replica of `spec` can run. Without a slot, returns only
+    /// those that all replicas share.
+    pub(super) fn constraints(&self, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<VolumeConstraint> {
+        let found = volume_names(spec, slot).filter_map(|name| self.find(&name));
+        let restricting =
+            found.filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
+        let held = restricting.map(|volume| {
             let node = self.state.by_id::<wire::Node>(&volume.node_id);
-            Held {
+            VolumeConstraint {
                 volume: volume.name.clone(),
                 node: volume.node_id.clone(),
                 node_name: node.map(|node| node.name.clone()),
-                leaves: volume.removing,
+                removing: volume.removing,
             }
         });
         held.collect()
     }
 
-    /// Gives the volumes of a task the node that was chosen for it, making those that there are not, and answers their ids.
+    /// Binds the volumes of `task` to the chosen node, creates the missing ones, and returns their ids.
     pub(super) fn place(
         &mut self,
         spec: &wire::ServiceSpec,
@@ -89,14 +94,14 @@ impl<'a> Volumes<'a> {
         step: &mut Step,
     ) -> Vec<Vec<u8>> {
         let mut ids = Vec::new();
-        for name in names(spec, Some(task.slot)) {
+        for name in volume_names(spec, Some(task.slot)) {
             let known = self.state.named::<wire::Volume>(&name);
-            // What was planned for it as it was is planned again, should somebody remove it meanwhile.
+            // If the volume is changed or removed in the meantime, the step fails and is planned again.
             known.into_iter().for_each(|volume| step.unless_changed(volume));
             let found = self.find(&name).cloned();
             let is_new = found.is_none();
             let mut volume = found.unwrap_or_else(|| wire::Volume {
-                id: id(task, &name),
+                id: derive_volume_id(task, &name),
                 name: name.clone(),
                 ..Default::default()
             });
@@ -107,8 +112,9 @@ impl<'a> Volumes<'a> {
             ids.push(volume.id.clone());
             if is_new {
                 step.create(volume);
-            } else if known.is_some_and(|it| it.node_id.is_empty()) {
-                // Said again by each task: the step that gave it its node may be refused, and this one not.
+            } else if known.is_some_and(|stored| stored.node_id.is_empty()) {
+                // Every task repeats the write, because the step that first bound the volume may be rejected
+                // while this one commits.
                 step.replace(volume);
             }
         }
@@ -116,8 +122,9 @@ impl<'a> Volumes<'a> {
     }
 }
 
-/// The id follows from the first task, so that two plans of the same make one volume, and one that was removed never comes back.
-fn id(task: &wire::Task, name: &str) -> Vec<u8> {
+/// Derives a volume's id from its first task. Planning the same task twice thus creates one volume, and the
+/// id of a removed volume is never reused.
+fn derive_volume_id(task: &wire::Task, name: &str) -> Vec<u8> {
     let digest = Sha256::new()
         .chain_update(b"bulkhead volume 1\0")
         .chain_update(&task.id)
@@ -132,22 +139,25 @@ mod tests {
         Availability, Image, Node, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Task, Transaction,
         Volume, VolumeMount,
     };
-    use bulkhead_raft::state::{LEVEL, create, replace};
+    use bulkhead_raft::state::{FEATURE_VERSION, create, replace};
     use prost::Message as _;
 
-    use super::super::{Board, explain, plan};
+    use super::super::{SchedulerCache, explain, plan};
     use super::*;
     use crate::leader::pack;
 
     fn commit(state: &mut State, preconditions: Vec<wire::Precondition>, changes: Vec<wire::Change>) {
         let transaction = Transaction {
-            level: LEVEL,
+            feature_version: FEATURE_VERSION,
             preconditions,
             changes,
             ..Default::default()
         };
         let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
-        assert_eq!(applied.expect("a known level").outcome.rejection, None);
+        assert_eq!(
+            applied.expect("a supported feature version").outcome.rejection,
+            None
+        );
     }
 
     fn worker(id: u8) -> wire::Change {
@@ -179,8 +189,8 @@ mod tests {
         }
     }
 
-    /// Two workers, and a service with as many tasks, all to be placed.
-    fn world(sources: &[&str], tasks: u8) -> State {
+    /// Returns a state with two workers and a service with `tasks` pending tasks.
+    fn cluster_with_pending_tasks(sources: &[&str], tasks: u8) -> State {
         let mut state = State::default();
         let image = Image {
             id: vec![1; 16],
@@ -202,7 +212,7 @@ mod tests {
         };
         let cluster = wire::Cluster {
             id: vec![0xC1; 16],
-            level: LEVEL,
+            feature_version: FEATURE_VERSION,
             ..Default::default()
         };
         commit(&mut state, vec![], vec![create(cluster)]);
@@ -226,37 +236,44 @@ mod tests {
         state
     }
 
-    /// Places what can be placed, as a leader does.
-    fn pass(state: &mut State) {
-        let steps = plan(&Board::of(state.clone()), 1).steps;
+    /// Runs one scheduling pass and commits it in batches, as the leader does.
+    fn run_pass(state: &mut State) {
+        let steps = plan(&SchedulerCache::of(state.clone()), 1).steps;
         for batch in pack(steps) {
             commit(state, batch.preconditions, batch.changes);
         }
     }
 
     fn nodes(state: &State) -> Vec<Option<u8>> {
-        state.tasks().map(|it| it.node_id.first().copied()).collect()
+        state.tasks().map(|task| task.node_id.first().copied()).collect()
     }
 
     #[test]
-    fn replicas_go_where_their_volume_is_or_each_has_its_own() {
-        let mut shared = world(&["data"], 4);
-        pass(&mut shared);
+    fn shared_volume_colocates_replicas_and_per_slot_volumes_do_not() {
+        let mut shared = cluster_with_pending_tasks(&["data"], 4);
+        run_pass(&mut shared);
         assert_eq!(nodes(&shared), [Some(1); 4]);
-        let volume = shared.volumes().next().expect("made with the first").clone();
-        assert!(shared.tasks().all(|it| it.volumes == [volume.id.clone()]));
+        let volume = shared
+            .volumes()
+            .next()
+            .expect("created with the first task")
+            .clone();
+        assert!(shared.tasks().all(|task| task.volumes == [volume.id.clone()]));
 
-        let mut own = world(&["data-{{.Task.Slot}}", "log-{{.Task.Slot}}"], 2);
-        pass(&mut own);
+        let mut own = cluster_with_pending_tasks(&["data-{{.Task.Slot}}", "log-{{.Task.Slot}}"], 2);
+        run_pass(&mut own);
         assert_eq!(nodes(&own), [Some(1), Some(2)]);
-        let places: BTreeMap<&str, u8> = own.volumes().map(|it| (&*it.name, it.node_id[0])).collect();
+        let places: BTreeMap<&str, u8> = own
+            .volumes()
+            .map(|volume| (&*volume.name, volume.node_id[0]))
+            .collect();
         let expected = [("data-1", 1), ("data-2", 2), ("log-1", 1), ("log-2", 2)];
         assert_eq!(places, expected.into());
     }
 
     #[test]
-    fn a_volume_without_a_node_gets_one_and_keeps_it() {
-        let mut state = world(&["data"], 2);
+    fn unbound_volume_gets_a_node_and_bound_volume_keeps_it() {
+        let mut state = cluster_with_pending_tasks(&["data"], 2);
         let volume = |node: Vec<u8>| Volume {
             id: vec![7; 16],
             name: "data".into(),
@@ -265,41 +282,41 @@ mod tests {
         };
         commit(&mut state, vec![], vec![create(volume(vec![]))]);
         let mut placed = state.clone();
-        pass(&mut placed);
+        run_pass(&mut placed);
         assert_eq!(
             placed.volumes().next(),
-            placed.volumes().find(|it| it.node_id == [1; 16])
+            placed.volumes().find(|candidate| candidate.node_id == [1; 16])
         );
         commit(&mut state, vec![], vec![replace(volume(vec![2; 16]))]);
-        pass(&mut state);
+        run_pass(&mut state);
         assert_eq!(nodes(&state), [Some(2); 2]);
     }
 
-    /// The transactions of a plan are under way at once, and each may be refused.
+    /// The transactions of a plan are proposed concurrently, and each may be rejected.
     #[test]
-    fn a_task_is_never_on_another_node_than_its_volume_whichever_step_is_committed() {
-        let mut state = world(&["data"], 3);
+    fn task_and_volume_share_a_node_whichever_step_commits() {
+        let mut state = cluster_with_pending_tasks(&["data"], 3);
         let volume = Volume {
             id: vec![7; 16],
             name: "data".into(),
             ..Default::default()
         };
         commit(&mut state, vec![], vec![create(volume)]);
-        let steps = plan(&Board::of(state.clone()), 1).steps;
+        let steps = plan(&SchedulerCache::of(state.clone()), 1).steps;
         assert_eq!(steps.len(), 3);
         for step in steps {
             let mut state = state.clone();
             commit(&mut state, step.preconditions, step.changes);
-            let volume = state.volumes().next().expect("it was made");
-            let placed: Vec<&Task> = state.tasks().filter(|it| !it.node_id.is_empty()).collect();
+            let volume = state.volumes().next().expect("the volume exists");
+            let placed: Vec<&Task> = state.tasks().filter(|task| !task.node_id.is_empty()).collect();
             assert_eq!(placed.len(), 1);
             assert_eq!(placed[0].node_id, volume.node_id);
         }
     }
 
     #[test]
-    fn what_cannot_be_reached_is_named() {
-        let mut state = world(&["data", "other"], 1);
+    fn unavailable_volume_is_named_in_the_reason() {
+        let mut state = cluster_with_pending_tasks(&["data", "other"], 1);
         let volume = |id: u8, name: &str, node: u8, removing: bool| {
             create(Volume {
                 id: vec![id; 16],
@@ -316,14 +333,14 @@ mod tests {
         ];
         commit(&mut state, vec![], volumes);
         commit(&mut state, vec![], vec![volume(5, "leaves", 1, true)]);
-        pass(&mut state);
+        run_pass(&mut state);
         assert_eq!(nodes(&state), [None]);
-        let refusals = &state.tasks().next().expect("one").refusals;
+        let refusals = &state.tasks().next().expect("one").pending_reasons;
         assert_eq!(
             refusals,
             &["1 node: volume data is on n1", "1 node: volume other is on n2"]
         );
-        let board = Board::of(state.clone());
+        let board = SchedulerCache::of(state.clone());
         for (name, why, ever) in [
             (
                 "gone",
@@ -333,14 +350,14 @@ mod tests {
             ("leaves", "volume leaves is being removed", true),
         ] {
             let spec = spec(&[name]);
-            let told = explain(&board, &[9; 16], &spec, None).expect("an id");
-            assert_eq!(told.groups[0].0[0].to_string(), why);
-            assert_eq!(told.ever, ever, "{name}");
+            let explanation = explain(&board, &[9; 16], &spec, None).expect("an id");
+            assert_eq!(explanation.groups[0].0[0].to_string(), why);
+            assert_eq!(explanation.schedulable_when_empty, ever, "{name}");
         }
     }
 
     #[test]
-    fn a_name_for_each_replica_means_theirs_alone() {
+    fn slot_placeholder_matches_only_slot_numbers() {
         let [mount, plain] = &mounts(&["a-{{.Task.Slot}}-z", "a-1-z"])[..] else {
             panic!("two")
         };

@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{
 
 use super::*;
 
-fn good() -> ServiceSpec {
+fn valid_spec() -> ServiceSpec {
     ServiceSpec {
         name: "web".into(),
         image_name: "web:1".into(),
@@ -15,14 +15,14 @@ fn good() -> ServiceSpec {
     }
 }
 
-/// The fields in which the changed spec is wrong.
+/// Asserts which fields are invalid after `change` is applied to a valid spec.
 #[track_caller]
 fn check(change: impl FnOnce(&mut ServiceSpec), expected: &[&str]) {
-    let mut changed = good();
+    let mut changed = valid_spec();
     change(&mut changed);
-    let mistakes = spec(&changed).err().unwrap_or_default();
-    let fields: Vec<_> = mistakes.iter().map(|mistake| &mistake.field[..]).collect();
-    assert_eq!(fields, expected, "{mistakes:?}");
+    let errors = validate_spec(&changed).err().unwrap_or_default();
+    let fields: Vec<_> = errors.iter().map(|error| &error.field[..]).collect();
+    assert_eq!(fields, expected, "{errors:?}");
 }
 
 fn label(key: &str, value: &str) -> Label {
@@ -68,7 +68,7 @@ fn constraint(key: &str, value: &str) -> Constraint {
 }
 
 #[test]
-fn a_full_spec_passes() {
+fn full_spec_is_valid() {
     check(
         |spec| {
             spec.labels = vec![label("team/a.b", "x y")];
@@ -80,7 +80,7 @@ fn a_full_spec_passes() {
             spec.secrets = vec![secret("db-password"), secret("tls.key")];
             spec.ports = vec![port(8080, 80), port(8081, 80)];
             spec.constraints = vec![constraint("node.labels.zone", "eu")];
-            // More than any machine has is a question for the scheduler, which answers it with reasons.
+            // A reservation larger than any node is valid; the scheduler explains why it does not fit.
             spec.reservation = Some(Resources {
                 memory_bytes: 900 << 30,
                 ..Default::default()
@@ -91,19 +91,19 @@ fn a_full_spec_passes() {
 }
 
 #[test]
-fn all_mistakes_are_told_at_once_and_one_by_one_with_a_hint() {
-    let mut wrong = good();
+fn all_errors_are_reported_with_hints() {
+    let mut wrong = valid_spec();
     wrong.name = "Web".into();
-    wrong.replicas = limits::REPLICAS + 1;
+    wrong.replicas = limits::MAX_REPLICAS + 1;
     wrong.ports = vec![port(0, 70_000)];
-    let mistakes = spec(&wrong).expect_err("wrong");
-    let told: Vec<_> = mistakes.iter().map(ToString::to_string).collect();
+    let errors = validate_spec(&wrong).expect_err("wrong");
+    let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        messages,
         [
-            "name: 'Web' is not a name; use a-z, 0-9 and '-', start with a letter, end without '-', at most 63 \
+            "name: 'Web' is not a valid name; use a-z, 0-9 and '-', start with a letter, end without '-', at most 63 \
              characters",
-            "replicas: 100001; the limit is 100000; ask for less",
+            "replicas: 100001; the limit is 100000; use a smaller value",
             "ports[0].host: 0 is not a port; use 1 to 65535",
             "ports[0].target: 70000 is not a port; use 1 to 65535",
         ]
@@ -111,14 +111,14 @@ fn all_mistakes_are_told_at_once_and_one_by_one_with_a_hint() {
 }
 
 #[test]
-fn tls_ends_at_published_ports_with_one_certificate_each() {
+fn tls_requires_published_port_and_one_certificate() {
     let site = |name: &str, tls_port| SecretReference {
         tls_port,
         ..secret(name)
     };
-    let told = |secrets: &[SecretReference]| {
-        let mut asked = good();
-        asked.ports = vec![
+    let errors_for = |secrets: &[SecretReference]| {
+        let mut request = valid_spec();
+        request.ports = vec![
             port(443, 80),
             port(8443, 80),
             PublishedPort {
@@ -126,28 +126,30 @@ fn tls_ends_at_published_ports_with_one_certificate_each() {
                 ..port(444, 80)
             },
         ];
-        asked.secrets = secrets.to_vec();
-        let mistakes = spec(&asked).err().unwrap_or_default();
-        let said = mistakes.iter().map(|it| format!("{}: {}", it.field, it.what));
-        said.collect::<Vec<_>>().join("; ")
+        request.secrets = secrets.to_vec();
+        let errors = validate_spec(&request).err().unwrap_or_default();
+        let messages = errors
+            .iter()
+            .map(|error| format!("{}: {}", error.field, error.problem));
+        messages.collect::<Vec<_>>().join("; ")
     };
-    assert_eq!(told(&[site("a", 443), secret("b")]), "");
-    assert_eq!(told(&[site("a", 443), site("a", 8443), secret("a")]), "");
+    assert_eq!(errors_for(&[site("a", 443), secret("b")]), "");
+    assert_eq!(errors_for(&[site("a", 443), site("a", 8443), secret("a")]), "");
     assert_eq!(
-        told(&[site("a", 443), site("b", 443)]),
-        "secrets[1]: two certificates are for port 443"
+        errors_for(&[site("a", 443), site("b", 443)]),
+        "secrets[1]: port 443 has two certificates"
     );
     for port in [80, 444] {
         assert_eq!(
-            told(&[site("a", port)]),
-            format!("secrets[0]: TLS is to end at port {port}, which the service does not publish")
+            errors_for(&[site("a", port)]),
+            format!("secrets[0]: cannot terminate TLS on port {port}, which the service does not publish")
         );
     }
 }
 
 #[test]
-fn labels_are_checked_alone_too() {
-    assert_eq!(labels("labels", &[label("a", "1")]), []);
+fn labels_are_validated_without_a_spec() {
+    assert_eq!(validate_labels("labels", &[label("a", "1")]), []);
     let wrong = [
         label("", "1"),
         label("a b", "1"),
@@ -155,9 +157,9 @@ fn labels_are_checked_alone_too() {
         label("b", "gpj.\u{202e}exe"),
         label("a", &"x".repeat(256)),
     ];
-    let fields: Vec<_> = labels("labels", &wrong)
+    let fields: Vec<_> = validate_labels("labels", &wrong)
         .into_iter()
-        .map(|mistake| mistake.field)
+        .map(|error| error.field)
         .collect();
     assert_eq!(
         fields,
@@ -170,19 +172,21 @@ fn labels_are_checked_alone_too() {
             "labels[4]"
         ]
     );
-    let many: Vec<_> = (0..=limits::LABELS).map(|n| label(&n.to_string(), "")).collect();
-    assert_eq!(labels("label_add", &many)[0].field, "label_add: entries");
+    let many: Vec<_> = (0..=limits::MAX_LABELS)
+        .map(|n| label(&n.to_string(), ""))
+        .collect();
+    assert_eq!(validate_labels("label_add", &many)[0].field, "label_add: entries");
 }
 
 #[test]
-fn programs_and_variables() {
+fn image_command_environment_and_user_are_validated() {
     check(|spec| spec.image_name = String::new(), &["image"]);
     check(|spec| spec.image_name = "a b".into(), &["image"]);
     check(|spec| spec.image_name = "x".repeat(256), &["image"]);
     check(|spec| spec.command = words(&["", "x"]), &["command"]);
     check(|spec| spec.command = words(&["a\0b"]), &["command[0]"]);
     check(
-        |spec| spec.arguments = vec![String::new(); limits::ARGUMENTS + 1],
+        |spec| spec.arguments = vec![String::new(); limits::MAX_ARGUMENTS + 1],
         &["arguments: entries"],
     );
     check(
@@ -199,7 +203,7 @@ fn programs_and_variables() {
         &["environment[1]", "environment[2]"],
     );
     check(
-        |spec| spec.environment = vec![format!("A={}", "x".repeat(limits::ENVIRONMENT_ENTRY_BYTES))],
+        |spec| spec.environment = vec![format!("A={}", "x".repeat(limits::MAX_ENVIRONMENT_ENTRY_BYTES))],
         &["environment[0]"],
     );
     for user in ["root", "0", "65534:65534", "www-data"] {
@@ -211,15 +215,15 @@ fn programs_and_variables() {
 }
 
 #[test]
-fn a_variable_s_value_is_never_repeated() {
-    let mut wrong = good();
+fn errors_never_contain_environment_values() {
+    let mut wrong = valid_spec();
     wrong.environment = words(&["A=1", "A=canary-5", "bad name=canary-5", "canary-5"]);
-    let told = format!("{:?}", spec(&wrong).expect_err("wrong"));
-    assert!(!told.contains("canary-5"), "{told}");
+    let errors = format!("{:?}", validate_spec(&wrong).expect_err("wrong"));
+    assert!(!errors.contains("canary-5"), "{errors}");
 }
 
 #[test]
-fn places_and_files() {
+fn mount_points_and_secret_names_are_validated() {
     for path in ["", "/", "cache", "/a/../b", "/a//b", "/a/", "/a\n", "/./a"] {
         check(|spec| spec.tmpfs = vec![tmpfs(path, 0)], &["tmpfs[0]"]);
     }
@@ -245,19 +249,19 @@ fn places_and_files() {
 }
 
 #[test]
-fn places_outside() {
-    let egress = |places: &[&str]| {
-        let places = places.iter().map(|it| match it.rsplit_once(':') {
+fn egress_destinations_are_validated() {
+    let egress = |destinations: &[&str]| {
+        let destinations = destinations.iter().map(|text| match text.rsplit_once(':') {
             Some((host, port)) => wire::Egress {
                 host: host.into(),
                 port: port.parse().expect("a port"),
             },
             None => wire::Egress {
-                host: (*it).into(),
+                host: (*text).into(),
                 port: 0,
             },
         });
-        places.collect::<Vec<_>>()
+        destinations.collect::<Vec<_>>()
     };
     check(|spec| spec.egress = egress(&["a.org:443", "a.org:80", "*"]), &[]);
     check(
@@ -267,7 +271,7 @@ fn places_outside() {
     check(
         |spec| {
             spec.egress = egress(&["db:1"]);
-            spec.calls = vec![wire::Call {
+            spec.upstreams = vec![wire::Upstream {
                 service: "db".into(),
                 port: 0,
                 alias: String::new(),
@@ -278,7 +282,7 @@ fn places_outside() {
 }
 
 #[test]
-fn ports_and_constraints() {
+fn ports_and_constraints_are_validated() {
     check(
         |spec| spec.ports = vec![port(80, 1), port(80, 2)],
         &["ports[1].host"],
@@ -299,7 +303,7 @@ fn ports_and_constraints() {
 }
 
 #[test]
-fn amounts_have_bounds() {
+fn numeric_fields_are_bounded() {
     let resources = |cpu_millis, memory_bytes, pids| {
         Some(Resources {
             cpu_millis,
@@ -331,7 +335,7 @@ fn amounts_have_bounds() {
                 ..Default::default()
             });
             spec.update = Some(UpdatePolicy {
-                parallelism: limits::REPLICAS + 1,
+                parallelism: limits::MAX_REPLICAS + 1,
                 monitor_ms: DAY_MS + 1,
                 ..Default::default()
             });
@@ -348,27 +352,28 @@ fn amounts_have_bounds() {
 }
 
 #[test]
-fn a_spec_and_its_mistakes_are_bounded() {
+fn spec_size_and_error_count_are_bounded() {
     check(
         |spec| spec.environment = (0..3).map(|n| format!("A{n}={}", "x".repeat(30 << 10))).collect(),
         &["spec"],
     );
-    let mut wrong = good();
+    let mut wrong = valid_spec();
     wrong.environment = vec![String::new(); 10_000];
-    assert_eq!(spec(&wrong).expect_err("wrong").len(), MISTAKES);
+    assert_eq!(validate_spec(&wrong).expect_err("wrong").len(), MAX_ERRORS);
 }
 
-/// Ports are opened where the worker says, unless a spec names one address: nothing else may pass for one.
+/// A port is bound to the worker's configured address unless the spec gives one valid address. Malformed
+/// addresses are rejected.
 #[test]
-fn a_port_is_published_on_a_whole_address_or_on_none() {
+fn publish_address_must_be_canonical_or_absent() {
     let accepted = |address_v6: &[u8], address: u32| {
-        let mut asked = good();
-        asked.ports = vec![PublishedPort {
+        let mut request = valid_spec();
+        request.ports = vec![PublishedPort {
             address,
             address_v6: address_v6.to_vec(),
             ..port(8080, 80)
         }];
-        spec(&asked).is_ok()
+        validate_spec(&request).is_ok()
     };
     let mapped = std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().octets();
     assert!(accepted(&[], 0) && accepted(&[], 1) && accepted(&[0x20; 16], 0));

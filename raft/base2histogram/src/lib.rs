@@ -1,7 +1,8 @@
-//! Small histograms for the statistics that openraft keeps of itself.
+//! Small histograms for openraft's internal statistics.
 //!
-//! It stands in place of the crate of the same name, whose tables for scales that nobody asks for take 26 MiB of every
-//! manager. Only what openraft calls is here; no statistic of it leaves a manager (its `runtime-stats` feature is off).
+//! This replaces the crate of the same name, whose tables for unused scales take 26 MiB in every manager. It
+//! implements only what openraft calls. The statistics never leave a manager (openraft's `runtime-stats`
+//! feature is off).
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -23,7 +24,7 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -37,7 +38,7 @@ impl<T> Histogram<T> {
         self.record_n(value, 1);
     }
 
-    /// Counts a value so many times.
+    /// Counts a value `count` times.
     pub fn record_n(&mut self, value: u64, count: u64) {
         let bits = u64::BITS - value.leading_zeros();
         if let Some(counted) = self.counts.get_mut(bits as usize) {
@@ -45,7 +46,7 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// The usual percentiles, each as the least value of its bucket.
+    /// Returns common percentiles, each as the lower bound of its bucket.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         let samples = self
@@ -66,7 +67,7 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// The bucket that holds this share of the values.
+    /// Returns the lower bound of the bucket at the given quantile.
     fn value_at(&self, samples: u64, permille: u64) -> u64 {
         let rank = u128::from(samples) * u128::from(permille);
         let mut below = 0u128;
@@ -83,7 +84,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// Percentiles of a histogram, named so; zero where it is empty.
+/// The percentiles of a histogram. All are zero if it is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
     pub samples: u64,
@@ -119,7 +120,7 @@ impl fmt::Display for PercentileStats {
 pub struct AsciiChart(Vec<(String, Histogram)>);
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_the_least_values_of_their_buckets() {
+    fn percentiles_are_bucket_lower_bounds() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99_9, 0);
         histogram.record_n(1, 90);

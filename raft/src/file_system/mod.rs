@@ -1,7 +1,8 @@
-//! The file-system seam: all that the log store and snapshots do to a disk, as one small trait.
+//! The file system interface: all disk operations of the log store and snapshots, as one small trait.
 //!
-//! Calls block. In production one writer thread makes them; a simulation makes them inline on [`SimFileSystem`], whose
-//! `crash` keeps any part of what was not synced. Nothing durable may be done past this trait, or no simulation sees it.
+//! Calls block. In production, one writer thread makes them. A simulation makes them inline on
+//! [`SimFileSystem`], whose `crash` keeps an arbitrary part of the unsynced data. All durable writes must go
+//! through this trait, or simulations cannot see them.
 
 mod real;
 mod sim;
@@ -13,55 +14,57 @@ use std::path::Path;
 pub use real::RealFileSystem;
 pub use sim::{Chooser, Fault, SimFileSystem};
 
-/// What to do where the file is, or is not, there.
+/// The access mode of a file, and whether it must exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// Read only; it must be there.
+    /// Read-only. The file must exist.
     Read,
-    /// Read and write; it must be there.
+    /// Read and write. The file must exist.
     Write,
-    /// Read and write; it must not be there. Its name is durable only after [`FileSystem::sync_directory`].
+    /// Read and write. The file must not exist. Its name is durable only after
+    /// [`FileSystem::sync_directory`].
     CreateNew,
 }
 
-/// A disk as the replicated store uses it. Paths are below the store's own folder and never come from outside.
+/// The file system of the replicated store. Paths are inside the store's directory and never come from
+/// untrusted input.
 pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
-    /// Makes a folder, mode 0700; one that is there already is left as it is.
+    /// Creates a directory with mode 0700. An existing one is left unchanged.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Opens a file; a new one gets mode 0600.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>>;
-    /// Renames a file over whatever has the new name, atomically; durable after the folder's sync.
+    /// Atomically renames a file, replacing any existing one. Durable after the directory is synced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file's name; durable after the folder's sync.
+    /// Removes a file. Durable after the directory is synced.
     fn unlink(&self, path: &Path) -> io::Result<()>;
-    /// Removes a folder with all that is in it; one that is not there is removed already.
-    fn remove_folder(&self, folder: &Path) -> io::Result<()>;
-    /// Gives a folder another name, which nothing has; one that is not there has no new one either.
-    fn rename_folder(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// The names in a folder, sorted.
+    /// Removes a directory recursively. Succeeds if it does not exist.
+    fn remove_directory(&self, directory: &Path) -> io::Result<()>;
+    /// Renames a directory to an unused name. Does nothing if it does not exist.
+    fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Returns the sorted names in a directory.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
-    /// Makes the names in a folder durable.
+    /// Makes the names in a directory durable.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
-    /// Bytes that may still be written where this path is.
+    /// Returns the free space on the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// Takes the folder for this process alone, until the lock is dropped.
+    /// Locks a directory exclusively until the lock is dropped.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] where another holds it.
+    /// [`io::ErrorKind::WouldBlock`] if it is already locked.
     fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>>;
 }
 
-/// An open file. Positions are the caller's: there is no cursor to share by mistake.
+/// An open file. All I/O takes an offset, so there is no cursor to share by mistake.
 pub trait File: fmt::Debug + Send + Sync {
     /// Fills the buffer from an offset.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] where the file ends before.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of the data at an offset; the file grows as needed.
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes content and size durable (`fdatasync`). After an error the state of what was written is unknown, and
-    /// a later success says nothing about it: stop using the file.
+    /// Makes the content and size durable (`fdatasync`). After an error the state of the written data is
+    /// unknown, even if a later sync succeeds, so stop using the file.
     fn sync_data(&self) -> io::Result<()>;
     /// The file's size.
     fn len(&self) -> io::Result<u64>;
@@ -71,19 +74,19 @@ pub trait File: fmt::Debug + Send + Sync {
     }
 }
 
-/// A folder held for this process alone; dropping it lets go.
+/// An exclusive lock on a directory, released on drop.
 pub trait Lock: fmt::Debug + Send + Sync {}
 
-/// Replaces a file's content as one step: after a crash there is the old content or the new, never a mixture.
+/// Atomically replaces a file's content. After a crash, the file has either the old or the new content.
 ///
-/// The new content is written beside it, synced, renamed over it, and the folder synced. What a crash leaves under
-/// the temporary name is overwritten by the next call.
+/// Writes and syncs a temporary file, renames it and syncs the directory. The next call replaces a temporary
+/// file left by a crash.
 pub fn replace_file(fs: &dyn FileSystem, path: &Path, content: &[u8]) -> io::Result<()> {
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".new");
     let temporary = directory.join(name);
-    or_absent(fs.unlink(&temporary))?;
+    ignore_not_found(fs.unlink(&temporary))?;
     let file = fs.open(&temporary, OpenMode::CreateNew)?;
     file.write_all_at(content, 0)?;
     file.sync_data()?;
@@ -91,8 +94,8 @@ pub fn replace_file(fs: &dyn FileSystem, path: &Path, content: &[u8]) -> io::Res
     fs.sync_directory(directory)
 }
 
-/// What is not there need not be removed.
-fn or_absent(done: io::Result<()>) -> io::Result<()> {
+/// Treats `NotFound` as success.
+fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use super::{File, FileSystem, Lock, OpenMode, or_absent};
+use super::{File, FileSystem, Lock, OpenMode, ignore_not_found};
 
 /// The host's file system. Symlinks are not followed in the last component of a path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,18 +40,18 @@ impl FileSystem for RealFileSystem {
         fs::remove_file(path)
     }
 
-    fn remove_folder(&self, folder: &Path) -> io::Result<()> {
-        or_absent(fs::remove_dir_all(folder))
+    fn remove_directory(&self, directory: &Path) -> io::Result<()> {
+        ignore_not_found(fs::remove_dir_all(directory))
     }
 
-    fn rename_folder(&self, from: &Path, to: &Path) -> io::Result<()> {
-        or_absent(fs::rename(from, to))
+    fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
+        ignore_not_found(fs::rename(from, to))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(directory)? {
-            // Our own names are ASCII; what is not cannot be one of them.
+            // Our own names are ASCII, so a name that is not UTF-8 is not ours.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -94,5 +94,5 @@ impl File for fs::File {
     }
 }
 
-/// The kernel lets go of an flock with its last descriptor, also when the process is killed.
+/// The kernel releases an flock when its last descriptor is closed, even if the process is killed.
 impl Lock for fs::File {}

@@ -1,8 +1,9 @@
-//! A disk in memory that can lose power.
+//! An in-memory disk that can lose power.
 //!
-//! It keeps apart what was synced and what was only written. [`SimFileSystem::crash`] keeps of the latter whatever a
-//! chooser picks: any subset of the writes to a file, each torn at sectors, and any subset of the renames, creations
-//! and removals in a folder. A chooser that walks all choices makes an enumeration, a seeded one makes a simulation.
+//! It tracks synced and unsynced data separately. [`SimFileSystem::crash`] keeps the unsynced data that a
+//! chooser picks: any subset of a file's writes, each torn at sector boundaries, and any subset of a
+//! directory's renames, creations and removals. An exhaustive chooser enumerates all crash states, and a
+//! seeded one samples them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,29 +16,30 @@ use rustix::io::Errno;
 
 use super::{File, FileSystem, Lock, OpenMode};
 
-/// A disk writes this many bytes as one; a torn write ends at a multiple of it.
+/// The unit of atomic writes. A torn write ends at a multiple of it.
 const SECTOR_BYTES: usize = 512;
 
 /// Picks a number below its argument.
 pub type Chooser<'a> = &'a mut dyn FnMut(usize) -> usize;
 
-/// What goes wrong with the disk from now on.
+/// A disk fault to inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     #[default]
     None,
-    /// Whatever needs space fails with ENOSPC.
+    /// Writes that need space fail with ENOSPC.
     Full,
     /// Writes and syncs fail with EIO.
     WriteError,
 }
 
-/// A disk in memory. Clones share it, so a restarted program finds what the last one left.
+/// An in-memory disk. Clones share it, so a restarted process finds what the previous one left.
 #[derive(Clone, Default)]
 pub struct SimFileSystem {
     disk: Arc<Mutex<Disk>>,
-    /// Of one life of a program alone: what is left of that when it was killed, or its machine lost power, finds it gone.
+    /// The process lifetime that this handle belongs to. After a kill or power loss, operations on the handle
+    /// fail.
     boot: Option<u64>,
 }
 
@@ -45,16 +47,16 @@ pub struct SimFileSystem {
 struct Disk {
     inodes: Vec<Inode>,
     directories: BTreeMap<PathBuf, Directory>,
-    /// A folder is locked while its [`Handle`] lives.
+    /// A directory is locked while its [`Handle`] lives.
     locked: BTreeMap<PathBuf, Weak<Handle>>,
     fault: Fault,
-    /// After so many more changes, this goes wrong.
-    fuse: Option<(u64, Fault)>,
+    /// A fault that starts after this many more changes.
+    delayed_fault: Option<(u64, Fault)>,
     capacity: Option<u64>,
     boots: u64,
 }
 
-/// Held by whoever has a file open or a folder locked.
+/// A token held for each open file and locked directory.
 #[derive(Debug)]
 struct Handle;
 
@@ -66,7 +68,7 @@ struct Inode {
     current: Vec<u8>,
     /// The writes that were not synced yet.
     pending: Vec<Write>,
-    /// Shared by all who have the file open.
+    /// Shared by all handles to the open file.
     open: Weak<Handle>,
 }
 
@@ -89,15 +91,16 @@ impl Write {
         0..self.data.len()
     }
 
-    /// Whether both are writes to the same place within one sector.
+    /// Returns whether both writes cover the same range within one sector.
     fn is_replaced_by(&self, next: &Self) -> bool {
         let within_sector = 1..=SECTOR_BYTES - self.offset % SECTOR_BYTES;
         (self.offset, self.whole()) == (next.offset, next.whole()) && within_sector.contains(&self.data.len())
     }
 
-    /// Which part reached the disk before it lost power: nothing, all, a head, or a tail of whole sectors.
+    /// Chooses the part that reached the disk before the power loss: nothing, all, or a prefix or suffix of
+    /// whole sectors.
     fn surviving(&self, choose: Chooser<'_>) -> Option<Range<usize>> {
-        // Places inside the write where a sector ends.
+        // The sector boundaries inside the write.
         let first = SECTOR_BYTES - self.offset % SECTOR_BYTES;
         let cuts: Vec<usize> = (first..self.data.len()).step_by(SECTOR_BYTES).collect();
         match choose(if cuts.is_empty() { 2 } else { 4 }) {
@@ -149,7 +152,7 @@ impl SimFileSystem {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk, unless the program's life is over that has it: a dead program's writes go nowhere.
+    /// Returns the disk, or an error if this handle's process is dead.
     fn alive(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk();
         match self.boot.is_none_or(|boot| boot == disk.boots) {
@@ -158,7 +161,7 @@ impl SimFileSystem {
         }
     }
 
-    /// For a program that begins now.
+    /// Returns a handle for a process that starts now.
     pub fn mounted(&self) -> Self {
         Self {
             disk: self.disk.clone(),
@@ -166,7 +169,8 @@ impl SimFileSystem {
         }
     }
 
-    /// Loses power: of what was not synced, the chooser's part stays. Open files and locks of before are dead.
+    /// Simulates a power loss. The chooser decides which unsynced data survives. Open files and locks become
+    /// invalid.
     pub fn crash(&self, choose: Chooser<'_>) {
         let mut disk = self.disk();
         disk.reclaim();
@@ -179,29 +183,29 @@ impl SimFileSystem {
             }
             directory.current = directory.durable.clone();
         }
-        disk.end_program();
+        disk.end_process();
     }
 
-    /// Ends the program that has it open. What it wrote stays as it was with the system: there, and durable or not.
+    /// Simulates killing the process. Its writes remain as they are, synced or not.
     pub fn kill(&self) {
-        self.disk().end_program();
+        self.disk().end_process();
     }
 
-    /// Sets what goes wrong from now on; a crash ends it.
+    /// Injects a fault from now until the next crash.
     pub fn set_fault(&self, fault: Fault) {
         let mut disk = self.disk();
         disk.fault = fault;
-        disk.fuse = None;
+        disk.delayed_fault = None;
     }
 
-    /// Sets what goes wrong after so many more changes and syncs: each point of a run can be made its last.
+    /// Injects a fault after `changes` more changes and syncs, so that a run can be stopped at any point.
     pub fn set_fault_after(&self, changes: u64, fault: Fault) {
         let mut disk = self.disk();
         disk.fault = Fault::None;
-        disk.fuse = Some((changes, fault));
+        disk.delayed_fault = Some((changes, fault));
     }
 
-    /// Another disk with the same content, durable and not, so that many crashes of one moment can be looked at.
+    /// Copies the disk, including unsynced data, so that many crashes of the same moment can be examined.
     pub fn fork(&self) -> Self {
         Self {
             disk: Arc::new(Mutex::new(self.disk().clone())),
@@ -209,12 +213,12 @@ impl SimFileSystem {
         }
     }
 
-    /// Bounds the disk: writes that would need more fail with ENOSPC.
+    /// Limits the disk's size. Writes beyond it fail with ENOSPC.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.disk().capacity = bytes;
     }
 
-    /// Flips one bit of a file, durably, as a decaying disk does.
+    /// Durably flips one bit of a file, to simulate bit rot.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`], or [`io::ErrorKind::UnexpectedEof`] past the end.
@@ -236,7 +240,7 @@ impl Inode {
         for same in std::mem::take(&mut self.pending).chunk_by(Write::is_replaced_by) {
             let survivor = match same {
                 [one] => one.surviving(choose).map(|part| (one, part)),
-                // Of writes to the same place within a sector, which was the last to arrive is all that matters.
+                // For writes to the same range within a sector, only the last one to arrive matters.
                 many => choose(many.len() + 1)
                     .checked_sub(1)
                     .map(|last| (&many[last], many[last].whole())),
@@ -250,11 +254,11 @@ impl Inode {
 }
 
 impl Disk {
-    fn end_program(&mut self) {
+    fn end_process(&mut self) {
         self.locked.clear();
         self.boots += 1;
         self.fault = Fault::None;
-        self.fuse = None;
+        self.delayed_fault = None;
     }
 
     fn directory(&mut self, path: &Path) -> io::Result<&mut Directory> {
@@ -266,7 +270,7 @@ impl Disk {
         Ok(*names.get(&name(path)?).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Takes a name from a file, gives it one, or both.
+    /// Removes a file's name, adds one, or both.
     fn change_name(&mut self, inode: usize, from: Option<&Path>, to: Option<&Path>) -> io::Result<()> {
         self.check_write(0)?;
         let directory = self.directory(parent(from.or(to).ok_or(io::ErrorKind::InvalidInput)?)?)?;
@@ -278,7 +282,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives back the space of files that nobody has open and that have no name, not after a crash either.
+    /// Frees the space of files that are not open and have no name, even after a crash.
     fn reclaim(&mut self) {
         let mut named: BTreeSet<usize> = BTreeSet::new();
         for directory in self.directories.values() {
@@ -304,7 +308,7 @@ impl Disk {
     }
 
     fn check_write(&mut self, growth: u64) -> io::Result<()> {
-        match &mut self.fuse {
+        match &mut self.delayed_fault {
             Some((0, fault)) => self.fault = *fault,
             Some((left, _)) => *left -= 1,
             None => {}
@@ -366,7 +370,7 @@ impl FileSystem for SimFileSystem {
         let mut disk = self.alive()?;
         let inode = disk.find(from)?;
         if from.parent() != to.parent() {
-            return Err(io::ErrorKind::CrossesDevices.into()); // we never do; a crash in between would need its own rules
+            return Err(io::ErrorKind::CrossesDevices.into()); // never needed; it would require its own crash rules
         }
         disk.change_name(inode, Some(from), Some(to))
     }
@@ -377,15 +381,15 @@ impl FileSystem for SimFileSystem {
         disk.change_name(inode, Some(path), None)
     }
 
-    /// At once durable: nothing that is done to whole folders is relied on after a crash.
-    fn remove_folder(&self, folder: &Path) -> io::Result<()> {
+    /// Immediately durable, because no code relies on the crash behavior of whole-directory operations.
+    fn remove_directory(&self, directory: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
-        disk.directories.retain(|path, _| !path.starts_with(folder));
+        disk.directories.retain(|path, _| !path.starts_with(directory));
         Ok(())
     }
 
-    /// As [`SimFileSystem::remove_folder`].
-    fn rename_folder(&self, from: &Path, to: &Path) -> io::Result<()> {
+    /// As [`SimFileSystem::remove_directory`].
+    fn rename_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         if let Some(directory) = disk.directories.remove(from) {
             disk.directories.insert(to.to_owned(), directory);

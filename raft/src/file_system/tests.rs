@@ -4,12 +4,12 @@ use super::*;
 
 /// Walks every sequence of choices, depth first: an exhaustive chooser.
 #[derive(Default)]
-pub(crate) struct EveryChoice {
+pub(crate) struct ExhaustiveChooser {
     path: Vec<(usize, usize)>, // picked, of how many
     at: usize,
 }
 
-impl EveryChoice {
+impl ExhaustiveChooser {
     pub(crate) fn pick(&mut self, below: usize) -> usize {
         if self.at == self.path.len() {
             self.path.push((0, below));
@@ -64,16 +64,16 @@ fn content(fs: &dyn FileSystem, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn every_crash_of_a_replaced_file_leaves_the_old_or_the_new_content() {
+fn crash_during_replace_leaves_old_or_new_content() {
     let old = vec![b'o'; 1500];
     let new = vec![b'n'; 1700];
-    let mut choices = EveryChoice::default();
+    let mut choices = ExhaustiveChooser::default();
     let (mut states, mut olds) = (0, 0);
     loop {
         let fs = SimFileSystem::new();
-        fs.create_directory(&store()).expect("a folder");
+        fs.create_directory(&store()).expect("a directory");
         replace_file(&fs, &store().join("key"), &old).expect("the first content");
-        // The replacement, without its last step: the folder was not synced when the power went.
+        // The replacement without its last step: power is lost before the directory is synced.
         let file = create(&fs, "key.new", &new);
         file.sync_data().expect("a sync");
         fs.rename(&store().join("key.new"), &store().join("key"))
@@ -94,11 +94,11 @@ fn every_crash_of_a_replaced_file_leaves_the_old_or_the_new_content() {
 }
 
 #[test]
-fn an_unsynced_write_can_be_torn_at_a_sector_and_a_synced_one_cannot() {
+fn unsynced_write_tears_at_sector_boundaries() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let fs = SimFileSystem::new();
-        fs.create_directory(&store()).expect("a folder");
+        fs.create_directory(&store()).expect("a directory");
         let file = create(&fs, "log", &[1; 1024]);
         file.sync_data().expect("a sync");
         fs.sync_directory(&store()).expect("a sync");
@@ -121,11 +121,11 @@ fn an_unsynced_write_can_be_torn_at_a_sector_and_a_synced_one_cannot() {
 }
 
 #[test]
-fn a_name_that_was_not_synced_can_be_lost() {
+fn unsynced_name_can_be_lost() {
     let mut outcomes = [false; 2];
     for seed in 0..20 {
         let fs = SimFileSystem::new();
-        fs.create_directory(&store()).expect("a folder");
+        fs.create_directory(&store()).expect("a directory");
         create(&fs, "segment", b"x").sync_data().expect("a sync");
         fs.crash(&mut seeded_chooser(seed));
         outcomes[usize::from(content(&fs, "segment").is_some())] = true;
@@ -134,15 +134,15 @@ fn a_name_that_was_not_synced_can_be_lost() {
 }
 
 #[test]
-fn a_program_of_before_the_crash_reaches_nothing() {
+fn crash_invalidates_files_and_locks() {
     let fs = SimFileSystem::new();
-    fs.create_directory(&store()).expect("a folder");
+    fs.create_directory(&store()).expect("a directory");
     let file = create(&fs, "log", b"x");
     let lock = fs.lock(&store()).expect("a lock");
     fs.crash(&mut seeded_chooser(1));
     assert!(file.write_all_at(b"ghost", 0).is_err());
-    let again = fs.lock(&store()).expect("a crash lets go");
-    drop(lock); // must not let go of the new one
+    let again = fs.lock(&store()).expect("a crash releases the lock");
+    drop(lock); // must not release the new lock
     assert_eq!(
         fs.lock(&store()).expect_err("held").kind(),
         io::ErrorKind::WouldBlock
@@ -152,9 +152,9 @@ fn a_program_of_before_the_crash_reaches_nothing() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_nothing_else() {
+fn full_disk_rejects_only_growth() {
     let fs = SimFileSystem::new();
-    fs.create_directory(&store()).expect("a folder");
+    fs.create_directory(&store()).expect("a directory");
     let file = create(&fs, "log", &[0; 100]);
     fs.set_capacity(Some(150));
     assert_eq!(fs.free_bytes(&store()).expect("a size"), 50);
@@ -167,7 +167,7 @@ fn a_full_disk_refuses_growth_and_nothing_else() {
 }
 
 #[test]
-fn the_space_of_a_removed_file_comes_back_once_it_has_no_name_and_nobody_has_it_open() {
+fn space_is_freed_after_durable_unlink_and_close() {
     let fs = SimFileSystem::new();
     fs.create_directory(&store()).expect("create");
     let first = create(&fs, "first", &[1; 600]);
@@ -193,14 +193,14 @@ fn the_space_of_a_removed_file_comes_back_once_it_has_no_name_and_nobody_has_it_
 }
 
 #[test]
-fn both_systems_agree_on_what_a_store_relies_on() {
-    let folder = std::env::temp_dir().join(format!("bulkhead-fs-{}", std::process::id()));
+fn real_and_simulated_file_systems_agree() {
+    let directory = std::env::temp_dir().join(format!("bulkhead-fs-{}", std::process::id()));
     let sim = SimFileSystem::new();
     let systems: [&dyn FileSystem; 2] = [&RealFileSystem, &sim];
     for fs in systems {
-        fs.create_directory(&folder).expect("a folder");
-        fs.create_directory(&folder).expect("again is fine");
-        let path = folder.join("a");
+        fs.create_directory(&directory).expect("a directory");
+        fs.create_directory(&directory).expect("again is fine");
+        let path = directory.join("a");
         let missing = fs.open(&path, OpenMode::Write).expect_err("not there");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         let file = fs.open(&path, OpenMode::CreateNew).expect("a new file");
@@ -219,7 +219,7 @@ fn both_systems_agree_on_what_a_store_relies_on() {
         assert_eq!(file.len().expect("a size"), 8);
         replace_file(fs, &path, b"new").expect("a replacement");
         replace_file(fs, &path, b"newer").expect("another");
-        assert_eq!(fs.list(&folder).expect("names"), ["a"]);
+        assert_eq!(fs.list(&directory).expect("names"), ["a"]);
         assert_eq!(read_file(fs, &path, 8).expect("content"), b"newer");
         assert!(
             fs.open(&path, OpenMode::Read)
@@ -227,22 +227,22 @@ fn both_systems_agree_on_what_a_store_relies_on() {
                 .write_all_at(b"x", 0)
                 .is_err()
         );
-        let lock = fs.lock(&folder).expect("a lock");
+        let lock = fs.lock(&directory).expect("a lock");
         assert_eq!(
-            fs.lock(&folder).expect_err("held").kind(),
+            fs.lock(&directory).expect_err("held").kind(),
             io::ErrorKind::WouldBlock
         );
         drop(lock);
-        fs.lock(&folder).expect("free again");
+        fs.lock(&directory).expect("free again");
         fs.unlink(&path).expect("an unlink");
-        assert_eq!(fs.list(&folder).expect("names"), Vec::<String>::new());
-        assert!(fs.free_bytes(&folder).expect("a size") > 0);
+        assert_eq!(fs.list(&directory).expect("names"), Vec::<String>::new());
+        assert!(fs.free_bytes(&directory).expect("a size") > 0);
     }
-    std::fs::remove_dir(&folder).expect("nothing was left in it");
+    std::fs::remove_dir(&directory).expect("nothing was left in it");
 }
 
 #[test]
-fn what_is_left_of_a_killed_program_changes_no_name() {
+fn killed_process_cannot_rename() {
     let disk = SimFileSystem::new();
     let before = disk.mounted();
     before.create_directory(Path::new("/d")).expect("made");

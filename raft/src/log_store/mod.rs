@@ -1,8 +1,10 @@
-//! The Raft log on disk: entries, vote, and what is committed and purged, in segments of sealed frames.
+//! The on-disk Raft log: entries, the vote, and the committed and purged indexes, in segments of encrypted
+//! frames.
 //!
-//! One batch is one frame, one write and one flush. `append` returns once its entries can be read; a writer flushes them,
-//! and what arrives meanwhile shares the next flush. After a failed write nothing more is accepted. What a crash may
-//! leave and what is damage, [`recovery`] decides. Not here: the state machine's snapshot ([`crate::snapshot`]).
+//! Each batch is one frame, one write and one flush. `append` returns once its entries are readable. A writer
+//! flushes them, and entries that arrive in the meantime share the next flush. After a failed write, nothing
+//! more is accepted. [`recovery`] distinguishes torn writes from corruption. The state machine's snapshot is
+//! in [`crate::snapshot`].
 
 mod disk;
 mod files;
@@ -18,7 +20,7 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use bulkhead_proto::wire::{LogRecord, StoreMark};
+use bulkhead_proto::wire::{LogRecord, Watermark};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -27,48 +29,49 @@ use openraft::{OptionalSend, RaftLogReader};
 use crate::lock;
 use crate::store::Store;
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
-use bulkhead_proto::planted::{Bug, planted};
-use writer::{Guard, Shared};
+use bulkhead_proto::mutants::{Bug, is_injected};
+use writer::{Shared, WriterGuard};
 
-/// Bytes of entries that one read for replication gives; a batch of them is one message of at most 4 MiB.
-pub const READ_BYTES: usize = 1 << 20;
+/// Maximum size of the entries in one read for replication, so that a batch fits in a 4 MiB message.
+pub const MAX_READ_BYTES: usize = 1 << 20;
 
-/// Makes what a flush waits for.
+/// Creates the future that a delayed flush waits for.
 pub type Delay = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
 
-/// When batches are written.
+/// The strategy for writing batches.
 #[derive(Clone, Default)]
-pub enum Flushing {
-    /// By a thread of the store's own: production.
+pub enum FlushMode {
+    /// On a dedicated thread, for production.
     #[default]
     Thread,
     /// Before `append` returns: simple simulations.
     Inline,
-    /// By a task on the current runtime, each once a future is through: simulations that explore orders.
+    /// On a task of the current runtime, each after a delay, for simulations that explore orderings.
     Delayed(Arc<Delay>),
 }
 
-impl fmt::Debug for Flushing {
+impl fmt::Debug for FlushMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Flushing::Thread => "Thread",
-            Flushing::Inline => "Inline",
-            Flushing::Delayed(_) => "Delayed",
+            FlushMode::Thread => "Thread",
+            FlushMode::Inline => "Inline",
+            FlushMode::Delayed(_) => "Delayed",
         })
     }
 }
 
-/// How a store uses its disk and memory.
+/// The disk and memory settings of a store.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Bytes of a segment. Halving it doubles how often the folder is synced; doubling it doubles what lies idle.
+    /// Size of a segment. Halving it doubles the directory syncs; doubling it doubles the idle space.
     pub segment_bytes: u64,
-    /// Bytes of entries that stay in memory after they were written; followers that are just behind are served from it.
+    /// Size of the cache of written entries, which serves followers that are slightly behind.
     pub cache_bytes: usize,
-    /// When batches are written.
-    pub flushing: Flushing,
-    /// Whether the store was made before: then a folder without one is refused, since what it acknowledged is lost.
-    pub made: bool,
+    /// The strategy for writing batches.
+    pub flushing: FlushMode,
+    /// Whether the store was created earlier. If so, a missing store is an error, because acknowledged data
+    /// was lost.
+    pub must_exist: bool,
 }
 
 impl Default for Options {
@@ -76,98 +79,99 @@ impl Default for Options {
         Self {
             segment_bytes: 16 << 20,
             cache_bytes: 4 << 20,
-            flushing: Flushing::Thread,
-            made: false,
+            flushing: FlushMode::Thread,
+            must_exist: false,
         }
     }
 }
 
-/// The latest vote and entry of a store that are durable. Clones are handles to the same reading.
+/// A store's latest durable vote and entry. Clones share the same value.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Durable(Arc<Mutex<StoreMark>>);
+pub(crate) struct DurableWatermark(Arc<Mutex<Watermark>>);
 
-impl Durable {
-    pub(crate) fn now(&self) -> StoreMark {
+impl DurableWatermark {
+    pub(crate) fn get(&self) -> Watermark {
         *lock(&self.0)
     }
 
-    /// How a log stands that is on disk.
+    /// Updates the watermark from the log state that is on disk.
     pub(crate) fn set(&self, record: &LogRecord) {
         let last = record.previous.unwrap_or_default();
-        *lock(&self.0) = StoreMark {
+        *lock(&self.0) = Watermark {
             vote_term: record.vote.unwrap_or_default().term,
             last_term: last.term,
             last_index: last.index,
-            ..StoreMark::default()
+            ..Watermark::default()
         };
     }
 }
 
-/// Why a store does not open.
+/// An error from opening a store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another program has it open.
-    #[error("{} is in use by another program; stop that one first", folder.display())]
+    /// Another process has the store open.
+    #[error("{} is in use by another process; stop that process first", directory.display())]
     Locked {
-        /// The store's folder.
-        folder: PathBuf,
+        /// The store's directory.
+        directory: PathBuf,
     },
     /// It belongs to another member, cluster or epoch.
-    #[error("{} belongs to another manager, cluster or epoch than the key file beside it; put back what belongs together", file.display())]
+    #[error("{} belongs to a different manager, cluster or epoch than the key file next to it; restore the \
+     matching files", file.display())]
     Foreign {
-        /// The file that says so.
+        /// The store's header file.
         file: PathBuf,
     },
-    /// It was sealed under another key.
-    #[error("{} was sealed under another data key; put back the key file that belongs to it", file.display())]
+    /// It was encrypted with another key.
+    #[error("{} was encrypted with another data key; restore the matching key file", file.display())]
     Key {
-        /// The file that does not open.
+        /// The file that failed to decrypt.
         file: PathBuf,
     },
     /// Its format is of another version.
-    #[error("{} has a format that this program does not know; start the version that wrote it", file.display())]
+    #[error("{} has an unsupported format; start the version that wrote it", file.display())]
     Format {
         /// The file.
         file: PathBuf,
     },
-    /// Something that was acknowledged is not there as it was written.
+    /// Acknowledged data is missing or modified.
     #[error(
-        "the store is damaged: {} at byte {offset}: {what}",
+        "the store is corrupt: {} at byte {offset}: {what}",
         file.display()
     )]
-    Damaged {
-        /// The damaged file.
+    Corrupt {
+        /// The corrupt file.
         file: PathBuf,
-        /// Where in it.
+        /// The offset in the file.
         offset: u64,
-        /// What is wrong there.
+        /// The problem.
         what: String,
     },
-    /// It was made before, and is not there.
-    #[error("the store {} is gone, and with it what this manager acknowledged", folder.display())]
+    /// The store was created earlier but no longer exists.
+    #[error("the store {} is missing, so the data that this manager acknowledged is lost", directory.display())]
     Missing {
-        /// The store's folder.
-        folder: PathBuf,
+        /// The store's directory.
+        directory: PathBuf,
     },
-    /// The disk refused.
-    #[error("{} cannot be used; check the disk and the folder's owner", file.display())]
+    /// An I/O error.
+    #[error("cannot access {}; check the disk and the directory's owner", file.display())]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         file: PathBuf,
-        /// The system's reason.
+        /// The cause.
         source: io::Error,
     },
 }
 
 impl OpenError {
-    /// For `map_err`: the disk refused something about this file or folder.
+    /// Returns a `map_err` adapter for I/O errors on `file`.
     fn io(file: &Path) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
         |source| OpenError::Io { file, source }
     }
 
-    fn damaged(file: &Path, offset: u64, what: impl Into<String>) -> Self {
-        OpenError::Damaged {
+    fn corrupt(file: &Path, offset: u64, what: impl Into<String>) -> Self {
+        OpenError::Corrupt {
             file: file.to_owned(),
             offset,
             what: what.into(),
@@ -175,8 +179,9 @@ impl OpenError {
     }
 }
 
-/// A write failed; whether it reached the disk is unknown, so the store takes no more. Restart the program: what was
-/// acknowledged is there. Inside an [`io::Error`] of the same kind, so that a full disk can be told from a broken one.
+/// A failed write. It is unknown whether the data reached the disk, so the store accepts nothing more.
+/// Acknowledged data is intact after a restart. This is wrapped in an [`io::Error`] of the same kind, so that
+/// callers can distinguish a full disk from a broken one.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the log could not be written to {}: nothing more is accepted until a restart", file.display())]
 struct WriteError {
@@ -190,24 +195,25 @@ impl WriteError {
     }
 }
 
-/// The log of one member. Clones share it; the last one to go ends its writer and lets go of the folder.
+/// The log of one member. Clones share it, and dropping the last one stops the writer and unlocks the
+/// directory.
 #[derive(Clone)]
-pub struct LogStore(Arc<Guard>);
+pub struct LogStore(Arc<WriterGuard>);
 
 impl fmt::Debug for LogStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LogStore").field(&self.now()).finish()
+        f.debug_tuple("LogStore").field(&self.checkpoint()).finish()
     }
 }
 
 impl LogStore {
-    /// Opens the log of a store, or makes an empty one. Blocks: at most a few segments are read.
+    /// Opens a store's log, or creates an empty one. Blocks while it reads at most a few segments.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing was changed but a store that was being made.
+    /// [`OpenError`]. Nothing was modified, except for a store that was being created.
     pub fn open(store: &Store) -> Result<Self, OpenError> {
         let (disk, view) = recovery::open(store)?;
-        let guard = Guard::start(disk, view).map_err(OpenError::io(&store.folder))?;
+        let guard = WriterGuard::start(disk, view).map_err(OpenError::io(&store.directory))?;
         Ok(Self(Arc::new(guard)))
     }
 
@@ -216,7 +222,7 @@ impl LogStore {
     }
 }
 
-/// A range as [start, end).
+/// Converts a range to half-open `[start, end)` bounds.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -240,7 +246,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, usize::MAX)
     }
 
-    /// Reads as it goes: what a restart applies again may be more than fits into memory.
+    /// Reads incrementally, because the entries to reapply after a restart may not fit in memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -251,7 +257,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (start, end) = bounds(&range);
         let store = self.clone();
         let chunks = stream::try_unfold(start, move |at| {
-            future::ready(store.read(at, end, READ_BYTES).map(|chunk| {
+            future::ready(store.read(at, end, MAX_READ_BYTES).map(|chunk| {
                 let next = chunk.last()?.log_id.index + 1;
                 Some((stream::iter(chunk.into_iter().map(Ok)), next))
             }))
@@ -260,11 +266,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.now().vote)
+        Ok(self.checkpoint().vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES)
+        self.read(start, end, MAX_READ_BYTES)
     }
 }
 
@@ -272,7 +278,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let now = self.now();
+        let now = self.checkpoint();
         Ok(LogState {
             last_purged_log_id: now.purged,
             last_log_id: now.last,
@@ -288,14 +294,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Rides in the next frame.
+    /// Persisted with the next frame.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared().queue()?.set_committed(committed)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        let now = self.now();
-        Ok(match planted(Bug::TakesLogForCommitted) {
+        let now = self.checkpoint();
+        Ok(match is_injected(Bug::TakesLogForCommitted) {
             true => now.last,
             false => now.committed,
         })
@@ -306,7 +312,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.room().await;
+        self.wait_for_capacity().await;
         {
             let mut queue = self.shared().queue()?;
             for entry in entries {
@@ -314,7 +320,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             queue.wait(callback);
         }
-        self.shared().kick();
+        self.shared().trigger_flush();
         Ok(())
     }
 
@@ -323,7 +329,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flushed().await
     }
 
-    /// Rides in the next frame; the disk space comes back after that one.
+    /// Persisted with the next frame, after which the disk space is reclaimed.
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.shared().queue()?.purge(log_id);
         Ok(())

@@ -1,13 +1,17 @@
-//! Recovers a store when it is opened: finds the records on disk, works out which were acknowledged, and
-//! deals with the rest.
+//! Recovers a store when it is opened: finds the records on disk, determines which were acknowledged, and
+//! handles the rest.
 //!
-//! Frames are read in order until one is not the next one. There the log ends, and everything from there on is either
-//! a torn tail, which nobody was told about and which is cut, or damage, which stops the manager. It is damage if
-//! (a) the mark says that this frame was acknowledged, or
-//! (b) some later frame is anywhere behind it: one is written only after the one before it was flushed, or
-//! (c) the segments that are left begin after entries that were not purged.
-//! Damage in what was purged is harmless and not looked for: reading starts at the newest run of segments without a
-//! gap. `docs/decisions/0004-torn-or-damaged.md` has the one case that remains.
+//! Frames are read in order until one does not continue the chain. The log ends there. What follows is either
+//! a torn tail, which was never acknowledged and is discarded, or corruption, which stops the manager. It is
+//! corruption if:
+//!
+//! - the marker shows that this frame was acknowledged, or
+//! - a later frame exists anywhere after it, since a frame is written only after its predecessor was flushed,
+//!   or
+//! - the remaining segments start after entries that were not purged.
+//!
+//! Corruption in purged data is harmless and is not checked: reading starts at the newest run of segments
+//! without a gap. `docs/decisions/0004-torn-or-damaged.md` describes the one remaining case.
 
 use std::io;
 use std::path::Path;
@@ -17,43 +21,43 @@ use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
 use super::disk::{Disk, Tail};
-use super::files::{self, BLOCK_BYTES, MARK, Mark, STORE, Spares, segment_name, segment_of};
-use super::view::{View, after, end};
-use super::{Durable, OpenError};
-use crate::encoding::{Malformed, to_id};
-use crate::encryption::{Frame, FrameError, HEADER_BYTES, Part, Place};
+use super::files::{self, AckMarker, BLOCK_BYTES, MARK, STORE, SpareSegments, segment_name, segment_of};
+use super::view::{LogView, index_after, index_after_entry};
+use super::{DurableWatermark, OpenError};
+use crate::encoding::{MalformedError, to_id};
+use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, FileSystem, OpenMode};
 use crate::store::Store;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// No segment is larger: one of normal size, or one frame.
+/// Maximum size of a segment, which is either of normal size or a single frame.
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 
-/// Opens the store in a folder, or makes it if the folder holds none.
-pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
-    let (fs, folder) = (&*store.fs, &*store.folder);
-    fs.create_directory(folder).map_err(OpenError::io(folder))?;
-    let lock = fs.lock(folder).map_err(|source| match source.kind() {
+/// Opens the store in a directory, or creates it if there is none.
+pub(super) fn open(store: &Store) -> Result<(Disk, LogView), OpenError> {
+    let (fs, directory) = (&*store.fs, &*store.directory);
+    fs.create_directory(directory).map_err(OpenError::io(directory))?;
+    let lock = fs.lock(directory).map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => OpenError::Locked {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
         },
-        _ => OpenError::io(folder)(source),
+        _ => OpenError::io(directory)(source),
     })?;
     if !files::check_header(store)? {
-        refuse_remains(store)?;
-        if store.log.made {
+        ensure_nothing_acknowledged(store)?;
+        if store.log.must_exist {
             return Err(OpenError::Missing {
-                folder: folder.to_owned(),
+                directory: directory.to_owned(),
             });
         }
-        create(store).map_err(OpenError::io(folder))?;
+        create(store).map_err(OpenError::io(directory))?;
     }
-    let (mark, acknowledged) = Mark::open(store)?;
-    let names = fs.list(folder).map_err(OpenError::io(folder))?;
-    let mut scan = Scan::new(store);
-    let mut contents = Vec::new(); // behind the log's end: read again for later frames
+    let (mark, acknowledged) = AckMarker::open(store)?;
+    let names = fs.list(directory).map_err(OpenError::io(directory))?;
+    let mut scan = LogScanner::new(store);
+    let mut contents = Vec::new(); // data after the log's end, searched for later frames
     for segment in names.iter().filter_map(|name| segment_of(name)) {
-        let path = folder.join(segment_name(segment));
+        let path = directory.join(segment_name(segment));
         let (file, bytes) = read_segment(fs, &path)?;
         if scan.read(segment, file, &bytes) {
             contents.clear();
@@ -64,12 +68,12 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
     drop(contents);
 
     for name in &scan.stale {
-        let path = folder.join(segment_name(*name));
+        let path = directory.join(segment_name(*name));
         fs.unlink(&path).map_err(OpenError::io(&path))?;
     }
-    let spares = Spares::new(store);
-    spares.discard().map_err(OpenError::io(folder))?;
-    let durable = Durable::default();
+    let spares = SpareSegments::new(store);
+    spares.discard().map_err(OpenError::io(directory))?;
+    let durable = DurableWatermark::default();
     durable.set(&scan.tail.state);
     let mut disk = Disk {
         store: store.clone(),
@@ -79,66 +83,67 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
         durable,
         _lock: lock,
     };
-    make_tail_durable(&disk, scan.last).map_err(OpenError::io(folder))?;
-    let retired = disk.retired();
+    make_tail_durable(&disk, scan.last).map_err(OpenError::io(directory))?;
+    let retired = disk.take_retired();
     if !retired.is_empty() {
-        disk.spares.retire(&retired).map_err(OpenError::io(folder))?;
+        disk.spares.retire(&retired).map_err(OpenError::io(directory))?;
     }
     Ok((disk, scan.view))
 }
 
-/// Writes the last frame once more and flushes it. A killed program, or one whose flush failed, may have left it in
-/// memory only; from here on it counts as acknowledged.
+/// Rewrites and flushes the last frame. A killed process or a failed flush may have left it only in the page
+/// cache, and from now on it counts as acknowledged.
 fn make_tail_durable(disk: &Disk, (offset, bytes): (u64, usize)) -> io::Result<()> {
-    let held = disk.tail.segment();
+    let segment = disk.tail.segment();
     let mut frame = vec![0; bytes];
-    held.file.read_exact_at(&mut frame, offset)?;
+    segment.file.read_exact_at(&mut frame, offset)?;
     frame.resize(bytes.next_multiple_of(BLOCK_BYTES), 0);
-    held.file.write_all_at(&frame, offset)?;
-    held.file.sync_data()?;
+    segment.file.write_all_at(&frame, offset)?;
+    segment.file.sync_data()?;
     disk.mark.set(disk.tail.next.number - 1)
 }
 
-/// A folder without a header is one in which making a store did not end: it must not hold anything acknowledged.
-fn refuse_remains(store: &Store) -> Result<(), OpenError> {
-    let (fs, folder) = (&*store.fs, &store.folder);
-    let names = fs.list(folder).map_err(OpenError::io(folder))?;
+/// Checks that a directory without a header, left by an interrupted creation, holds no acknowledged data.
+fn ensure_nothing_acknowledged(store: &Store) -> Result<(), OpenError> {
+    let (fs, directory) = (&*store.fs, &store.directory);
+    let names = fs.list(directory).map_err(OpenError::io(directory))?;
     if !names.iter().any(|name| name == MARK) {
         return Ok(());
     }
-    let header = folder.join(STORE);
-    match Mark::open(store) {
-        // A crash can keep the mark's name and lose its first content; one that was used is not all zeros.
-        Err(OpenError::Damaged { .. }) if blank(fs, &folder.join(MARK)) => Ok(()),
+    let header = directory.join(STORE);
+    match AckMarker::open(store) {
+        // A crash can keep the marker's name but lose its initial content. A marker that was used is not all
+        // zeros.
+        Err(OpenError::Corrupt { .. }) if is_all_zeros(fs, &directory.join(MARK)) => Ok(()),
         Ok((_, 0)) => Ok(()),
-        Ok(_) => Err(OpenError::damaged(
+        Ok(_) => Err(OpenError::corrupt(
             &header,
             0,
-            "it is missing, yet there is a log",
+            "the header is missing, but the log is not empty",
         )),
         Err(error) => Err(error),
     }
 }
 
-fn blank(fs: &dyn FileSystem, path: &Path) -> bool {
+fn is_all_zeros(fs: &dyn FileSystem, path: &Path) -> bool {
     crate::file_system::read_file(fs, path, BLOCK_BYTES)
         .is_ok_and(|content| content.iter().all(|byte| *byte == 0))
 }
 
-/// Makes an empty store. The header comes last: until it is there, the folder holds nothing.
+/// Creates an empty store. The header is written last; without it, the directory counts as empty.
 fn create(store: &Store) -> io::Result<()> {
-    let (fs, folder) = (&*store.fs, &store.folder);
-    for name in fs.list(folder)?.iter().filter(|name| files::is_ours(name)) {
-        fs.unlink(&folder.join(name))?;
+    let (fs, directory) = (&*store.fs, &store.directory);
+    for name in fs.list(directory)?.iter().filter(|name| files::is_log_file(name)) {
+        fs.unlink(&directory.join(name))?;
     }
-    Mark::create(store)?;
-    let first = Place::first(Part::Log);
+    AckMarker::create(store)?;
+    let first = FramePosition::first(StorePart::Log);
     let file = files::preallocate(store, &segment_name(first.number))?;
     let mut empty = vec![0; HEADER_BYTES];
     store.sealing.seal(&*store.entropy, first, &mut empty)?;
     file.write_all_at(&empty, 0)?;
     file.sync_data()?;
-    fs.sync_directory(folder)?;
+    fs.sync_directory(directory)?;
     files::write_header(store)
 }
 
@@ -146,54 +151,54 @@ fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<
     let file = fs.open(path, OpenMode::Write).map_err(OpenError::io(path))?;
     let bytes = file.len().map_err(OpenError::io(path))?;
     if bytes > SEGMENT_BYTES_MAX {
-        let what = "no segment is that large";
-        return Err(OpenError::damaged(path, SEGMENT_BYTES_MAX, what));
+        let what = "the segment is too large";
+        return Err(OpenError::corrupt(path, SEGMENT_BYTES_MAX, what));
     }
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(0)];
     file.read_exact_at(&mut content, 0).map_err(OpenError::io(path))?;
     Ok((file, content))
 }
 
-/// Why a frame is not the next one.
+/// The reason why a frame does not continue the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-enum Stop {
+enum StopReason {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("the frame does not continue the log")]
     Chain,
     #[error(transparent)]
-    Record(#[from] Malformed),
-    #[error("a segment is missing, or the one before is damaged")]
+    Record(#[from] MalformedError),
+    #[error("a segment is missing, or the previous one is corrupt")]
     Missing,
 }
 
-/// In which segment reading stopped, where in it, and why.
-type Stopped = (u64, u64, Stop);
+/// The segment and offset at which reading stopped, and the reason.
+type StopPoint = (u64, u64, StopReason);
 
-/// Reads segments in order. All its decisions are about bytes that were read: no I/O.
-struct Scan<'a> {
+/// Reads segments in order. It works on bytes that were already read and does no I/O.
+struct LogScanner<'a> {
     store: &'a Store,
-    view: View,
+    view: LogView,
     tail: Tail,
     /// Segments that are not part of the log.
     stale: Vec<u64>,
-    /// Where in the last segment the last frame stands, and its length.
+    /// The offset and length of the last frame in the last segment.
     last: (u64, usize),
-    /// Entries below this index stand before the first segment that was read.
+    /// Entries below this index precede the first segment that was read.
     before: u64,
-    /// Why no more was read.
-    stop: Stopped,
-    /// The same for what stands before the first segment that was read.
-    gap: Stopped,
+    /// The point at which reading stopped.
+    stop: StopPoint,
+    /// The point at which reading stopped before the first segment of the current run.
+    gap: StopPoint,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> LogScanner<'a> {
     fn new(store: &'a Store) -> Self {
         let tail = Tail::new();
-        let missing = (tail.next.number, 0, Stop::Missing);
+        let missing = (tail.next.number, 0, StopReason::Missing);
         Self {
             store,
-            view: View::default(),
+            view: LogView::default(),
             tail,
             stale: Vec::new(),
             last: (0, 0),
@@ -203,17 +208,17 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Reads one segment; false where it is no part of the log.
+    /// Reads one segment. Returns `false` if it is not part of the log.
     fn read(&mut self, segment: u64, file: Box<dyn File>, bytes: &[u8]) -> bool {
-        let begun = Frame::read(Part::Log, bytes).map_err(Stop::from);
+        let begun = Frame::read(StorePart::Log, bytes).map_err(StopReason::from);
         if let Err(stop) = begun.and_then(|frame| self.begin(segment, &frame)) {
-            if segment == self.tail.next.number || self.tail.held.is_empty() {
+            if segment == self.tail.next.number || self.tail.segments.is_empty() {
                 self.stop = (segment, 0, stop);
             }
             self.stale.push(segment);
             return false;
         }
-        self.tail.begin(file);
+        self.tail.begin_segment(file);
         loop {
             let at = usize::try_from(self.tail.offset).unwrap_or(usize::MAX);
             if let Err(stop) = self.frame(bytes.get(at..).unwrap_or_default()) {
@@ -223,78 +228,83 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Looks at a segment's first frame: it continues the log, or a new reading starts at it.
-    fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), Stop> {
-        if first.place.number != segment || segment < self.tail.next.number {
-            return Err(Stop::Chain);
+    /// Checks a segment's first frame, which either continues the log or starts a new run after a gap.
+    fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), StopReason> {
+        if first.position.number != segment || segment < self.tail.next.number {
+            return Err(StopReason::Chain);
         }
         let record = self.open(first)?;
         if segment > self.tail.next.number {
-            // Frames are missing before it. If they held anything live, `check` refuses.
-            self.stale.extend(self.tail.held.drain(..).map(|held| held.name));
-            self.view = View::following(record.previous.map(to_id));
-            self.before = end(record.previous);
+            // Frames are missing before this one. If they held live entries, `check` fails.
+            self.stale
+                .extend(self.tail.segments.drain(..).map(|open| open.name));
+            self.view = LogView::following(record.previous.map(to_id));
+            self.before = index_after_entry(record.previous);
             self.gap = match self.stop.2 {
-                Stop::Frame(FrameError::Blank) | Stop::Chain => (segment, 0, Stop::Missing),
+                StopReason::Frame(FrameError::Blank) | StopReason::Chain => (segment, 0, StopReason::Missing),
                 _ => self.stop,
             };
-            self.tail.next = first.place;
+            self.tail.next = first.position;
         }
-        match first.place == self.tail.next {
+        match first.position == self.tail.next {
             true => Ok(()),
-            false => Err(Stop::Chain),
+            false => Err(StopReason::Chain),
         }
     }
 
     /// Reads the next frame of the last segment.
-    fn frame(&mut self, bytes: &[u8]) -> Result<(), Stop> {
-        let frame = Frame::read(Part::Log, bytes)?;
-        if frame.place != self.tail.next {
-            return Err(Stop::Chain);
+    fn frame(&mut self, bytes: &[u8]) -> Result<(), StopReason> {
+        let frame = Frame::read(StorePart::Log, bytes)?;
+        if frame.position != self.tail.next {
+            return Err(StopReason::Chain);
         }
         let record = self.open(&frame)?;
         self.view.replay(&record)?;
-        let at = self.tail.pass(&record, frame.bytes.len(), frame.next());
+        let at = self.tail.advance(&record, frame.bytes.len(), frame.next());
         self.last = (at.offset, at.bytes);
         self.view.written(at);
         self.view.shrink(self.store.log.cache_bytes, u64::MAX);
         Ok(())
     }
 
-    fn open(&self, frame: &Frame<'_>) -> Result<LogRecord, Stop> {
+    fn open(&self, frame: &Frame<'_>) -> Result<LogRecord, StopReason> {
         let content = self.store.sealing.open(frame)?;
-        Ok(LogRecord::decode(&**content).map_err(Malformed::from)?)
+        Ok(LogRecord::decode(&**content).map_err(MalformedError::from)?)
     }
 
-    /// Whether what follows the log's end may be cut. `behind` are the last segment and those that are no part of it.
+    /// Checks that the data after the log's end can be discarded. `behind` holds the last segment and the
+    /// stale ones after it.
     fn check(&self, acknowledged: u64, behind: &[Vec<u8>]) -> Result<(), OpenError> {
-        let damaged = |(segment, offset, stop): Stopped| {
-            let path = self.store.folder.join(segment_name(segment));
-            Err(OpenError::damaged(&path, offset, stop.to_string()))
+        let corrupt = |(segment, offset, stop): StopPoint| {
+            let path = self.store.directory.join(segment_name(segment));
+            Err(OpenError::corrupt(&path, offset, stop.to_string()))
         };
-        if self.tail.held.is_empty() {
-            return damaged(self.stop);
+        if self.tail.segments.is_empty() {
+            return corrupt(self.stop);
         }
-        if self.before > after(self.view.now.purged) {
-            return damaged(self.gap);
+        if self.before > index_after(self.view.now.purged) {
+            return corrupt(self.gap);
         }
-        let whole = matches!(self.stop.2, Stop::Record(_));
-        let torn = !matches!(self.stop.2, Stop::Frame(FrameError::Blank) | Stop::Chain);
+        let whole = matches!(self.stop.2, StopReason::Record(_));
+        let torn = !matches!(
+            self.stop.2,
+            StopReason::Frame(FrameError::Blank) | StopReason::Chain
+        );
         if acknowledged >= self.tail.next.number
             || whole
-            || self.later_frame(behind)
-            || (torn && planted(Bug::CallsTornTailDamage))
+            || self.has_later_frame(behind)
+            || (torn && is_injected(Bug::CallsTornTailDamage))
         {
-            return damaged(self.stop);
+            return corrupt(self.stop);
         }
         Ok(())
     }
 
-    /// Whether a frame that is not older than the log's end stands anywhere behind it.
-    fn later_frame(&self, behind: &[Vec<u8>]) -> bool {
+    /// Returns whether a valid frame that is not older than the log's end exists anywhere after it.
+    fn has_later_frame(&self, behind: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
-            let frame = Frame::read(Part::Log, bytes).ok();
-            let frame = frame.filter(|frame| frame.place.number >= self.tail.next.number);
+            let frame = Frame::read(StorePart::Log, bytes).ok();
+            let frame = frame.filter(|frame| frame.position.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };
         behind.iter().enumerate().any(|(number, bytes)| {

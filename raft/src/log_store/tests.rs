@@ -11,7 +11,7 @@ use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
 use crate::encoding::from_vote;
-use crate::encryption::{DataKeys, Sealing};
+use crate::encryption::{DataKeys, FrameCipher};
 use crate::file_system::{FileSystem as _, SimFileSystem};
 use crate::seam::{Entropy, EntropyError};
 use crate::type_config::{Command, log_id};
@@ -19,11 +19,11 @@ use crate::type_config::{Command, log_id};
 mod model;
 mod suite;
 
-/// Bytes that never repeat, for tests: what a nonce needs.
+/// Deterministic entropy for tests. Its output never repeats, which is all that a nonce needs.
 #[derive(Debug, Default)]
-pub(crate) struct Counting(std::sync::atomic::AtomicU64);
+pub(crate) struct CountingEntropy(std::sync::atomic::AtomicU64);
 
-impl Entropy for Counting {
+impl Entropy for CountingEntropy {
     fn fill(&self, buffer: &mut [u8]) -> Result<(), EntropyError> {
         for chunk in buffer.chunks_mut(8) {
             let number = self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -33,8 +33,8 @@ impl Entropy for Counting {
     }
 }
 
-pub(crate) fn sealing() -> Sealing {
-    Sealing {
+pub(crate) fn sealing() -> FrameCipher {
+    FrameCipher {
         keys: Arc::new(DataKeys::new(&[1; 32], None)),
         store: [2; 16],
         cluster_epoch: 3,
@@ -42,7 +42,7 @@ pub(crate) fn sealing() -> Sealing {
     }
 }
 
-pub(crate) fn folder() -> PathBuf {
+pub(crate) fn directory() -> PathBuf {
     PathBuf::from("/raft")
 }
 
@@ -50,23 +50,23 @@ pub(super) fn options() -> Options {
     Options {
         segment_bytes: 5 * 4096,
         cache_bytes: 4096,
-        flushing: Flushing::Inline,
-        made: false,
+        flushing: FlushMode::Inline,
+        must_exist: false,
     }
 }
 
-/// The store on a disk.
-pub(crate) fn store(fs: &SimFileSystem, sealing: Sealing) -> Store {
+/// Returns a store on the simulated disk.
+pub(crate) fn store(fs: &SimFileSystem, sealing: FrameCipher) -> Store {
     Store {
         fs: Arc::new(fs.clone()),
-        folder: folder(),
+        directory: directory(),
         sealing,
-        entropy: Arc::new(Counting::default()),
+        entropy: Arc::new(CountingEntropy::default()),
         log: options(),
     }
 }
 
-pub(super) fn open_with(fs: &SimFileSystem, sealing: Sealing) -> Result<LogStore, OpenError> {
+pub(super) fn open_with(fs: &SimFileSystem, sealing: FrameCipher) -> Result<LogStore, OpenError> {
     LogStore::open(&store(fs, sealing))
 }
 
@@ -89,8 +89,8 @@ pub(super) fn vote(term: u64) -> Vote {
     }
 }
 
-/// How a log stands whose vote and last entry are these.
-pub(crate) fn stands(vote_term: u64, (term, index): (u64, u64)) -> LogRecord {
+/// Returns the state of a log with this vote and last entry.
+pub(crate) fn log_state_with(vote_term: u64, (term, index): (u64, u64)) -> LogRecord {
     LogRecord {
         vote: from_vote(&vote(vote_term)),
         previous: Some(EntryId { term, index }),
@@ -102,39 +102,39 @@ pub(crate) fn stands(vote_term: u64, (term, index): (u64, u64)) -> LogRecord {
 pub(super) async fn append(store: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
     let (sender, flushed) = TypeConfig::oneshot();
     store.append(entries, IOFlushed::signal(sender)).await?;
-    flushed.await.expect("each append is answered")
+    flushed.await.expect("each append completes")
 }
 
-pub(super) async fn all(store: &mut LogStore) -> Vec<Entry> {
+pub(super) async fn read_all(store: &mut LogStore) -> Vec<Entry> {
     store.try_get_log_entries(..).await.expect("a readable log")
 }
 
 fn names(fs: &SimFileSystem) -> Vec<String> {
-    fs.list(&folder()).expect("the folder")
+    fs.list(&directory()).expect("the directory")
 }
 
 #[tokio::test]
-async fn a_store_that_was_made_before_is_never_made_again() {
+async fn missing_store_is_not_recreated() {
     let fs = SimFileSystem::new();
     let again = || {
         let mut store = store(&fs, sealing());
-        store.log.made = true;
-        store.make()
+        store.log.must_exist = true;
+        store.create()
     };
     let missing = again().expect_err("nothing is there");
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
     drop(open(&fs));
     again().expect("it is there");
     for name in names(&fs) {
-        fs.unlink(&folder().join(name)).expect("removed");
+        fs.unlink(&directory().join(name)).expect("removed");
     }
     let missing = again().expect_err("it was wiped");
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");
-    assert!(names(&fs).is_empty(), "nothing is made in its place");
+    assert!(names(&fs).is_empty(), "no new store is created");
 }
 
 #[tokio::test]
-async fn what_was_flushed_is_there_after_a_loss_of_power() {
+async fn flushed_data_survives_power_loss() {
     let fs = SimFileSystem::new();
     let mut store = open(&fs);
     store.save_vote(&vote(7)).await.expect("a vote");
@@ -145,23 +145,24 @@ async fn what_was_flushed_is_there_after_a_loss_of_power() {
     store
         .save_committed(Some(log_id(7, 19)))
         .await
-        .expect("rides along");
+        .expect("persisted with the next frame");
     append(&mut store, vec![entry(7, 21, 10)])
         .await
         .expect("an append");
-    assert_eq!(all(&mut store).await.len(), 21);
-    fs.crash(&mut |_| 0); // nothing that was not synced stays
+    assert_eq!(read_all(&mut store).await.len(), 21);
+    fs.crash(&mut |_| 0); // all unsynced data is lost
     let mut store = open(&fs);
     assert_eq!(store.read_vote().await.expect("a vote"), Some(vote(7)));
     assert_eq!(store.read_committed().await.expect("an id"), Some(log_id(7, 19)));
     let mut expected = entries;
     expected.push(entry(7, 21, 10));
-    assert_eq!(all(&mut store).await, expected);
+    assert_eq!(read_all(&mut store).await, expected);
 }
 
-/// What is noted as committed is applied at the next start: a leader that says more than there is would end all of them.
+/// Committed entries are applied at the next start, so a leader that claimed a commit index beyond the log
+/// would make every later start fail.
 #[tokio::test]
-async fn what_the_log_does_not_hold_is_never_noted_as_committed() {
+async fn commit_index_beyond_log_is_rejected() {
     let mut store = open(&SimFileSystem::new());
     for (index, last) in [(0, None), (1, Some(0)), (u64::MAX, Some(1))] {
         let refused = store.save_committed(Some(log_id(1, index))).await;
@@ -177,7 +178,7 @@ async fn what_the_log_does_not_hold_is_never_noted_as_committed() {
 }
 
 #[tokio::test]
-async fn purged_segments_are_used_again_and_their_old_frames_are_not_read() {
+async fn recycled_segments_do_not_expose_old_frames() {
     let fs = SimFileSystem::new();
     let mut store = open(&fs);
     for index in 1..=200 {
@@ -194,7 +195,7 @@ async fn purged_segments_are_used_again_and_their_old_frames_are_not_read() {
         .expect("carries the last purge");
     drop(store);
     let mut store = open(&fs);
-    let found: Vec<u64> = all(&mut store)
+    let found: Vec<u64> = read_all(&mut store)
         .await
         .iter()
         .map(|entry| entry.log_id.index)
@@ -205,21 +206,21 @@ async fn purged_segments_are_used_again_and_their_old_frames_are_not_read() {
 }
 
 #[tokio::test]
-async fn a_folder_of_somebody_else_is_refused() {
+async fn locked_or_foreign_store_is_rejected() {
     let fs = SimFileSystem::new();
     let store = open(&fs);
     assert!(matches!(open_with(&fs, sealing()), Err(OpenError::Locked { .. })));
     drop(store);
     let others = [
-        Sealing {
+        FrameCipher {
             store: [9; 16],
             ..sealing()
         },
-        Sealing {
+        FrameCipher {
             cluster_epoch: 9,
             ..sealing()
         },
-        Sealing {
+        FrameCipher {
             member: 9,
             ..sealing()
         },
@@ -229,26 +230,26 @@ async fn a_folder_of_somebody_else_is_refused() {
         assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
     }
     let keys = Arc::new(DataKeys::new(&[9; 32], None));
-    let refused = open_with(&fs, Sealing { keys, ..sealing() }).expect_err("another key");
+    let refused = open_with(&fs, FrameCipher { keys, ..sealing() }).expect_err("another key");
     assert!(matches!(refused, OpenError::Key { .. }), "{refused}");
     open(&fs);
 }
 
 #[tokio::test]
-async fn a_spare_that_is_gone_is_no_failure() {
+async fn missing_spare_is_tolerated() {
     let fs = SimFileSystem::new();
-    fs.create_directory(&folder()).expect("a folder");
+    fs.create_directory(&directory()).expect("a directory");
     let mut store = open(&fs);
     let mut removed = 0;
     for index in 1..30 {
         append(&mut store, vec![entry(1, index, 4_000)])
             .await
-            .expect("a spare is no part of the log");
+            .expect("a spare is not part of the log");
         for name in names(&fs).iter().filter(|name| name.starts_with("spare-")) {
-            fs.unlink(&folder().join(name)).expect("it is there");
+            fs.unlink(&directory().join(name)).expect("it is there");
             removed += 1;
         }
     }
     assert!(removed > 2, "{removed} spares");
-    assert_eq!(all(&mut store).await.len(), 29);
+    assert_eq!(read_all(&mut store).await.len(), 29);
 }

@@ -1,4 +1,5 @@
-//! What the log holds, in memory: its ends, its newest entries, and where on disk the others are. No I/O.
+//! The in-memory view of the log: its bounds, its newest entries, and the disk locations of the others. Does
+//! no I/O.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,12 +10,12 @@ use bulkhead_proto::wire::{EntryId, LogRecord};
 use openraft::EntryPayload;
 
 use super::files::segment_name;
-use crate::encoding::{Malformed, to_entry, to_id, to_vote};
+use crate::encoding::{MalformedError, to_entry, to_id, to_vote};
 use crate::file_system::File;
 use crate::type_config::{Entry, LogId, Vote};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// How the log stands.
+/// The log's current vote and bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) vote: Option<Vote>,
@@ -26,10 +27,10 @@ pub(crate) struct Checkpoint {
     pub(crate) last: Option<LogId>,
 }
 
-/// Where a frame stands, and which entries it holds.
+/// A frame's location and the range of entries that it holds.
 #[derive(Debug, Clone)]
 pub(super) struct FrameRef {
-    /// What the log held from this index on was cut when it was written.
+    /// Writing this frame truncated the log from this index on.
     pub(super) cut: u64,
     pub(super) first: u64,
     pub(super) end: u64,
@@ -45,8 +46,8 @@ impl fmt::Display for FrameRef {
     }
 }
 
-/// How the log stands after a record: a record without entries.
-pub(super) fn stands(record: &LogRecord) -> LogRecord {
+/// Returns the log's state after `record`, as a record without entries.
+pub(super) fn state_after(record: &LogRecord) -> LogRecord {
     let last = record.entries.last().and_then(|entry| entry.id);
     LogRecord {
         previous: last.or(record.previous),
@@ -55,19 +56,19 @@ pub(super) fn stands(record: &LogRecord) -> LogRecord {
     }
 }
 
-/// The index that follows an entry, or the log's start.
-pub(super) fn end(last: Option<EntryId>) -> u64 {
+/// Returns the index that follows `last`, or 0 for an empty log.
+pub(super) fn index_after_entry(last: Option<EntryId>) -> u64 {
     last.map_or(0, |last| last.index.saturating_add(1))
 }
 
-/// As [`end`].
-pub(super) fn after(last: Option<LogId>) -> u64 {
+/// Like [`index_after_entry`], for a [`LogId`].
+pub(super) fn index_after(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| last.index.saturating_add(1))
 }
 
 /// The log as openraft sees it: changes are visible here before they are on disk.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct LogView {
     pub(super) now: Checkpoint,
     /// Frames that hold the live entries before `cache`, and more; ascending.
     frames: VecDeque<FrameRef>,
@@ -76,25 +77,25 @@ pub(super) struct View {
     pub(super) cache_bytes: usize,
 }
 
-fn refused<T>(why: String) -> io::Result<T> {
+fn invalid_input<T>(why: String) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
-impl View {
-    /// That of a log whose entries up to one stand elsewhere.
+impl LogView {
+    /// Creates the view of a log whose entries up to `last` are stored elsewhere.
     pub(super) fn following(last: Option<LogId>) -> Self {
         let mut view = Self::default();
         view.now.last = last;
         view
     }
 
-    /// Notes what is committed. All that is noted is applied at the next start, which fails where an entry is missing; and
-    /// which they are, a leader said.
+    /// Records the commit index. Committed entries are applied at the next start, which fails if one is
+    /// missing, and the index comes from a leader, so it is validated here.
     pub(super) fn set_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let end = after(self.now.last);
+        let end = index_after(self.now.last);
         if let Some(ahead) = committed.filter(|committed| committed.index >= end) {
             let index = ahead.index;
-            return refused(format!(
+            return invalid_input(format!(
                 "entry {index} cannot be committed: the log ends before entry {end}"
             ));
         }
@@ -102,46 +103,51 @@ impl View {
         Ok(())
     }
 
-    /// Takes the next entry; any index may start an empty log.
+    /// Appends the next entry. An empty log may start at any index.
     pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
         let index = entry.log_id.index;
         let last = self.now.last.map(|last| last.index);
         if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
-            return refused(format!(
-                "entry {index} cannot follow entry {last}: the log has no holes"
+            return invalid_input(format!(
+                "entry {index} cannot follow entry {last}: the log must not have gaps"
             ));
         }
         self.now.last = Some(entry.log_id);
         let stays = |last: &Entry| last.log_id.index >= index;
-        if !(planted(Bug::KeepsTruncatedInCache) && self.cache.back().is_some_and(stays)) {
-            self.cache_bytes += weight(&entry);
+        if !(is_injected(Bug::KeepsTruncatedInCache) && self.cache.back().is_some_and(stays)) {
+            self.cache_bytes += entry_size(&entry);
             self.cache.push_back(entry);
         }
         Ok(())
     }
 
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        let kept = after(last);
+        let kept = index_after(last);
         if let Some(purged) = self.now.purged.filter(|purged| purged.index >= kept) {
             let purged = purged.index;
-            return refused(format!(
-                "the log cannot be cut from entry {kept} on: entries up to {purged} are purged"
+            return invalid_input(format!(
+                "the log cannot be truncated from entry {kept}: entries up to {purged} are purged"
             ));
         }
         let cut = self.cache.partition_point(|entry| entry.log_id.index < kept);
-        if !planted(Bug::KeepsTruncatedInCache) {
-            self.cache_bytes -= self.cache.drain(cut..).map(|entry| weight(&entry)).sum::<usize>();
+        if !is_injected(Bug::KeepsTruncatedInCache) {
+            self.cache_bytes -= self
+                .cache
+                .drain(cut..)
+                .map(|entry| entry_size(&entry))
+                .sum::<usize>();
         }
-        if after(self.now.last) > kept {
+        if index_after(self.now.last) > kept {
             self.now.last = last;
         }
         Ok(())
     }
 
-    /// Forgets up to and with an entry. One past the end empties the log, which then goes on after it.
+    /// Purges entries up to and including `upto`. An id past the end empties the log, which then continues
+    /// after it.
     pub(super) fn purge(&mut self, upto: LogId) {
-        let end = after(Some(upto));
-        if after(self.now.purged) >= end {
+        let end = index_after(Some(upto));
+        if index_after(self.now.purged) >= end {
             return;
         }
         self.now.purged = Some(upto);
@@ -151,36 +157,37 @@ impl View {
         while self.frames.front().is_some_and(|frame| frame.end <= end) {
             self.frames.pop_front();
         }
-        if after(self.now.last) <= end {
+        if index_after(self.now.last) <= end {
             self.now.last = Some(upto);
         }
     }
 
     fn drop_oldest(&mut self) {
         if let Some(entry) = self.cache.pop_front() {
-            self.cache_bytes -= weight(&entry);
+            self.cache_bytes -= entry_size(&entry);
         }
     }
 
-    /// Does what a record from disk says.
-    pub(super) fn replay(&mut self, record: &LogRecord) -> Result<(), Malformed> {
+    /// Applies a record that was read from disk.
+    pub(super) fn replay(&mut self, record: &LogRecord) -> Result<(), MalformedError> {
         if let Some(purged) = record.purged {
             self.purge(to_id(purged));
         }
         self.truncate_after(record.previous.map(to_id))
-            .map_err(|_| Malformed)?;
-        if after(self.now.last) != end(record.previous) {
-            return Err(Malformed);
+            .map_err(|_| MalformedError)?;
+        if index_after(self.now.last) != index_after_entry(record.previous) {
+            return Err(MalformedError);
         }
         for entry in &record.entries {
-            self.append(to_entry(entry.clone())?).map_err(|_| Malformed)?;
+            self.append(to_entry(entry.clone())?)
+                .map_err(|_| MalformedError)?;
         }
         self.now.committed = record.committed.map(to_id);
         self.now.vote = record.vote.map(|vote| to_vote(Some(vote)));
         Ok(())
     }
 
-    /// A frame is on disk: its entries can be read from there.
+    /// Records that a frame is on disk, so that its entries can be read from there.
     pub(super) fn written(&mut self, frame: FrameRef) {
         while self.frames.back().is_some_and(|before| before.first >= frame.cut) {
             self.frames.pop_back();
@@ -188,12 +195,13 @@ impl View {
         if let Some(before) = self.frames.back_mut() {
             before.end = before.end.min(frame.cut);
         }
-        if frame.first < frame.end && after(self.now.purged) < frame.end {
+        if frame.first < frame.end && index_after(self.now.purged) < frame.end {
             self.frames.push_back(frame);
         }
     }
 
-    /// Lets go of the oldest entries in memory above a size, but of none from `unwritten` on.
+    /// Evicts the oldest cached entries until the cache fits in `bytes`, but none from the index `unwritten`
+    /// on.
     pub(super) fn shrink(&mut self, bytes: usize, unwritten: u64) {
         let written = |entry: &Entry| entry.log_id.index < unwritten;
         while self.cache_bytes > bytes && self.cache.front().is_some_and(written) {
@@ -201,30 +209,30 @@ impl View {
         }
     }
 
-    /// The first index that is held in memory.
+    /// Returns the first index in the cache.
     fn cached_from(&self) -> u64 {
         match self.cache.front() {
             Some(entry) => entry.log_id.index,
-            None => after(self.now.last),
+            None => index_after(self.now.last),
         }
     }
 
-    /// Entries in memory from an index on, up to about so many bytes.
+    /// Returns cached entries from `start` on, up to about `bytes` in total.
     pub(super) fn cached(&self, start: u64, bytes: usize) -> impl Iterator<Item = &Entry> {
         let skip = usize::try_from(start.saturating_sub(self.cached_from())).unwrap_or(usize::MAX);
-        let mut budget = Budget(bytes);
+        let mut budget = ReadBudget(bytes);
         let entries = self.cache.range(skip.min(self.cache.len())..);
         entries.take_while(move |entry| budget.take(entry))
     }
 
-    /// The live part of a range.
+    /// Clips a range to the live entries.
     pub(super) fn clip(&self, start: u64, end: u64) -> (u64, u64) {
         let first = self.frames.front().map_or(u64::MAX, |frame| frame.first);
-        let first = first.min(self.cached_from()).max(after(self.now.purged));
-        (start.max(first), end.min(after(self.now.last)))
+        let first = first.min(self.cached_from()).max(index_after(self.now.purged));
+        (start.max(first), end.min(index_after(self.now.last)))
     }
 
-    /// The frame of an entry that is no more in memory.
+    /// Returns the frame of an entry that is no longer cached.
     pub(super) fn on_disk(&self, index: u64) -> Option<FrameRef> {
         let at = self.frames.partition_point(|frame| frame.end <= index);
         let frame = self.frames.get(at).filter(|_| index < self.cached_from());
@@ -232,21 +240,21 @@ impl View {
     }
 }
 
-/// How many bytes of entries one answer may still take; the first entry always fits.
+/// The remaining size limit of one read. The first entry always fits.
 #[derive(Debug)]
-pub(super) struct Budget(pub(super) usize);
+pub(super) struct ReadBudget(pub(super) usize);
 
-impl Budget {
-    /// Whether this entry is still part of the answer.
+impl ReadBudget {
+    /// Charges `entry` to the budget and returns whether it is still part of the read.
     pub(super) fn take(&mut self, entry: &Entry) -> bool {
         let fits = self.0 > 0;
-        self.0 = self.0.saturating_sub(weight(entry));
+        self.0 = self.0.saturating_sub(entry_size(entry));
         fits
     }
 }
 
-/// About how many bytes an entry takes in memory.
-pub(super) fn weight(entry: &Entry) -> usize {
+/// Returns the approximate size of an entry in memory.
+pub(super) fn entry_size(entry: &Entry) -> usize {
     64 + match &entry.payload {
         EntryPayload::Normal(command) => command.0.len(),
         EntryPayload::Blank => 0,

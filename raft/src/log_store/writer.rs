@@ -1,8 +1,9 @@
-//! The queue of changes that wait to be written, and the writer that flushes them.
+//! The queue of pending log changes, and the writer that flushes them.
 //!
-//! A change shows in the view at once. A flush takes the changes that are in no frame yet, writes them without holding the lock,
-//! and then wakes the callers that wait for them; changes that arrive meanwhile share the next flush. Flushes run one at a time
-//! and in order, so after one has failed no other runs.
+//! A change is visible in the view immediately. A flush takes the changes that are not in a frame yet, writes
+//! them without holding the queue lock, and then wakes the callers that wait for them. Changes that arrive in
+//! the meantime share the next flush (group commit). Flushes run one at a time and in order, and none runs
+//! after one has failed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,31 +19,33 @@ use prost::Message as _;
 use tokio::sync::Notify;
 
 use super::disk::Disk;
-use super::files::Spares;
-use super::view::{Budget, Checkpoint, FrameRef, View, after, weight};
-use super::{Delay, Durable, Flushing, LogStore, WriteError};
-use crate::encoding::{Malformed, from_entry, from_id, from_vote, to_entry};
-use crate::encryption::{Frame, Part};
+use super::files::SpareSegments;
+use super::view::{Checkpoint, FrameRef, LogView, ReadBudget, entry_size, index_after};
+use super::{Delay, DurableWatermark, FlushMode, LogStore, WriteError};
+use crate::encoding::{MalformedError, from_entry, from_id, from_vote, to_entry};
+use crate::encryption::{Frame, StorePart};
 use crate::lock;
 use crate::type_config::{Entry, LogId, TypeConfig};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// A frame takes no more entries past this many bytes. Doubling it doubles the longest flush; halving it costs
-/// throughput only where a thousand clients write at once.
-const BATCH_BYTES: usize = 1 << 20;
-/// `append` waits while about so much more than this is in memory than stays there.
-const QUEUE_BYTES: usize = 8 << 20;
-/// Jobs that may wait for the helper thread: one for a spare, a few retirements.
-const JOBS: usize = 16;
+/// Size in bytes after which no more entries are added to a frame. Doubling it doubles the longest flush;
+/// halving it costs throughput only with about a thousand concurrent writers.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Backpressure threshold: `append` waits while the entries in memory exceed the cache size by more than
+/// this.
+const MAX_QUEUED_BYTES: usize = 8 << 20;
+/// Capacity of the helper thread's queue: one job to prepare a spare segment, and a few to retire segments.
+const MAX_QUEUED_JOBS: usize = 16;
 
-/// The view, and what of it no frame tells yet.
+/// The in-memory view of the log, and the changes that have not been written to a frame yet.
 pub(super) struct Queue {
-    pub(super) view: View,
-    /// The last entry that a frame holds, of those that the log still has.
+    pub(super) view: LogView,
+    /// The last entry that has been written to a frame and is still part of the log.
     written: Option<LogId>,
     /// Whether something changed since the last frame.
     changed: bool,
-    /// Who waits, and up to which index the log must be on disk for them. It never falls from one to the next.
+    /// Flush callbacks, each with the index up to which the log must be durable first. The indexes never
+    /// decrease.
     waiting: VecDeque<(u64, IOFlushed<TypeConfig>)>,
     failed: Option<WriteError>,
     closing: bool,
@@ -52,24 +55,24 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.view.truncate_after(last)?;
-        let kept = match planted(Bug::TruncatesOneTooFew) {
+        let kept = match is_injected(Bug::TruncatesOneTooFew) {
             true => last.map(|last| LogId::new(*last.committed_leader_id(), last.index + 1)),
             false => last,
         };
-        if after(self.written) > after(kept) && !planted(Bug::ForgetsTruncation) {
+        if index_after(self.written) > index_after(kept) && !is_injected(Bug::ForgetsTruncation) {
             self.written = kept;
         }
-        // Who waits for an entry that is gone waits for its end.
+        // A callback that waits for a truncated entry now waits for the new end of the log.
         for (end, _) in &mut self.waiting {
-            *end = (*end).min(after(last));
+            *end = (*end).min(index_after(last));
         }
         Ok(())
     }
 
     pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
-        if weight(&entry) > 2 * BATCH_BYTES {
-            let why = format!("entry {} is larger than any frame", entry.log_id.index);
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        if entry_size(&entry) > 2 * MAX_BATCH_BYTES {
+            let message = format!("entry {} exceeds the maximum frame size", entry.log_id.index);
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         self.view.append(entry)
     }
@@ -80,45 +83,45 @@ impl Queue {
     }
 
     pub(super) fn purge(&mut self, upto: LogId) {
-        let upto = match planted(Bug::PurgesAboveSnapshot) {
+        let upto = match is_injected(Bug::PurgesAboveSnapshot) {
             true => self.view.now.last.unwrap_or(upto),
             false => upto,
         };
         self.changed = true;
         self.view.purge(upto);
-        if after(self.written) <= upto.index {
+        if index_after(self.written) <= upto.index {
             self.written = Some(upto);
         }
     }
 
-    /// Waits until the log is on disk as it stands now.
+    /// Registers a callback that fires once the current contents of the log are durable.
     pub(super) fn wait(&mut self, flushed: IOFlushed<TypeConfig>) {
         self.changed = true;
-        match planted(Bug::AcknowledgesBeforeFlush) {
+        match is_injected(Bug::AcknowledgesBeforeFlush) {
             true => flushed.io_completed(Ok(())),
-            false => self.waiting.push_back((after(self.view.now.last), flushed)),
+            false => self.waiting.push_back((index_after(self.view.now.last), flushed)),
         }
     }
 
-    /// What nobody waits for rides in the next frame.
+    /// Returns whether a flush is needed. Changes that no caller waits for are deferred to the next frame.
     fn has_work(&self) -> bool {
-        let urgent = self.closing || planted(Bug::AcknowledgesBeforeFlush);
+        let urgent = self.closing || is_injected(Bug::AcknowledgesBeforeFlush);
         self.failed.is_none() && (!self.waiting.is_empty() || (self.changed && urgent))
     }
 
-    /// The next frame's record, and who waits for it.
+    /// Returns the record for the next frame, and the callbacks that its flush completes.
     fn take(&mut self) -> Option<(LogRecord, Vec<IOFlushed<TypeConfig>>)> {
         if !self.has_work() {
             return None;
         }
         let (now, previous) = (self.view.now, self.written);
-        let entries = self.view.cached(after(previous), BATCH_BYTES);
+        let entries = self.view.cached(index_after(previous), MAX_BATCH_BYTES);
         let mut last = previous;
         let entries = entries.inspect(|entry| last = Some(entry.log_id));
         let entries = entries.map(from_entry).collect();
         self.written = last;
-        self.changed = after(last) < after(now.last);
-        // What is committed must be there at the next start; of the entries there may be more than this frame takes.
+        self.changed = index_after(last) < index_after(now.last);
+        // The committed entry must exist after a restart, but this frame may not hold all pending entries.
         let committed = match self.changed {
             true => now.committed.min(last),
             false => now.committed,
@@ -130,104 +133,106 @@ impl Queue {
             committed: committed.map(from_id),
             purged: now.purged.map(from_id),
         };
-        let told = self.waiting.partition_point(|(end, _)| *end <= after(last));
-        let told = self.waiting.drain(..told).map(|(_, flushed)| flushed);
-        Some((record, told.collect()))
+        let completed = self.waiting.partition_point(|(end, _)| *end <= index_after(last));
+        let completed = self.waiting.drain(..completed).map(|(_, flushed)| flushed);
+        Some((record, completed.collect()))
     }
 
-    /// Takes nothing more; gives who waited.
+    /// Rejects all further writes, and returns the pending callbacks.
     fn fail(&mut self, error: &WriteError) -> Vec<IOFlushed<TypeConfig>> {
         self.failed = Some(error.clone());
         self.waiting.drain(..).map(|(_, flushed)| flushed).collect()
     }
 }
 
-/// What the store's handles and its writer share.
+/// State shared by the log store's handles and its writer.
 pub(super) struct Shared {
     queue: Mutex<Queue>,
     disk: Mutex<Disk>,
-    spares: Arc<Spares>,
+    spares: Arc<SpareSegments>,
     /// Wakes the writer.
     work: Arc<Notify>,
-    /// Wakes who waits for room in the queue.
-    room: Notify,
+    /// Wakes callers that wait for space in the queue.
+    space_available: Notify,
     inline: bool,
-    /// The thread that makes spares and lets go of segments, so that no flush waits for it. Without one, the flush does it.
+    /// Channel to the thread that prepares and retires segments off the flush path. If `None`, the flush does
+    /// this work itself.
     helper: Mutex<Option<SyncSender<Job>>>,
 }
 
-/// Work on the segments that are in no use.
-type Job = Box<dyn FnOnce(&Spares) -> io::Result<()> + Send>;
+/// Background work on unused segments.
+type Job = Box<dyn FnOnce(&SpareSegments) -> io::Result<()> + Send>;
 
-/// A job that fails costs time or space only: a rotation makes its own segment, the next start lets go.
-fn work_on(spares: &Spares, job: Job) {
+/// Runs a job and logs its failure, which only costs time or space: a rotation creates its own segment if
+/// there is no spare, and the next startup removes leftover segments.
+fn run_job(spares: &SpareSegments, job: Job) {
     if let Err(error) = job(spares) {
-        tracing::warn!(%error, "a log segment could not be prepared or removed");
+        tracing::warn!(%error, "failed to prepare or remove a log segment");
     }
 }
 
 impl LogStore {
-    /// How the log stands, on disk or on its way there.
-    pub(crate) fn now(&self) -> Checkpoint {
+    /// Returns the current log state, including changes that are not durable yet.
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
         lock(&self.shared().queue).view.now
     }
 
-    /// What of it is durable, from now on.
-    pub(crate) fn durable(&self) -> Durable {
+    /// Returns a handle that tracks the durable state of the log.
+    pub(crate) fn durable(&self) -> DurableWatermark {
         lock(&self.shared().disk).durable.clone()
     }
 
-    /// Waits until the log is durable as it stands now.
+    /// Waits until the current contents of the log are durable.
     pub(super) async fn flushed(&self) -> io::Result<()> {
         let (sender, flushed) = TypeConfig::oneshot();
         self.shared().queue()?.wait(IOFlushed::signal(sender));
-        self.shared().kick();
+        self.shared().trigger_flush();
         let closed = |_| io::Error::other("the log store was closed");
         flushed.await.map_err(closed)?
     }
 
-    /// Writes under the present data key from now on, header included, in a segment of its own; its number. Blocks for a
-    /// few flushes.
+    /// Starts a new segment that is encrypted with the current data key, including its header, and returns
+    /// its number. Blocks for a few flushes.
     ///
     /// # Errors
-    /// A write failed: nothing more is accepted.
-    pub(crate) fn begin_anew(&self) -> io::Result<u64> {
+    /// Fails if a write fails. The store then rejects all further writes.
+    pub(crate) fn start_new_segment(&self) -> io::Result<u64> {
         drop(self.shared().queue()?);
-        let begun = lock(&self.shared().disk).begin_anew();
+        let begun = lock(&self.shared().disk).begin_rekeyed_segment();
         begun.map_err(|error| {
             let waiting = lock(&self.shared().queue).fail(&error);
-            tell(waiting, || Err(error.io()));
+            notify_flushed(waiting, || Err(error.io()));
             error.io()
         })
     }
 
-    /// Makes durable what waits for company, and says which segment is the oldest in use.
+    /// Flushes deferred changes, and returns the number of the oldest segment in use.
     ///
     /// # Errors
-    /// A write failed: nothing more is accepted.
-    pub(crate) async fn oldest(&self) -> io::Result<u64> {
+    /// Fails if a write fails. The store then rejects all further writes.
+    pub(crate) async fn oldest_segment(&self) -> io::Result<u64> {
         self.flushed().await?;
         let disk = lock(&self.shared().disk);
-        Ok(disk.tail.held.front().map_or(0, |held| held.name))
+        Ok(disk.tail.segments.front().map_or(0, |held| held.name))
     }
 
-    /// Removes every file of the log that is older than this segment, those that wait for their next use too; whether there
-    /// was one. Call it once [`LogStore::oldest`] is no older. Blocks.
+    /// Removes every log file older than segment `first`, including spares, and returns whether there was
+    /// any. Call it only once [`LogStore::oldest_segment`] is at least `first`. Blocks.
     ///
     /// # Errors
-    /// The disk's own.
+    /// Returns any I/O error.
     pub(crate) fn remove_older(&self, first: u64) -> io::Result<bool> {
         self.shared().spares.remove_older(first)
     }
 
-    /// Waits until the writer has caught up enough.
-    pub(super) async fn room(&self) {
+    /// Waits until the write backlog is below the backpressure threshold.
+    pub(super) async fn wait_for_capacity(&self) {
         loop {
-            let freed = self.shared().room.notified();
+            let freed = self.shared().space_available.notified();
             {
                 let queue = lock(&self.shared().queue);
-                let few = queue.view.cache_bytes <= queue.cache_bytes + QUEUE_BYTES;
-                if few || self.shared().inline || queue.failed.is_some() {
+                let has_capacity = queue.view.cache_bytes <= queue.cache_bytes + MAX_QUEUED_BYTES;
+                if has_capacity || self.shared().inline || queue.failed.is_some() {
                     return;
                 }
             }
@@ -235,10 +240,10 @@ impl LogStore {
         }
     }
 
-    /// Live entries of a range, from its start; stops after about so many bytes.
+    /// Reads the live entries from `start` up to `end`, and stops after approximately `bytes` bytes.
     pub(crate) fn read(&self, start: u64, end: u64, bytes: usize) -> io::Result<Vec<Entry>> {
         let mut entries: Vec<Entry> = Vec::new();
-        let mut budget = Budget(bytes);
+        let mut budget = ReadBudget(bytes);
         let mut at = start;
         loop {
             let queue = lock(&self.shared().queue);
@@ -247,7 +252,7 @@ impl LogStore {
                 return Ok(entries);
             }
             if from != at {
-                entries.clear(); // purged meanwhile: what was read so far is gone too
+                entries.clear(); // purged concurrently, including the entries read so far
             }
             let Some(frame) = queue.view.on_disk(from) else {
                 let newest = queue.view.cached(from, budget.0);
@@ -255,26 +260,32 @@ impl LogStore {
                 entries.extend(newest.cloned());
                 return match entries.iter().any(|entry| entry.log_id.index == from) {
                     true => Ok(entries),
-                    false => Err(damaged(format_args!(
+                    false => Err(corruption_error(format_args!(
                         "entry {from} is neither in memory nor on disk"
                     ))),
                 };
             };
             drop(queue);
             let live = from..to.min(frame.end);
-            let held = self.read_frame(&frame).map(|held| {
-                let held = held.into_iter();
-                let held = held.filter(|entry| live.contains(&entry.log_id.index));
-                held.take_while(|entry| budget.take(entry)).collect::<Vec<_>>()
+            let frame_entries = self.read_frame(&frame).map(|frame_entries| {
+                let frame_entries = frame_entries.into_iter();
+                let frame_entries = frame_entries.filter(|entry| live.contains(&entry.log_id.index));
+                frame_entries
+                    .take_while(|entry| budget.take(entry))
+                    .collect::<Vec<_>>()
             });
-            match held {
-                Ok(held) if held.first().is_some_and(|first| first.log_id.index == from) => {
-                    at = from + held.len() as u64;
-                    entries.extend(held);
+            match frame_entries {
+                Ok(frame_entries)
+                    if frame_entries
+                        .first()
+                        .is_some_and(|first| first.log_id.index == from) =>
+                {
+                    at = from + frame_entries.len() as u64;
+                    entries.extend(frame_entries);
                 }
-                // The segment may have been purged and used again since the lock was let go.
+                // The segment may have been purged and reused since the lock was released.
                 _ if lock(&self.shared().queue).view.clip(from, to).0 > from => at = from,
-                Ok(_) => return Err(damaged(format_args!("{frame}: entry {from} is missing"))),
+                Ok(_) => return Err(corruption_error(format_args!("{frame}: entry {from} is missing"))),
                 Err(error) => return Err(error),
             }
         }
@@ -284,16 +295,16 @@ impl LogStore {
         let mut bytes = vec![0; at.bytes];
         at.file.read_exact_at(&mut bytes, at.offset)?;
         let sealing = &self.shared().spares.store.sealing;
-        let opened = Frame::read(Part::Log, &bytes).and_then(|frame| sealing.open(&frame));
-        let content = opened.map_err(|error| damaged(format_args!("{at}: {error}")))?;
-        let read = LogRecord::decode(&**content).map_err(Malformed::from);
+        let opened = Frame::read(StorePart::Log, &bytes).and_then(|frame| sealing.open(&frame));
+        let content = opened.map_err(|error| corruption_error(format_args!("{at}: {error}")))?;
+        let read = LogRecord::decode(&**content).map_err(MalformedError::from);
         let read = read.and_then(|record| record.entries.into_iter().map(to_entry).collect());
-        read.map_err(|error| damaged(format_args!("{at}: {error}")))
+        read.map_err(|error| corruption_error(format_args!("{at}: {error}")))
     }
 }
 
 impl Shared {
-    /// The queue, unless a write failed.
+    /// Locks the queue, or returns the error of an earlier failed write.
     pub(super) fn queue(&self) -> io::Result<MutexGuard<'_, Queue>> {
         let queue = lock(&self.queue);
         match &queue.failed {
@@ -302,7 +313,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn kick(&self) {
+    pub(super) fn trigger_flush(&self) {
         if self.inline {
             while self.flush() {}
         } else {
@@ -310,7 +321,7 @@ impl Shared {
         }
     }
 
-    /// Writes a frame and tells who waits for it; false where there was nothing to write.
+    /// Writes one frame and notifies its waiters. Returns `false` if there was nothing to write.
     fn flush(&self) -> bool {
         let Some((record, mut waiting)) = lock(&self.queue).take() else {
             return false;
@@ -323,73 +334,74 @@ impl Shared {
         let (result, retired) = match written {
             Ok((frame, retired)) => {
                 queue.view.written(frame);
-                let (bytes, unwritten) = (queue.cache_bytes, after(queue.written));
+                let (bytes, unwritten) = (queue.cache_bytes, index_after(queue.written));
                 queue.view.shrink(bytes, unwritten);
                 (Ok(()), retired)
             }
-            Err(_) if planted(Bug::IgnoresFailedFlush) => (Ok(()), Vec::new()),
+            Err(_) if is_injected(Bug::IgnoresFailedFlush) => (Ok(()), Vec::new()),
             Err(error) => {
                 waiting.extend(queue.fail(&error));
                 (Err(error), Vec::new())
             }
         };
         drop(queue);
-        self.room.notify_waiters();
-        tell(waiting, || result.as_ref().map_err(WriteError::io).copied());
+        self.space_available.notify_waiters();
+        notify_flushed(waiting, || result.as_ref().map_err(WriteError::io).copied());
         if let Some(number) = spare_for {
-            self.beside(Box::new(move |spares| spares.prepare(number)));
+            self.run_in_background(Box::new(move |spares| spares.prepare(number)));
         }
         if !retired.is_empty() {
-            self.beside(Box::new(move |spares| spares.retire(&retired)));
+            self.run_in_background(Box::new(move |spares| spares.retire(&retired)));
         }
         true
     }
 
-    fn beside(&self, job: Job) {
+    fn run_in_background(&self, job: Job) {
         let is_closing = lock(&self.queue).closing;
         match &*lock(&self.helper) {
-            // A full queue means that the disk is far behind; the next start lets go of what stays.
+            // A full queue means that the disk is far behind. The next startup removes leftover segments.
             Some(jobs) => drop(jobs.try_send(job)),
-            // Who closes the store waits for nothing that the next start does as well.
+            // During shutdown, skip work that the next startup does anyway.
             None if is_closing => {}
-            None => work_on(&self.spares, job),
+            None => run_job(&self.spares, job),
         }
     }
 }
 
-fn tell(waiting: Vec<IOFlushed<TypeConfig>>, result: impl Fn() -> io::Result<()>) {
+fn notify_flushed(waiting: Vec<IOFlushed<TypeConfig>>, result: impl Fn() -> io::Result<()>) {
     for flushed in waiting {
         flushed.io_completed(result());
     }
 }
 
-fn damaged(what: std::fmt::Arguments<'_>) -> io::Error {
-    let why =
-        format!("the store is damaged: {what}; started again, this manager asks the others to take it back");
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn corruption_error(what: std::fmt::Arguments<'_>) -> io::Error {
+    let message = format!(
+        "the store is corrupt: {what}; after a restart, this manager asks the other managers to readmit it"
+    );
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Owns the writer: ends it when the last handle goes.
-pub(super) struct Guard {
+/// Owner of the writer, which stops it when the last handle is dropped.
+pub(super) struct WriterGuard {
     pub(super) shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Guard {
+impl WriterGuard {
     /// Starts the writer.
     ///
     /// # Errors
-    /// The system refused a thread.
-    pub(super) fn start(disk: Disk, view: View) -> io::Result<Self> {
+    /// Fails if a thread cannot be spawned.
+    pub(super) fn start(disk: Disk, view: LogView) -> io::Result<Self> {
         let (spares, options) = (disk.spares.clone(), disk.store.log.clone());
         let mut threads = Vec::new();
         let mut helper = None;
-        if matches!(options.flushing, Flushing::Thread) {
-            let (jobs, queue) = sync_channel::<Job>(JOBS);
+        if matches!(options.flushing, FlushMode::Thread) {
+            let (jobs, queue) = sync_channel::<Job>(MAX_QUEUED_JOBS);
             let spares = spares.clone();
             let thread = std::thread::Builder::new().name("log-segments".to_owned());
-            threads.push(thread.spawn(move || queue.iter().for_each(|job| work_on(&spares, job)))?);
+            threads.push(thread.spawn(move || queue.iter().for_each(|job| run_job(&spares, job)))?);
             helper = Some(jobs);
         }
         let shared = Arc::new(Shared {
@@ -405,19 +417,19 @@ impl Guard {
             }),
             spares,
             work: Arc::default(),
-            room: Notify::new(),
-            inline: matches!(options.flushing, Flushing::Inline),
+            space_available: Notify::new(),
+            inline: matches!(options.flushing, FlushMode::Inline),
             helper: Mutex::new(helper),
         });
         let (weak, work) = (Arc::downgrade(&shared), shared.work.clone());
         let mut task = None;
         match options.flushing {
-            Flushing::Inline => {}
-            Flushing::Thread => {
+            FlushMode::Inline => {}
+            FlushMode::Thread => {
                 let thread = std::thread::Builder::new().name("log-writer".to_owned());
                 threads.push(thread.spawn(move || block_on(run(weak, work, None)))?);
             }
-            Flushing::Delayed(delay) => task = Some(crate::runtime::spawn(run(weak, work, Some(delay)))),
+            FlushMode::Delayed(delay) => task = Some(crate::runtime::spawn(run(weak, work, Some(delay)))),
         }
         Ok(Self {
             shared,
@@ -427,29 +439,29 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for WriterGuard {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
-            task.abort(); // a simulation's end is a crash
+            task.abort(); // in a simulation, dropping the store models a crash
         }
         if self.threads.is_empty() {
             return;
         }
         lock(&self.shared.queue).closing = true;
         self.shared.work.notify_one();
-        *lock(&self.shared.helper) = None; // ends the helper once it has done what it was given
-        // Both end before the folder's lock is let go of, which `shared` holds.
+        *lock(&self.shared.helper) = None; // the helper exits after it finishes the queued jobs
+        // Both threads exit before `shared` releases the directory lock.
         for thread in self.threads.drain(..) {
-            let _ = thread.join(); // a panic there was reported by the thread itself
+            let _ = thread.join(); // the thread has already reported any panic
         }
-        // After a clean end nothing is left to guess.
+        // After a clean shutdown the watermark is exact, so recovery does not have to guess.
         if let Err(error) = lock(&self.shared.disk).mark.sync() {
-            tracing::warn!(%error, "the log's mark could not be flushed");
+            tracing::warn!(%error, "failed to flush the log watermark");
         }
     }
 }
 
-/// Writes whenever there is something to write, until the store is closed.
+/// Flushes pending changes until the store is closed.
 async fn run(shared: Weak<Shared>, work: Arc<Notify>, delay: Option<Arc<Delay>>) {
     loop {
         work.notified().await;

@@ -1,5 +1,6 @@
-//! Decides whether this replica may act as the leader. To be elected is not enough: it must have applied an entry of its own
-//! term, so that its state holds everything committed before, and it must have heard from a quorum lately.
+//! Decides whether this replica may act as the leader. Winning the election is not enough: the replica must
+//! have applied an entry of its own term, so that its state includes everything committed earlier, and a
+//! quorum must have acknowledged it recently.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,39 +12,40 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::Replica;
 use crate::TypeConfig;
 use crate::runtime::watch::Sender;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// How often the disk's free space is asked for.
-const DISK_CHECK: Duration = Duration::from_secs(1);
-/// A leader without disk space hands over at most this often: where every disk is full, leading must not circle.
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(30);
+/// Interval between checks of the free disk space.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between leadership transfers caused by a full disk, so that leadership does not flap if
+/// all disks are full.
+const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Who leads.
+/// This replica's view of the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
-    /// The newest term that this replica knows.
+    /// The latest term that this replica has seen.
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<u64>,
-    /// Some while this replica may act as the leader of this term: it applied an entry of its own in it, and a quorum
-    /// answered it lately.
+    /// The term, while this replica may act as its leader: it has applied an entry of this term, and a quorum
+    /// has acknowledged it recently.
     pub leading: Option<u64>,
 }
 
-/// What decides [`Leadership`].
+/// The inputs from which [`Leadership`] is computed.
 #[derive(Clone, Copy, Debug)]
-struct Facts {
+struct LeadershipInputs {
     term: u64,
     leader: Option<u64>,
     is_leader: bool,
     /// Term of the last entry applied.
     applied_term: Option<u64>,
-    /// Whether a quorum answered lately; the only voter is its own quorum.
+    /// Whether a quorum has responded recently. A sole voter is its own quorum.
     quorum: bool,
 }
 
-fn decide(facts: Facts) -> Leadership {
-    let applied = facts.applied_term == Some(facts.term) || planted(Bug::LeadsBeforeApplied);
+fn compute_leadership(facts: LeadershipInputs) -> Leadership {
+    let applied = facts.applied_term == Some(facts.term) || is_injected(Bug::LeadsBeforeApplied);
     let leading = facts.is_leader && facts.quorum && applied;
     Leadership {
         term: facts.term,
@@ -53,17 +55,17 @@ fn decide(facts: Facts) -> Leadership {
 }
 
 impl Replica {
-    /// Keeps leadership and free space up to date, and the log from growing too heavy. Ends when consensus does.
+    /// Tracks leadership and free disk space, and compacts the log by size. Returns when Raft stops.
     pub(super) async fn watch(self, published: Sender<Leadership>, tick: Duration) {
         let mut metrics = self.0.raft.metrics();
         let mut applied = self.applied();
-        // A quorum that fell silent makes no event: the tick finds it.
+        // Losing quorum produces no event, so the tick has to detect it.
         let mut tick = interval(tick);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut disk_checked: Option<Instant> = None;
         let mut handed_over: Option<Instant> = None;
         loop {
-            // All three are cancel-safe. Biased, so that a simulation's order follows from its seed.
+            // All three branches are cancel-safe. Biased, so that simulations are deterministic.
             tokio::select! {
                 biased;
                 changed = metrics.changed() => {
@@ -75,41 +77,42 @@ impl Replica {
                 Ok(()) = applied.changed() => {} // this replica keeps the sender
                 _ = tick.tick() => {}
             }
-            let leadership = decide(self.facts());
+            let leadership = compute_leadership(self.leadership_inputs());
             published.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
-            if let Err(error) = self.lighten().await {
-                tracing::debug!(%error, "no snapshot: consensus stopped");
+            if let Err(error) = self.compact_by_size().await {
+                tracing::debug!(%error, "cannot trigger a snapshot: Raft has stopped");
             }
-            if disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK) {
+            if disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL) {
                 disk_checked = Some(Instant::now());
-                let has_room = self.0.keeper.store.has_room();
-                self.0.has_room.store(has_room, Ordering::Relaxed);
-                let due = handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_PAUSE);
+                let has_room = self.0.snapshots.store.has_disk_space();
+                self.0.has_disk_space.store(has_room, Ordering::Relaxed);
+                let due = handed_over.is_none_or(|at| at.elapsed() >= MIN_TRANSFER_INTERVAL);
                 if !has_room && leadership.leading.is_some() && due {
-                    tracing::error!("the disk is nearly full: no more changes here; handing over");
+                    tracing::error!("the disk is nearly full; rejecting writes and transferring leadership");
                     handed_over = Some(Instant::now());
-                    self.hand_over(None).await;
+                    self.transfer_leadership(None).await;
                 }
             }
         }
     }
 
-    /// Consensus asks for snapshots, and purges, by the number of entries; this does the same by their weight.
-    async fn lighten(&self) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
-        if self.0.keeper.overdue.load(Ordering::Relaxed) {
+    /// Triggers snapshots and purges based on the size of the entries. openraft only does so based on their
+    /// number.
+    async fn compact_by_size(&self) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
+        if self.0.snapshots.overdue.load(Ordering::Relaxed) {
             self.0.raft.trigger().snapshot().await?;
         }
-        if let index @ 1.. = self.0.keeper.spare.swap(0, Ordering::Relaxed) {
+        if let index @ 1.. = self.0.snapshots.purge_up_to.swap(0, Ordering::Relaxed) {
             self.0.raft.trigger().purge_log(index).await?;
         }
         Ok(())
     }
 
-    fn facts(&self) -> Facts {
+    fn leadership_inputs(&self) -> LeadershipInputs {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         let only_voter = metrics.membership_config.voter_ids().eq([self.0.member]);
-        Facts {
+        LeadershipInputs {
             term: metrics.current_term,
             leader: metrics.current_leader,
             is_leader: metrics.running_state.is_ok() && metrics.state == ServerState::Leader,
@@ -124,8 +127,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_leader_with_a_quorum_and_an_own_entry_applied_is_leading() {
-        let leads = Facts {
+    fn leading_requires_quorum_and_applied_entry_of_own_term() {
+        let leads = LeadershipInputs {
             term: 3,
             leader: Some(1),
             is_leader: true,
@@ -135,28 +138,28 @@ mod tests {
         let table = [
             (leads, Some(3)),
             (
-                Facts {
+                LeadershipInputs {
                     is_leader: false,
                     ..leads
                 },
                 None,
             ),
             (
-                Facts {
+                LeadershipInputs {
                     quorum: false,
                     ..leads
                 },
                 None,
             ),
             (
-                Facts {
+                LeadershipInputs {
                     applied_term: Some(2),
                     ..leads
                 },
                 None,
             ),
             (
-                Facts {
+                LeadershipInputs {
                     applied_term: None,
                     ..leads
                 },
@@ -164,7 +167,7 @@ mod tests {
             ),
         ];
         for (facts, leading) in table {
-            let decided = decide(facts);
+            let decided = compute_leadership(facts);
             assert_eq!(
                 (decided.leading, decided.term, decided.leader),
                 (leading, 3, Some(1)),

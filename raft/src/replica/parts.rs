@@ -1,4 +1,4 @@
-//! What a replica needs to start: its store, its network and its timing, and why a start can fail.
+//! The configuration of a replica (store, network and timing), and its startup errors.
 
 use std::io;
 use std::ops::Range;
@@ -11,31 +11,33 @@ use openraft::{Config, SnapshotPolicy};
 
 use crate::TypeConfig;
 use crate::log_store::OpenError;
-use crate::runtime::Blocking;
+use crate::runtime::BlockingExecutor;
 use crate::seam::EntropyError;
 use crate::store::Store;
-use crate::transport::{Network, Witness};
+use crate::transport::{Network, RollbackDetector};
 
-/// How fast replicas notice and decide.
+/// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]
 pub struct Timing {
     /// Random election timeout, in milliseconds.
     pub election_ms: Range<u64>,
-    /// A leader's sign of life.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// After this many entries a snapshot is considered; it is made once it is worth its size.
+    /// Number of entries after which a snapshot is considered. It is only taken if the log has grown enough
+    /// to justify its size.
     pub snapshot_every: u64,
-    /// After this many bytes of entries, too, so that heavy ones do not fill the disk before they are many. Then the log
-    /// keeps what came after the snapshot before: everything older is applied for long, so that no purge overtakes it.
+    /// Size of entries, in bytes, after which a snapshot is also considered, so that a few large entries
+    /// cannot fill the disk. The log then keeps the entries after the previous snapshot. Older entries were
+    /// applied long ago, so a purge cannot overtake an apply.
     pub snapshot_bytes: u64,
-    /// Entries kept below a snapshot. openraft panics where a purge overtakes an apply that is already queued
-    /// (openraft#2116); a queue never holds as many entries as this, so purge stays behind it. It also lets a
-    /// follower that was away shortly catch up by entries.
-    pub keep: u64,
-    /// A snapshot must be sent and installed within this time.
-    pub snapshot_wait: Duration,
-    /// Events kept for watches that resume. Four times the most that one transaction can make would always hold some;
-    /// a watch that fell further behind lists again.
+    /// Number of entries retained below a snapshot. openraft panics if a purge overtakes an apply that is
+    /// already queued (openraft#2116). The queue never holds this many entries, so purges stay behind it.
+    /// This also lets a follower catch up from the log after a short outage.
+    pub retained_entries: u64,
+    /// Time limit for sending and installing a snapshot.
+    pub snapshot_timeout: Duration,
+    /// Number of events retained for resuming watches. The default is four times the maximum of one
+    /// transaction. A watcher that falls further behind has to list again.
     pub events: usize,
 }
 
@@ -46,9 +48,9 @@ impl Default for Timing {
             heartbeat: Duration::ZERO,
             snapshot_every: 5_000,
             snapshot_bytes: 64 << 20,
-            keep: 10_000,
-            snapshot_wait: Duration::from_secs(60),
-            events: 4 * limits::CHANGES,
+            retained_entries: 10_000,
+            snapshot_timeout: Duration::from_secs(60),
+            events: 4 * limits::MAX_CHANGES,
         }
         .with_election_timeout(Timeouts::SHORTEST.election)
     }
@@ -79,12 +81,13 @@ impl Timing {
             election_timeout_min: self.election_ms.start,
             election_timeout_max: self.election_ms.end,
             heartbeat_interval: as_millis(self.heartbeat),
-            install_snapshot_timeout: as_millis(self.snapshot_wait),
+            install_snapshot_timeout: as_millis(self.snapshot_timeout),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            max_in_snapshot_log_to_keep: self.keep,
-            // Beyond this many entries a snapshot is sent instead: never less than what one snapshot can be behind.
-            replication_lag_threshold: self.keep.max(self.snapshot_every * 2),
-            // A message is bounded by the reader's 1 MiB; this bounds the entries of very small ones.
+            max_in_snapshot_log_to_keep: self.retained_entries,
+            // A follower that lags by more entries gets a snapshot instead. This is never less than a
+            // snapshot can lag.
+            replication_lag_threshold: self.retained_entries.max(self.snapshot_every * 2),
+            // The log reader limits a message to 1 MiB; this limits the number of very small entries.
             max_payload_entries: 512,
             api_channel_size: Some(4_096),
             enable_pre_vote: Some(true),
@@ -100,58 +103,59 @@ impl Timing {
     }
 }
 
-/// What a replica is made of.
+/// The dependencies and settings needed to start a replica.
 #[derive(Debug)]
-pub struct Parts {
-    /// Its log and snapshot, which also say which member it is.
+pub struct ReplicaConfig {
+    /// The log and snapshot storage, which also determines the member id.
     pub store: Store,
-    /// How the other members are reached.
+    /// The transport to the other members.
     pub network: Network,
-    /// How fast replicas notice.
+    /// Raft timeouts and snapshot thresholds.
     pub timing: Timing,
-    /// Where snapshots are written.
-    pub blocking: Blocking,
-    /// What is remembered of the members' stores: the one that the network tells of, too.
-    pub witness: Witness,
+    /// The executor for blocking I/O, such as writing snapshots.
+    pub blocking: BlockingExecutor,
+    /// Tracks the log watermarks of all members. Must be the same instance that the network uses.
+    pub rollback_detector: RollbackDetector,
 }
 
-/// Why a replica does not start.
+/// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log does not open.
+    /// The log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// No random bytes.
+    /// The entropy source failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// The thread that opened the log died.
-    #[error("the log was not opened")]
+    #[error("failed to open the log")]
     Thread(#[source] io::Error),
-    /// The snapshot does not load.
+    /// The snapshot cannot be loaded.
     #[error("the snapshot cannot be read")]
     Snapshot(#[source] io::Error),
-    /// The snapshot is missing, or older than the log goes back.
+    /// The snapshot is missing, or does not cover all purged entries.
     #[error(
-        "the store is damaged: the log begins after entry {purged}, and no snapshot covers the entries up to there"
+        "the store is corrupt: the log begins after entry {purged}, and no snapshot covers the earlier \
+         entries"
     )]
     NoSnapshot {
-        /// The last entry that the log does not hold any more.
+        /// The index of the last purged entry.
         purged: u64,
     },
-    /// The timing contradicts itself.
-    #[error("the election timing is not usable: {0}")]
+    /// The timing settings are inconsistent.
+    #[error("invalid election timing: {0}")]
     Timing(String),
-    /// The log or the state does not load.
+    /// The log or the state cannot be loaded.
     #[error("the replica cannot start: {0}")]
     Raft(RaftFatal<TypeConfig>),
 }
 
 impl StartError {
-    /// Whether the store is gone or damaged: what this member acknowledged is not all there any more, so that it must
-    /// neither vote nor acknowledge again.
-    pub fn is_loss(&self) -> bool {
+    /// Returns whether the store is missing or corrupt. The member has then lost data that it acknowledged,
+    /// so it must not vote or acknowledge entries again.
+    pub fn is_data_loss(&self) -> bool {
         match self {
-            StartError::Log(OpenError::Damaged { .. } | OpenError::Missing { .. })
+            StartError::Log(OpenError::Corrupt { .. } | OpenError::Missing { .. })
             | StartError::NoSnapshot { .. } => true,
             StartError::Snapshot(error) => error.kind() == io::ErrorKind::InvalidData,
             StartError::Log(

@@ -1,5 +1,6 @@
-//! Finishes a change of data keys, so that the former key opens nothing on disk: the log goes on in a new segment, a snapshot
-//! covers the entries of the old segments, and those are removed.
+//! Completes a data key rotation, so that the previous key no longer decrypts anything on disk: the log
+//! continues in a new segment, a snapshot covers the entries of the old segments, and the old segments are
+//! removed.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -8,48 +9,50 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
-use super::{Fatal, Replica};
+use super::{FatalError, Replica};
 use crate::lock;
 use crate::log_store::LogStore;
 
-/// Consensus makes snapshots and purges when it finds the time; it is asked again this often.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Interval between repeated snapshot and purge triggers, which openraft handles asynchronously.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Call it after the store's data keys were renewed. When it returns, the former key opens nothing on disk any more,
-    /// and no entry or snapshot from before the call is left. It waits until what the log holds now is committed, so for a
-    /// quorum; bound it, and call it again: each step may be done twice.
+    /// Re-encrypts the store after its data key was rotated. On success, the previous key decrypts nothing on
+    /// disk, and no entry or snapshot from before the call remains.
+    ///
+    /// Waits until the current log is committed, which needs a quorum. Use a timeout and retry; every step is
+    /// idempotent.
     ///
     /// # Errors
-    /// Where the disk refuses or the replica stops; the former key may still be needed then.
+    /// Fails on an I/O error or if the replica stops. The previous key may then still be needed.
     pub async fn reseal(&self) -> io::Result<()> {
-        let keeper = &self.0.keeper;
+        let keeper = &self.0.snapshots;
         let trigger = self.0.raft.trigger();
         let log = self.log()?;
-        let first = keeper.blocking.run(move || log.begin_anew()).await?;
+        let first = keeper.blocking.run(move || log.start_new_segment()).await?;
         keeper.reseal().await?;
         let last = self.members().last_log.unwrap_or(0);
         self.wait_applied(last).await;
         loop {
-            let (covered, purged) = self.kept();
+            let (covered, purged) = self.snapshot_and_purge_indexes();
             if covered < last {
-                keeper.wanted.store(true, Ordering::Relaxed);
+                keeper.force_next.store(true, Ordering::Relaxed);
                 trigger.snapshot().await.map_err(io::Error::other)?;
             } else if purged < last {
                 trigger.purge_log(last).await.map_err(io::Error::other)?;
-            } else if self.log()?.oldest().await? >= first {
-                // What is out of use waits as a spare, with its old content.
+            } else if self.log()?.oldest_segment().await? >= first {
+                // Retired segments are kept as spares and still have their old content.
                 let log = self.log()?;
                 if !keeper.blocking.run(move || log.remove_older(first)).await? {
                     return Ok(());
                 }
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// The last entry that a snapshot covers, and the last one that was purged.
-    pub(crate) fn kept(&self) -> (u64, u64) {
+    /// Returns the last index covered by a snapshot, and the last purged index.
+    pub(crate) fn snapshot_and_purge_indexes(&self) -> (u64, u64) {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: Option<crate::LogId>| id.map_or(0, |id| id.index);
@@ -58,6 +61,6 @@ impl Replica {
 
     fn log(&self) -> io::Result<LogStore> {
         let log = lock(&self.0.log).clone();
-        log.ok_or_else(|| io::Error::other(Fatal::Stopped))
+        log.ok_or_else(|| io::Error::other(FatalError::Stopped))
     }
 }

@@ -1,5 +1,5 @@
-//! A gate in front of a replica's tasks: while it is closed none of them runs and time goes by, as under SIGSTOP. Only
-//! simulations have one.
+//! A gate that pauses a replica's tasks. While it is closed, none of them runs but time still passes, as with
+//! SIGSTOP. Only simulations use it.
 
 use std::future::{Future, poll_fn, ready};
 use std::pin::pin;
@@ -12,14 +12,14 @@ tokio::task_local! {
     static GATE: Gate;
 }
 
-/// Open at first. Clones are the same gate.
+/// A pause switch for tasks, initially open. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
     closed: bool,
-    /// Who came while it was closed, in order.
+    /// Wakers of the tasks that were polled while the gate was closed, in order.
     waiting: Vec<Waker>,
 }
 
@@ -28,12 +28,12 @@ impl Gate {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on nothing behind it runs.
+    /// Pauses all tasks behind the gate.
     pub fn close(&self) {
         self.inner().closed = true;
     }
 
-    /// Everything behind it goes on.
+    /// Resumes all tasks behind the gate.
     pub fn open(&self) {
         let mut inner = self.inner();
         inner.closed = false;
@@ -44,25 +44,25 @@ impl Gate {
         }
     }
 
-    /// Whether it is closed.
+    /// Returns whether the gate is closed.
     pub fn is_closed(&self) -> bool {
         self.inner().closed
     }
 
     fn admits(&self, context: &Context<'_>) -> bool {
         let mut inner = self.inner();
-        if inner.closed && !inner.waiting.iter().any(|it| it.will_wake(context.waker())) {
+        if inner.closed && !inner.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
             inner.waiting.push(context.waker().clone());
         }
         !inner.closed
     }
 
-    /// Waits until it is open.
-    pub async fn passes(self) {
+    /// Waits until the gate is open.
+    pub async fn wait_until_open(self) {
         self.hold(ready(())).await;
     }
 
-    /// Runs a future, and every task that consensus spawns from it, behind this gate.
+    /// Runs a future, and every task that Raft spawns from it, behind this gate.
     pub async fn hold<F: Future>(self, future: F) -> F::Output {
         let mut future = pin!(GATE.scope(self.clone(), future));
         poll_fn(|context| match self.admits(context) {
@@ -73,7 +73,7 @@ impl Gate {
     }
 }
 
-/// Spawns a task behind the gate of the one that spawns it, if there is one.
+/// Spawns a task that inherits the current task's gate, if there is one.
 pub(crate) fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_behind_a_closed_gate_runs_and_its_timers_see_the_time_that_went_by() {
+    async fn closed_gate_pauses_tasks_while_time_passes() {
         let gate = Gate::default();
         let start = Instant::now();
         let held = gate.clone().hold(async move {
@@ -109,15 +109,15 @@ mod tests {
         gate.close();
         sleep(Duration::from_secs(5)).await;
         assert!(gate.is_closed() && !held.is_finished());
-        let passes = timeout(Duration::from_secs(1), gate.clone().passes());
+        let passes = timeout(Duration::from_secs(1), gate.clone().wait_until_open());
         assert!(passes.await.is_err());
         gate.open();
-        gate.passes().await;
+        gate.wait_until_open().await;
         assert_eq!(held.await.expect("no panic"), Duration::from_secs(6));
     }
 
     #[tokio::test]
-    async fn without_a_gate_a_task_is_an_ordinary_one() {
+    async fn spawn_without_gate_runs_normally() {
         assert_eq!(spawn(async { 7 }).await.expect("no panic"), 7);
     }
 }

@@ -1,7 +1,8 @@
-//! The async runtime under consensus: tokio, with random numbers that a simulation can seed.
+//! The async runtime for openraft: tokio, with a random number generator that simulations can seed.
 //!
-//! Consensus draws only election timeouts. Each replica's tasks run in a scope with its own seed ([`seeded`]): drawn
-//! from the entropy seam in production, derived from the run's seed in a simulation, so that a run can be repeated.
+//! Raft uses randomness only for election timeouts. Each replica's tasks run in a scope with its own seed
+//! ([`seeded`]). The seed comes from the entropy source in production, and from the run's seed in a
+//! simulation, so that runs are reproducible.
 
 mod gate;
 pub mod watch;
@@ -23,13 +24,13 @@ tokio::task_local! {
     static SEED: Cell<u64>;
 }
 
-/// Runs a future whose random numbers, and those of all tasks that it spawns, follow from this seed.
+/// Runs a future whose random numbers, and those of all tasks that it spawns, are determined by `seed`.
 pub fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output> {
     SEED.scope(Cell::new(seed), future)
 }
 
-/// The next number of this scope; outside of any, one that is different each time.
-fn draw() -> u64 {
+/// Returns the next random number of the current scope, or an unseeded one outside any scope.
+fn next_random() -> u64 {
     SEED.try_with(|seed| {
         let drawn = seed.get();
         seed.set(mix(drawn, 0x6a09_e667_f3bc_c908));
@@ -46,7 +47,8 @@ fn mix(seed: u64, gamma: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Tokio, with seeded random numbers and watches that wake in order. Everything else is openraft's own binding.
+/// Tokio, with seeded random numbers and watch channels that wake in order. Everything else delegates to
+/// openraft's tokio runtime.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
@@ -68,7 +70,7 @@ impl AsyncRuntime for Runtime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        spawn(seeded(mix(draw(), 0x9e37_79b9_7f4a_7c15), future))
+        spawn(seeded(mix(next_random(), 0x9e37_79b9_7f4a_7c15), future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -95,7 +97,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> SmallRng {
-        SmallRng::seed_from_u64(draw())
+        SmallRng::seed_from_u64(next_random())
     }
 
     fn new(threads: usize) -> Self {
@@ -115,21 +117,21 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Where blocking work (a snapshot's file) is done.
+/// The executor for blocking work, such as writing a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Blocking {
+pub enum BlockingExecutor {
     /// On tokio's blocking threads.
     #[default]
     Threads,
-    /// In the calling task: for simulations, whose order of events must not depend on threads.
+    /// In the calling task. Used by simulations, whose event order must not depend on thread scheduling.
     Inline,
 }
 
-impl Blocking {
-    /// Runs blocking work to its end.
+impl BlockingExecutor {
+    /// Runs blocking work to completion.
     ///
     /// # Errors
-    /// The work's own, or that its thread died.
+    /// Returns the error of `work`, or an error if its thread died.
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_seed_decides_every_number_of_its_scope_and_the_tasks_below() {
+    async fn seed_determines_random_numbers_in_scope_and_child_tasks() {
         let first = seeded(7, draws()).await;
         assert_eq!(seeded(7, draws()).await, first);
         assert_ne!(seeded(8, draws()).await, first);

@@ -1,7 +1,8 @@
 //! A watch channel that wakes its receivers in the order in which they began to wait.
 //!
-//! Tokio's spreads receivers over several lists at random, so two runs of one simulation would wake them in different
-//! orders. The value, its version and its end stay tokio's; only the waiting is done here.
+//! Tokio's watch channel spreads receivers over several wait lists at random, so two runs of the same
+//! simulation would wake them in different orders. Tokio still tracks the value, its version and the closed
+//! state; this module only implements the waiting.
 
 use std::sync::Arc;
 
@@ -9,28 +10,28 @@ use futures::FutureExt as _;
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use tokio::sync::{Notify, watch};
 
-/// The kind of channel.
+/// The [`Watch`] implementation for openraft.
 #[derive(Debug)]
 pub struct OrderedWatch;
 
-/// Wakes whoever waits when the last sender went. Declared after the sender: by then that is gone.
+/// Wakes all waiters when dropped. Must be declared after the sender, so that the sender is dropped first.
 #[derive(Clone, Debug, Default)]
-struct WakeAtEnd(Arc<Notify>);
+struct WakeOnDrop(Arc<Notify>);
 
-impl Drop for WakeAtEnd {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         self.0.notify_waiters();
     }
 }
 
-/// Sets the value.
+/// The sending half of the channel.
 #[derive(Debug)]
 pub struct Sender<T> {
     value: watch::Sender<T>,
-    wake: WakeAtEnd,
+    wake: WakeOnDrop,
 }
 
-/// Sees the value, and waits for the next.
+/// The receiving half of the channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     value: watch::Receiver<T>,
@@ -68,15 +69,15 @@ impl Watch for OrderedWatch {
 }
 
 impl<T: Send + Sync> Sender<T> {
-    /// With this value first, and nobody who looks yet.
+    /// Creates a channel with an initial value and no receivers.
     pub fn new(init: T) -> Self {
         Self {
             value: watch::Sender::new(init),
-            wake: WakeAtEnd::default(),
+            wake: WakeOnDrop::default(),
         }
     }
 
-    /// Sets the value, whoever looks; gives the one before.
+    /// Sets the value, even if there are no receivers, and returns the previous value.
     pub fn send_replace(&self, value: T) -> T {
         let before = self.value.send_replace(value);
         self.wake.0.notify_waiters();
@@ -85,7 +86,7 @@ impl<T: Send + Sync> Sender<T> {
 }
 
 impl<T: Send + Sync> Receiver<T> {
-    /// The value now.
+    /// Returns the current value.
     pub fn borrow(&self) -> watch::Ref<'_, T> {
         self.value.borrow()
     }
@@ -93,15 +94,15 @@ impl<T: Send + Sync> Receiver<T> {
     /// Waits for the next value.
     ///
     /// # Errors
-    /// Where the last sender went.
+    /// Fails if all senders have been dropped.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
-            // Listening before looking, so that a value that comes in between wakes us.
+            // Register for notification before checking, so that a concurrent send is not missed.
             let wake = self.wake.clone();
             let mut woken = std::pin::pin!(wake.notified());
             woken.as_mut().enable();
-            // Unconstrained: with tokio's budget used up it would say "not yet" to a value that is there, and ask to be
-            // polled again through a waker that nobody holds.
+            // Unconstrained, because with its coop budget exhausted tokio would return `Pending` for an
+            // available value and wake only the no-op waker.
             let changed = tokio::task::coop::unconstrained(self.value.changed());
             if let Some(changed) = changed.now_or_never() {
                 return changed.map_err(|_| RecvError(()));
@@ -110,17 +111,17 @@ impl<T: Send + Sync> Receiver<T> {
         }
     }
 
-    /// The value now, which is then seen.
+    /// Returns the current value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> watch::Ref<'_, T> {
         self.value.borrow_and_update()
     }
 
-    /// Waits until the value is one for which `fits` holds; the value that is there counts.
+    /// Waits until the value satisfies `predicate`. The current value is checked first.
     ///
     /// # Errors
-    /// Where the last sender went before.
-    pub async fn wait_for(&mut self, mut fits: impl FnMut(&T) -> bool) -> Result<(), RecvError> {
-        while !fits(&self.value.borrow_and_update()) {
+    /// Fails if all senders are dropped first.
+    pub async fn wait_for(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Result<(), RecvError> {
+        while !predicate(&self.value.borrow_and_update()) {
             self.changed().await?;
         }
         Ok(())
@@ -178,19 +179,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn receivers_wake_in_the_order_in_which_they_wait() {
+    async fn receivers_wake_in_fifo_order() {
         for _ in 0..20 {
             let (sender, receiver) = OrderedWatch::channel(0);
             let order = Arc::new(Mutex::new(Vec::new()));
             let waiting = (0..16).map(|n| {
                 let (mut receiver, order) = (receiver.clone(), order.clone());
                 tokio::spawn(async move {
-                    receiver.changed().await.expect("a value comes");
+                    receiver.changed().await.expect("a value is sent");
                     order
                         .lock()
-                        .expect("nobody panics")
+                        .expect("the lock is not poisoned")
                         .push((n, *receiver.borrow_watched()));
-                    receiver.changed().await.expect_err("the sender goes");
+                    receiver.changed().await.expect_err("the sender is dropped");
                 })
             });
             let waiting: Vec<_> = waiting.collect();
@@ -198,7 +199,7 @@ mod tests {
             sender.send(7).expect("there are receivers");
             tokio::task::yield_now().await;
             let expected: Vec<_> = (0..16).map(|n| (n, 7)).collect();
-            assert_eq!(*order.lock().expect("nobody panics"), expected);
+            assert_eq!(*order.lock().expect("the lock is not poisoned"), expected);
             drop(sender);
             for task in waiting {
                 task.await.expect("it does not panic");
@@ -207,9 +208,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_is_seen_however_much_the_task_did_before() {
+    async fn changed_ignores_exhausted_coop_budget() {
         let (sender, mut receiver) = OrderedWatch::channel(0);
-        // Many times what a task may do before tokio wants it to yield.
+        // Far more iterations than tokio's coop budget allows.
         for n in 1..=1_000 {
             sender.send(n).expect("there is a receiver");
             let seen = receiver.changed().now_or_never();
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_value_is_seen_after_its_sender_went() {
+    async fn last_value_is_received_after_sender_is_dropped() {
         let (sender, mut receiver) = OrderedWatch::channel(0);
         let other = sender.clone();
         sender.send(1).expect("there is a receiver");

@@ -1,8 +1,8 @@
 //! The audit log. `apply` derives its records from the changes that a transaction made, so no code path can
 //! forget a record.
 //!
-//! The log is a chain of hashes ([`bulkhead_proto::audit`]). The state keeps its newest records and the head of those that
-//! are gone, so that what is kept can be followed from there; its digest covers the head.
+//! The log is a hash chain ([`bulkhead_proto::audit`]). The state retains the newest records and the head of
+//! the evicted ones, from which the retained records can be verified. The state's digest covers the head.
 
 mod derive;
 #[cfg(test)]
@@ -10,7 +10,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use bulkhead_proto::audit::{Broken, Head};
+use bulkhead_proto::audit::{AuditChainError, Head};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditAction, AuditRecord};
 use imbl::{OrdMap, Vector};
@@ -19,24 +19,25 @@ use super::Key;
 
 pub(super) use derive::records;
 
-/// A request and the object of a record. A number, since a change of the map compares and copies some dozens of these.
-type Request = (u128, Option<Key>);
+/// A record's request id and object. The id is an integer because each map update compares and copies dozens
+/// of keys.
+type RequestKey = (u128, Option<Key>);
 
-/// The records that are kept, oldest first. A clone is a pointer copy.
+/// The retained audit records, oldest first. Cloning only copies pointers.
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog {
-    /// The newest record that is kept no more.
+    /// The newest evicted record.
     anchor: Head,
     head: Head,
     records: Vector<Arc<AuditRecord>>,
-    /// (secret, node): time and number of the newest record of its access that is kept.
+    /// Time and sequence number of the newest retained access record for each (secret, node).
     accesses: OrdMap<(Key, Key), (i64, u64)>,
-    /// Number of the newest record of each request and object that is kept.
-    requests: OrdMap<Request, u64>,
+    /// Sequence number of the newest retained record for each request and object.
+    requests: OrdMap<RequestKey, u64>,
 }
 
 impl AuditLog {
-    /// A log whose records up to `anchor` are kept no more.
+    /// Creates a log whose records up to `anchor` have been evicted.
     pub(super) fn after(anchor: Head) -> Self {
         Self {
             anchor,
@@ -45,90 +46,91 @@ impl AuditLog {
         }
     }
 
-    /// The newest record that is kept no more: the first one kept follows it.
+    /// Returns the newest evicted record, to which the first retained record is chained.
     pub fn anchor(&self) -> Head {
         self.anchor
     }
 
-    /// The newest record.
+    /// Returns the head of the chain.
     pub fn head(&self) -> Head {
         self.head
     }
 
-    /// The records that are kept, oldest first.
+    /// Returns the retained records, oldest first.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &Arc<AuditRecord>> + DoubleEndedIterator {
         self.records.iter()
     }
 
-    /// The kept records after this one, oldest first.
+    /// Returns the retained records after `sequence`, oldest first.
     pub fn since(&self, sequence: u64) -> impl Iterator<Item = &Arc<AuditRecord>> {
-        // Numbers have no gap, so a record's place follows from its number.
+        // Sequence numbers have no gaps, so they determine a record's position.
         let skip = sequence.saturating_sub(self.anchor.sequence);
         let skip = usize::try_from(skip).map_or(self.records.len(), |skip| skip.min(self.records.len()));
         self.records.iter().skip(skip)
     }
 
-    /// Whether a kept record is this request's.
+    /// Returns whether a retained record belongs to `request`.
     pub(super) fn has_request(&self, request: &[u8]) -> bool {
-        number(request).is_some_and(|request| {
+        request_id_to_u128(request).is_some_and(|request| {
             let first = self.requests.range((request, None)..).next();
-            first.is_some_and(|((it, _), _)| *it == request)
+            first.is_some_and(|((id, _), _)| *id == request)
         })
     }
 
-    /// Whether a kept record says what this request did to this object.
+    /// Returns whether a retained record belongs to `request` and is about the object `key`.
     pub(super) fn has_request_of(&self, request: &[u8], key: Key) -> bool {
-        number(request).is_some_and(|request| self.requests.contains_key(&(request, Some(key))))
+        request_id_to_u128(request).is_some_and(|request| self.requests.contains_key(&(request, Some(key))))
     }
 
-    /// Whether the node's access to the secret was recorded so short a time before `at` that it is not said again.
-    pub(super) fn knows_access(&self, secret: Key, node: Key, at: i64) -> bool {
-        let quiet = crate::seam::millis(limits::AUDIT_ACCESS);
-        // One that was recorded later than now says nothing: a clock that ran ahead once must not hide what comes after.
+    /// Returns whether the node's access to the secret was recorded recently enough before `at` to skip a new
+    /// record.
+    pub(super) fn has_recent_access(&self, secret: Key, node: Key, at: i64) -> bool {
+        let quiet = crate::seam::millis(limits::AUDIT_ACCESS_WINDOW);
+        // Ignore records from the future: a clock that once ran ahead must not suppress later records.
         self.accesses
             .get(&(secret, node))
             .is_some_and(|(recorded, _)| (0..quiet).contains(&at.saturating_sub(*recorded)))
     }
 
-    /// Writes a record down.
+    /// Appends a record to the chain.
     pub(super) fn append(&mut self, record: AuditRecord) {
         let record = self.head.append(record);
-        self.keep(record);
+        self.retain(record);
     }
 
-    /// Takes a record over that was written down before.
-    pub(super) fn restore(&mut self, record: AuditRecord) -> Result<(), Broken> {
-        self.head.follow(&record)?;
-        self.keep(record);
+    /// Adds an existing record after verifying that it continues the chain.
+    pub(super) fn restore(&mut self, record: AuditRecord) -> Result<(), AuditChainError> {
+        self.head.verify_next(&record)?;
+        self.retain(record);
         Ok(())
     }
 
-    fn keep(&mut self, record: AuditRecord) {
-        if let Some(pair) = access(&record) {
+    fn retain(&mut self, record: AuditRecord) {
+        if let Some(pair) = access_key(&record) {
             self.accesses.insert(pair, (record.at, record.sequence));
         }
-        if let Some(request) = request(&record) {
+        if let Some(request) = request_key(&record) {
             self.requests.insert(request, record.sequence);
         }
         self.records.push_back(Arc::new(record));
-        if self.records.len() > limits::AUDIT_RECORDS
+        if self.records.len() > limits::MAX_AUDIT_RECORDS
             && let Some(oldest) = self.records.pop_front()
         {
-            self.forget(&oldest);
+            self.evict(&oldest);
         }
     }
 
-    fn forget(&mut self, oldest: &AuditRecord) {
+    fn evict(&mut self, oldest: &AuditRecord) {
         self.anchor = Head {
             sequence: oldest.sequence,
             hash: oldest.hash[..].try_into().expect("append and follow set it"),
         };
-        if let Some(request) = request(oldest)
+        if let Some(request) = request_key(oldest)
             && self.requests.get(&request) == Some(&oldest.sequence)
         {
             self.requests.remove(&request);
         }
-        if let Some(pair) = access(oldest)
+        if let Some(pair) = access_key(oldest)
             && self.accesses.get(&pair) == Some(&(oldest.at, oldest.sequence))
         {
             self.accesses.remove(&pair);
@@ -136,18 +138,18 @@ impl AuditLog {
     }
 }
 
-/// What a request's id is compared by; nothing where there is none.
-fn number(request_id: &[u8]) -> Option<u128> {
+/// Converts a request id to an integer, or returns `None` if it is not 16 bytes long.
+fn request_id_to_u128(request_id: &[u8]) -> Option<u128> {
     request_id.try_into().ok().map(u128::from_be_bytes)
 }
 
-fn request(record: &AuditRecord) -> Option<Request> {
+fn request_key(record: &AuditRecord) -> Option<RequestKey> {
     let key = record.object.as_ref().and_then(Key::from_wire);
-    Some((number(&record.request_id)?, key))
+    Some((request_id_to_u128(&record.request_id)?, key))
 }
 
-/// The secret and the node of a record of access.
-fn access(record: &AuditRecord) -> Option<(Key, Key)> {
+/// Returns the secret and the node of an access record.
+fn access_key(record: &AuditRecord) -> Option<(Key, Key)> {
     if record.action() != AuditAction::Access {
         return None;
     }

@@ -1,4 +1,4 @@
-//! The recent changes of the state: for watches that resume where they stopped, and for code that compares two states.
+//! Tracks recent changes to the state, for resuming watches and for diffing two states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,67 +8,68 @@ use bulkhead_proto::wire::{self, Object, event};
 use imbl::Vector;
 
 use super::Key;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// One change of one object. The object is shared with the state.
+/// A change to one object. The object is shared with the state.
 #[derive(Debug, Clone)]
 pub struct Event {
     /// The commit index.
     pub index: u64,
     /// The proposer's time, in milliseconds since 1970.
     pub at: i64,
-    /// The principal that asked for it.
+    /// The principal that requested the change.
     pub actor: Arc<str>,
-    /// What became of the object.
-    pub change: Changed,
+    /// The change itself.
+    pub change: ObjectChange,
 }
 
-/// What became of an object.
+/// A write or deletion of an object.
 #[derive(Debug, Clone)]
-pub enum Changed {
-    /// It is this now.
+pub enum ObjectChange {
+    /// The object was created or replaced.
     Put(Key, Arc<Object>),
-    /// It is gone.
+    /// The object was deleted.
     Deleted(Key),
 }
 
 impl Event {
-    /// The object's key.
+    /// Returns the object's key.
     pub fn key(&self) -> Key {
         match self.change {
-            Changed::Put(key, _) | Changed::Deleted(key) => key,
+            ObjectChange::Put(key, _) | ObjectChange::Deleted(key) => key,
         }
     }
 
-    /// As watches carry it, without what no operator is shown.
-    pub fn shown(&self) -> wire::Event {
+    /// Converts the event for a watch, redacting the fields that operators must not see.
+    pub fn to_redacted_wire(&self) -> wire::Event {
         wire::Event {
             index: self.index,
             at: self.at,
             actor: self.actor.to_string(),
             change: Some(match &self.change {
-                Changed::Put(_, object) => event::Change::Put(Object {
-                    object: object.object.as_ref().map(|it| it.shown()),
+                ObjectChange::Put(_, object) => event::Change::Put(Object {
+                    object: object.object.as_ref().map(|any| any.shown()),
                 }),
-                Changed::Deleted(key) => event::Change::Deleted(key.to_wire()),
+                ObjectChange::Deleted(key) => event::Change::Deleted(key.to_wire()),
             }),
         }
     }
 }
 
-/// Which objects changed lately. It is part of a state, so that two states say quickly in what they differ.
+/// The keys of recently changed objects. Stored in the state, so that two states can be diffed quickly.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Recent {
+pub(super) struct RecentChanges {
     changes: Vector<(u64, Key)>,
-    /// Every change above this index is here.
+    /// All changes above this index are retained.
     floor: u64,
 }
 
-/// Those of the largest transaction fit twice. Who follows a state does so within milliseconds; who fell behind compares all.
-const RECENT: usize = 2 * limits::CHANGES;
+/// Twice the changes of the largest transaction. Readers normally follow the state within milliseconds; one
+/// that falls further behind does a full diff.
+const MAX_RECENT_CHANGES: usize = 2 * limits::MAX_CHANGES;
 
-impl Recent {
-    /// That of a state whose past is not known.
+impl RecentChanges {
+    /// Creates an empty history for a state at `index`.
     pub(super) fn after(index: u64) -> Self {
         Self {
             floor: index,
@@ -78,14 +79,15 @@ impl Recent {
 
     pub(super) fn push(&mut self, index: u64, keys: impl Iterator<Item = Key>) {
         self.changes.extend(keys.map(|key| (index, key)));
-        while self.changes.len() > RECENT {
+        while self.changes.len() > MAX_RECENT_CHANGES {
             if let Some((gone, _)) = self.changes.pop_front() {
                 self.floor = gone;
             }
         }
     }
 
-    /// What changed after an index, each once, by key; nothing where that is no longer all known.
+    /// Returns the sorted, distinct keys that changed after `index`, or `None` if some are no longer
+    /// retained.
     pub(super) fn since(&self, index: u64) -> Option<Vec<Key>> {
         if index < self.floor {
             return None;
@@ -98,24 +100,24 @@ impl Recent {
     }
 }
 
-/// A bounded memory of events. Whoever asks for what fell out of it must list again.
+/// A ring buffer of events. A client that requests evicted events must list again.
 #[derive(Debug)]
 pub struct EventRing {
     events: VecDeque<Arc<Event>>,
-    /// Every event above this index is here.
+    /// All events above this index are retained.
     floor: u64,
     capacity: usize,
 }
 
-/// The changes after the asked index are no longer all known: list, then watch from `floor` or later.
+/// The changes after the requested index are no longer retained. List, then watch from `floor` or later.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes up to index {floor} are compacted; list again and watch from there")]
-pub struct Compacted {
+pub struct CompactedError {
     pub floor: u64,
 }
 
 impl EventRing {
-    /// An empty ring over a state at `index`, as after a start or a snapshot.
+    /// Creates an empty ring for a state at `index`, such as after startup or a snapshot.
     pub fn new(index: u64, capacity: usize) -> Self {
         Self {
             events: VecDeque::new(),
@@ -124,14 +126,15 @@ impl EventRing {
         }
     }
 
-    /// Forgets all events: the state is at `index` now, by a snapshot.
+    /// Discards all events after a snapshot has moved the state to `index`.
     pub(crate) fn restart(&mut self, index: u64) {
-        if !planted(Bug::WatchSkipsSnapshot) {
+        if !is_injected(Bug::WatchSkipsSnapshot) {
             *self = Self::new(index, self.capacity);
         }
     }
 
-    /// Adds the events of one entry. Entries leave whole, so that nobody sees half of a transaction.
+    /// Adds the events of one entry. Entries are evicted whole, so that no watcher sees a partial
+    /// transaction.
     pub fn push(&mut self, events: Vec<Event>) {
         self.events.extend(events.into_iter().map(Arc::new));
         while self.events.len() > self.capacity {
@@ -140,24 +143,24 @@ impl EventRing {
             while self.events.front().is_some_and(|event| event.index <= gone) {
                 self.events.pop_front();
             }
-            if !planted(Bug::WatchLosesEvent) {
+            if !is_injected(Bug::WatchLosesEvent) {
                 self.floor = gone;
             }
         }
     }
 
-    /// Every event above this index is here.
+    /// Returns the index above which all events are retained.
     pub fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// All events above `index`, in order.
-    pub fn since(&self, index: u64) -> Result<Vec<Arc<Event>>, Compacted> {
-        if index + u64::from(planted(Bug::WatchSkipsFirst)) < self.floor {
-            return Err(Compacted { floor: self.floor });
+    /// Returns all events above `index`, in order.
+    pub fn since(&self, index: u64) -> Result<Vec<Arc<Event>>, CompactedError> {
+        if index + u64::from(is_injected(Bug::WatchSkipsFirst)) < self.floor {
+            return Err(CompactedError { floor: self.floor });
         }
-        let told = index.saturating_sub(planted(Bug::WatchRepeatsEvent).into());
-        let start = self.events.partition_point(|event| event.index <= told);
+        let last_seen = index.saturating_sub(is_injected(Bug::WatchRepeatsEvent).into());
+        let start = self.events.partition_point(|event| event.index <= last_seen);
         Ok(self.events.range(start..).cloned().collect())
     }
 }

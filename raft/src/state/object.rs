@@ -2,12 +2,14 @@
 
 use bulkhead_proto::object::{Key, Reference, Stored};
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{Cluster, Image, Kind, Meta, Node, Object, Secret, Service, Task, Ticket, Volume};
-use bulkhead_proto::{ImageId, KeyId, NodeId, SecretId, ServiceId, TaskId, TicketId, VolumeId};
+use bulkhead_proto::wire::{
+    Cluster, Image, JoinToken, Kind, Meta, Node, Object, Secret, Service, Task, Volume,
+};
+use bulkhead_proto::{ImageId, JoinTokenId, KeyId, NodeId, SecretId, ServiceId, TaskId, VolumeId};
 
 use super::State;
 
-/// The object's key, if its id has the length of one.
+/// Returns the object's key, if its id has a valid length.
 pub(super) fn key(object: &Object) -> Option<Key> {
     object.object.as_ref()?.key()
 }
@@ -24,27 +26,32 @@ pub(super) fn mentions(object: &Object) -> Vec<Reference<'_>> {
     object.object.as_ref().map_or_else(Vec::new, Any::references)
 }
 
-/// The objects that this one refers to.
+/// Returns the keys of the objects that `object` refers to.
 pub(super) fn references(object: &Object) -> Vec<Key> {
     let mentions = mentions(object).into_iter();
-    mentions.filter_map(|it| Key::parse(it.kind, it.id)).collect()
+    mentions
+        .filter_map(|reference| Key::parse(reference.kind, reference.id))
+        .collect()
 }
 
-/// Whether the object cannot do without `target`, which it refers to.
+/// Returns whether `object` has a required reference to `target`.
 pub(super) fn needs(object: &Object, target: Key) -> bool {
-    let of_target = |it: &Reference<'_>| it.kind == target.kind() && it.id == target.id();
-    mentions(object).iter().any(|it| it.needed && of_target(it))
+    let of_target =
+        |reference: &Reference<'_>| reference.kind == target.kind() && reference.id == target.id();
+    mentions(object)
+        .iter()
+        .any(|reference| reference.needed && of_target(reference))
 }
 
-macro_rules! looks {
+macro_rules! typed_getters {
     ($($kind:ident: $one:ident($id:ident), $all:ident;)*) => {
         impl State {$(
-            /// The one of this id.
+            /// Returns the object with this id.
             pub fn $one(&self, id: $id) -> Option<&$kind> {
                 self.one(Key::new(Kind::$kind, *id.as_bytes()))
             }
 
-            /// All of them, by id.
+            /// Returns all objects of this kind, ordered by id.
             pub fn $all(&self) -> impl Iterator<Item = &$kind> {
                 self.all()
             }
@@ -52,9 +59,9 @@ macro_rules! looks {
     };
 }
 
-looks! {
+typed_getters! {
     Node: node(NodeId), nodes;
-    Ticket: ticket(TicketId), tickets;
+    JoinToken: join_token(JoinTokenId), join_tokens;
     Secret: secret(SecretId), secrets;
     Image: image(ImageId), images;
     Service: service(ServiceId), services;
@@ -63,51 +70,52 @@ looks! {
 }
 
 impl State {
-    /// The cluster object; none before the first transaction.
+    /// Returns the cluster object, or `None` before the first transaction.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.one(self.cluster?)
     }
 
-    /// The node whose list holds this key.
+    /// Returns the node that owns this public key.
     pub fn node_of_key(&self, key: KeyId) -> Option<&Node> {
         let of_key = (key, Key::MIN)..=(key, Key::MAX);
         let (_, node) = self.keys.range(of_key).next()?;
         self.one(*node)
     }
 
-    /// The object under this key, if it is of this kind.
+    /// Returns the object with this key, if it is of kind `T`.
     pub fn one<T: Stored>(&self, key: Key) -> Option<&T> {
         T::of(self.get(key)?)
     }
 
-    /// The object of this kind with this id, as another object or a request names it.
+    /// Returns the object of kind `T` with this raw id, as found in another object or in a request.
     pub fn by_id<T: Stored>(&self, id: &[u8]) -> Option<&T> {
         self.one(Key::parse(T::KIND, id)?)
     }
 
-    /// The object of this kind that has the name.
+    /// Returns the object of kind `T` with this name.
     pub fn named<T: Stored>(&self, name: &str) -> Option<&T> {
         T::of(self.by_name(T::KIND, name)?)
     }
 
-    /// The objects of this kind that refer to `target`, like the tasks of a service.
+    /// Returns the objects of kind `T` that refer to `target`, such as the tasks of a service.
     pub fn users_of<'a, T: Stored>(&'a self, target: &'a impl Stored) -> impl Iterator<Item = &'a T> {
         target.key().into_iter().flat_map(|key| self.users(key))
     }
 
-    /// All objects of this kind, by id.
+    /// Returns all objects of kind `T`, ordered by id.
     pub fn all<T: Stored>(&self) -> impl Iterator<Item = &T> {
         self.list(T::KIND).filter_map(|object| T::of(object))
     }
 
-    /// Those that refer to `target`: tasks of a node, services that use a secret.
+    /// Returns the objects of kind `T` that refer to the key `target`.
     pub fn users<T: Stored>(&self, target: Key) -> impl Iterator<Item = &T> {
         self.users_from(target, &[])
     }
 
-    /// The same from this id on; from the first where it is none.
+    /// Like [`State::users`], but starts at `id`, or at the beginning if `id` is not valid.
     pub fn users_from<T: Stored>(&self, target: Key, id: &[u8]) -> impl Iterator<Item = &T> {
         let first = Key::parse(T::KIND, id).unwrap_or(Key::first(T::KIND));
-        self.referrers_from(target, first).filter_map(|it| T::of(it))
+        self.referrers_from(target, first)
+            .filter_map(|object| T::of(object))
     }
 }

@@ -1,9 +1,10 @@
-//! The rules of `apply` that guard others: preconditions, terms, removed keys, the key ring; and the snapshot's format.
+//! Tests of the invariants that `apply` enforces (preconditions, terms, removed keys, the key ring) and of
+//! the snapshot format.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Change, Cluster, Envelope, JudgeWaiting, KeyRingEpoch, Kind, Node, NodeKey, Object, Precondition,
-    RejectionCode, Role, Sealed, Secret, Ticket, TicketUse, Transaction, VersionIs, Waiting,
+    Change, Cluster, DecidePendingJoin, Envelope, JoinToken, JoinTokenUse, KeyRingEpoch, Kind, Node, NodeKey,
+    Object, PendingJoin, Precondition, RejectionCode, Role, Sealed, Secret, Transaction, VersionIs,
     change::Change as Step, object::Object as Any, precondition::Precondition as Condition,
 };
 use prost::Message as _;
@@ -54,41 +55,44 @@ fn node(n: u8, role: Role, keys: &[u8], registered: bool) -> Object {
 }
 
 #[derive(Default)]
-struct Given {
+struct ApplyOptions {
     preconditions: Vec<Condition>,
     term: u64,
     at: i64,
 }
 
-/// Applies at the next index, committed in term 5; gives the code of the refusal.
-fn apply(state: &mut State, given: Given, steps: Vec<Step>) -> Option<RejectionCode> {
+/// Applies a transaction at the next index in term 5, and returns the rejection code, if any.
+fn apply(state: &mut State, given: ApplyOptions, steps: Vec<Step>) -> Option<RejectionCode> {
     let transaction = Transaction {
-        level: 1,
+        feature_version: 1,
         at: given.at,
         term: given.term,
         preconditions: given
             .preconditions
             .into_iter()
-            .map(|it| Precondition {
-                precondition: Some(it),
+            .map(|condition| Precondition {
+                precondition: Some(condition),
             })
             .collect(),
-        changes: steps.into_iter().map(|it| Change { change: Some(it) }).collect(),
+        changes: steps
+            .into_iter()
+            .map(|step| Change { change: Some(step) })
+            .collect(),
         ..Default::default()
     };
     let index = state.index() + 1;
     let applied = state
         .apply(index, 5, &transaction.encode_to_vec())
         .expect("a known level");
-    applied.outcome.rejection.map(|it| it.code())
+    applied.outcome.rejection.map(|rejection| rejection.code())
 }
 
-fn must(state: &mut State, steps: Vec<Step>) {
-    assert_eq!(apply(state, Given::default(), steps), None);
+fn apply_ok(state: &mut State, steps: Vec<Step>) {
+    assert_eq!(apply(state, ApplyOptions::default(), steps), None);
 }
 
 #[test]
-fn every_precondition_must_hold_and_one_that_is_none_is_refused() {
+fn failed_or_malformed_precondition_rejects_transaction() {
     let here = || Key::new(Kind::Node, [1; 16]).to_wire();
     let gone = || Key::new(Kind::Node, [2; 16]).to_wire();
     let version = |object, version| {
@@ -119,46 +123,46 @@ fn every_precondition_must_hold_and_one_that_is_none_is_refused() {
     ];
     for (preconditions, expected) in table {
         let mut state = State::default();
-        must(&mut state, vec![Step::Create(manager(1, false))]);
-        let given = Given {
+        apply_ok(&mut state, vec![Step::Create(manager(1, false))]);
+        let given = ApplyOptions {
             preconditions: preconditions.clone(),
             ..Default::default()
         };
-        let refused = apply(&mut state, given, vec![Step::Create(manager(9, false))]);
-        assert_eq!(refused, expected, "{preconditions:?}");
+        let rejection = apply(&mut state, given, vec![Step::Create(manager(9, false))]);
+        assert_eq!(rejection, expected, "{preconditions:?}");
         let created = state.get(Key::new(Kind::Node, [9; 16])).is_some();
         assert_eq!(created, expected.is_none(), "{preconditions:?}");
     }
 }
 
 #[test]
-fn a_plan_is_committed_in_the_term_it_was_made_in_only() {
-    // Zero is a client's, which plans in no term.
+fn transaction_from_another_term_is_rejected() {
+    // Term 0 marks a client's request, which is not tied to a term.
     for (term, expected) in [
         (0, None),
         (5, None),
         (4, Some(RejectionCode::Term)),
         (6, Some(RejectionCode::Term)),
     ] {
-        let given = Given {
+        let given = ApplyOptions {
             term,
             ..Default::default()
         };
-        let refused = apply(
+        let rejection = apply(
             &mut State::default(),
             given,
             vec![Step::Create(manager(1, false))],
         );
-        assert_eq!(refused, expected, "term {term}");
+        assert_eq!(rejection, expected, "term {term}");
     }
 }
 
 #[test]
-fn an_object_that_one_transaction_changes_often_is_told_once() {
+fn repeated_writes_in_one_transaction_emit_one_event() {
     let mut state = State::default();
-    must(&mut state, vec![Step::Create(cluster(Vec::new()))]);
+    apply_ok(&mut state, vec![Step::Create(cluster(Vec::new()))]);
     let transaction = Transaction {
-        level: 1,
+        feature_version: 1,
         changes: vec![
             Change {
                 change: Some(Step::Replace(cluster(Vec::new()))),
@@ -174,7 +178,7 @@ fn an_object_that_one_transaction_changes_often_is_told_once() {
 }
 
 #[test]
-fn an_epoch_of_the_key_ring_leaves_no_registered_manager_out() {
+fn key_ring_epoch_requires_envelope_for_every_registered_manager() {
     let founded = || {
         let mut state = State::default();
         let first = vec![
@@ -183,7 +187,7 @@ fn an_epoch_of_the_key_ring_leaves_no_registered_manager_out() {
             Step::Create(manager(2, false)),
             Step::Create(node(3, Role::Worker, &[], false)),
         ];
-        must(&mut state, first);
+        apply_ok(&mut state, first);
         state
     };
     let ring = |ring| Step::Replace(cluster(ring));
@@ -192,7 +196,7 @@ fn an_epoch_of_the_key_ring_leaves_no_registered_manager_out() {
     let table = [
         (vec![ring(vec![epoch(1, &[1]), epoch(2, &[1])])], None),
         (vec![ring(vec![epoch(1, &[1]), epoch(2, &[])])], invalid),
-        // An epoch that stands loses nobody either.
+        // An existing epoch must not lose an envelope either.
         (vec![ring(vec![epoch(1, &[])])], invalid),
         (vec![registers(), ring(vec![epoch(1, &[1, 2])])], None),
         (vec![ring(vec![epoch(1, &[1, 2])]), registers()], None),
@@ -200,32 +204,32 @@ fn an_epoch_of_the_key_ring_leaves_no_registered_manager_out() {
             vec![registers(), ring(vec![epoch(1, &[1, 2]), epoch(2, &[1])])],
             invalid,
         ),
-        // The last envelopes of an old epoch go with the epoch.
+        // An old epoch's envelopes are removed with the epoch.
         (vec![ring(vec![epoch(2, &[1])])], None),
     ];
     for (steps, expected) in table {
-        let refused = apply(&mut founded(), Given::default(), steps.clone());
-        assert_eq!(refused, expected, "{steps:?}");
+        let rejection = apply(&mut founded(), ApplyOptions::default(), steps.clone());
+        assert_eq!(rejection, expected, "{steps:?}");
     }
     let unenveloped = vec![
         Step::Create(cluster(vec![epoch(1, &[])])),
         Step::Create(manager(1, true)),
     ];
     assert_eq!(
-        apply(&mut State::default(), Given::default(), unenveloped),
+        apply(&mut State::default(), ApplyOptions::default(), unenveloped),
         invalid
     );
 }
 
 #[test]
-fn the_snapshot_format_stays_what_it_is() {
+fn snapshot_format_matches_golden_bytes() {
     let mut state = State::default();
     let secret = object(Any::Secret(Box::new(Secret {
         id: vec![1; 16],
         name: "db".into(),
         ..Default::default()
     })));
-    must(&mut state, vec![Step::Create(secret)]);
+    apply_ok(&mut state, vec![Step::Create(secret)]);
     let parts: Vec<Vec<u8>> = chunks(&state).collect();
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let golden: Vec<String> = parts.iter().map(|part| hex(part)).collect();
@@ -254,7 +258,7 @@ fn the_snapshot_format_stays_what_it_is() {
 }
 
 #[test]
-fn nothing_is_sealed_under_an_epoch_that_is_no_more() {
+fn value_encrypted_with_removed_epoch_is_rejected() {
     let sealed = |epoch| {
         Some(Sealed {
             epoch,
@@ -272,63 +276,63 @@ fn nothing_is_sealed_under_an_epoch_that_is_no_more() {
     let with_root = |ring: &[u32], root| {
         object(Any::Cluster(Box::new(Cluster {
             id: vec![1; 16],
-            key_ring: ring.iter().map(|it| epoch(*it, &[])).collect(),
+            key_ring: ring.iter().map(|number| epoch(*number, &[])).collect(),
             root_key: sealed(root),
             ..Default::default()
         })))
     };
     let stale = Some(RejectionCode::Stale);
     let mut state = State::default();
-    must(
+    apply_ok(
         &mut state,
         vec![Step::Create(with_root(&[1, 2], 1)), Step::Create(secret(1, 1))],
     );
-    let mut refused = |step| assert_eq!(apply(&mut state, Given::default(), vec![step]), stale);
-    refused(Step::Replace(with_root(&[2], 1)));
-    refused(Step::Replace(with_root(&[2], 2))); // the secret is still there
-    refused(Step::Create(secret(2, 3)));
-    must(&mut state, vec![Step::Replace(secret(1, 2))]);
-    must(&mut state, vec![Step::Replace(with_root(&[2], 2))]);
+    let mut assert_stale = |step| assert_eq!(apply(&mut state, ApplyOptions::default(), vec![step]), stale);
+    assert_stale(Step::Replace(with_root(&[2], 1)));
+    assert_stale(Step::Replace(with_root(&[2], 2))); // the secret is still there
+    assert_stale(Step::Create(secret(2, 3)));
+    apply_ok(&mut state, vec![Step::Replace(secret(1, 2))]);
+    apply_ok(&mut state, vec![Step::Replace(with_root(&[2], 2))]);
     let late = vec![Step::Create(secret(3, 1))];
     assert_eq!(
-        apply(&mut state, Given::default(), late),
+        apply(&mut state, ApplyOptions::default(), late),
         stale,
-        "planned before the epoch went"
+        "planned before the epoch was removed"
     );
-    must(&mut state, vec![Step::Create(secret(3, 2))]);
+    apply_ok(&mut state, vec![Step::Create(secret(3, 2))]);
 }
 
-fn ticket(edit: impl FnOnce(&mut Ticket)) -> State {
+fn join_token(edit: impl FnOnce(&mut JoinToken)) -> State {
     let mut state = State::default();
-    let mut ticket = Ticket {
+    let mut join_token = JoinToken {
         id: vec![1; 16],
         expires_at: 100,
         uses_left: 2,
         ..Default::default()
     };
-    edit(&mut ticket);
-    let made = apply(
+    edit(&mut join_token);
+    let rejection = apply(
         &mut state,
-        Given::default(),
-        vec![Step::Create(object(Any::Ticket(Box::new(ticket))))],
+        ApplyOptions::default(),
+        vec![Step::Create(object(Any::JoinToken(Box::new(join_token))))],
     );
-    assert_eq!(made, None);
+    assert_eq!(rejection, None);
     state
 }
 
-fn uses(waiting: Option<u8>) -> Step {
-    Step::UseTicket(TicketUse {
-        ticket_id: vec![1; 16],
-        waiting: waiting.map(|key| Waiting {
+fn use_token(waiting: Option<u8>) -> Step {
+    Step::UseJoinToken(JoinTokenUse {
+        join_token_id: vec![1; 16],
+        waiting: waiting.map(|key| PendingJoin {
             key_id: vec![key; 32],
             ..Default::default()
         }),
     })
 }
 
-fn judge(key: u8, admit: bool) -> Step {
-    Step::JudgeWaiting(JudgeWaiting {
-        ticket_id: vec![1; 16],
+fn decide_join(key: u8, admit: bool) -> Step {
+    Step::DecidePendingJoin(DecidePendingJoin {
+        join_token_id: vec![1; 16],
         key_id: vec![key; 32],
         admit,
     })
@@ -337,120 +341,142 @@ fn judge(key: u8, admit: bool) -> Step {
 fn joins(n: u8) -> Step {
     let mut joining = node(n, Role::Worker, &[n], false);
     if let Some(Any::Node(node)) = &mut joining.object {
-        node.ticket_id = vec![1; 16];
+        node.join_token_id = vec![1; 16];
     }
     Step::Create(joining)
 }
 
 #[test]
-fn a_ticket_for_one_node_makes_no_other() {
-    let mut state = ticket(|it| it.for_node = "node-4".into());
-    let refused = apply(&mut state, Given::default(), vec![uses(None), joins(3)]);
-    assert_eq!(refused, Some(RejectionCode::Ticket));
+fn node_bound_join_token_rejects_other_names() {
+    let mut state = join_token(|token| token.for_node = "node-4".into());
+    let rejection = apply(
+        &mut state,
+        ApplyOptions::default(),
+        vec![use_token(None), joins(3)],
+    );
+    assert_eq!(rejection, Some(RejectionCode::JoinToken));
     assert_eq!(
-        apply(&mut state, Given::default(), vec![uses(None), joins(4)]),
+        apply(
+            &mut state,
+            ApplyOptions::default(),
+            vec![use_token(None), joins(4)]
+        ),
         None
     );
 }
 
 #[test]
-fn nobody_joins_unapproved_with_a_ticket_that_asks_for_approval() {
-    let at = |at| Given {
+fn join_token_with_approval_rejects_unapproved_nodes() {
+    let at = |at| ApplyOptions {
         at,
-        ..Given::default()
+        ..ApplyOptions::default()
     };
-    let mut state = ticket(|it| it.approve = true);
+    let mut state = join_token(|token| token.approve = true);
     let mut check = |given, steps, want, what: &str| {
         assert_eq!(apply(&mut state, given, steps), want, "{what}");
     };
-    let ticket = Some(RejectionCode::Ticket);
+    let join_token = Some(RejectionCode::JoinToken);
     check(
         at(0),
-        vec![uses(None), joins(3)],
-        ticket,
-        "as with another ticket",
+        vec![use_token(None), joins(3)],
+        join_token,
+        "used like a token without approval",
     );
-    check(at(0), vec![joins(3)], ticket, "without the ticket's use");
+    check(at(0), vec![joins(3)], join_token, "without using the token");
     check(
         at(0),
-        vec![judge(3, true), joins(3)],
+        vec![decide_join(3, true), joins(3)],
         Some(RejectionCode::NotFound),
-        "it does not wait",
+        "the key is not pending",
     );
-    check(at(0), vec![uses(Some(3))], None, "it waits");
-    check(at(0), vec![uses(Some(3))], ticket, "it waits once");
+    check(at(0), vec![use_token(Some(3))], None, "the key becomes pending");
     check(
         at(0),
-        vec![judge(3, true), joins(4)],
-        ticket,
-        "another's approval",
+        vec![use_token(Some(3))],
+        join_token,
+        "the key is already pending",
     );
     check(
         at(0),
-        vec![judge(3, false), joins(3)],
-        ticket,
+        vec![decide_join(3, true), joins(4)],
+        join_token,
+        "the approval is for another key",
+    );
+    check(
+        at(0),
+        vec![decide_join(3, false), joins(3)],
+        join_token,
         "a rejection is no approval",
     );
     check(
         at(100),
-        vec![judge(3, true), joins(3)],
-        ticket,
-        "the ticket ended",
+        vec![decide_join(3, true), joins(3)],
+        join_token,
+        "the token has expired",
     );
-    check(at(0), vec![judge(3, true), joins(3)], None, "approved");
+    check(at(0), vec![decide_join(3, true), joins(3)], None, "approved");
     check(
         at(0),
-        vec![judge(3, true)],
+        vec![decide_join(3, true)],
         Some(RejectionCode::NotFound),
-        "it waits no more",
+        "the key is no longer pending",
     );
-    check(at(0), vec![uses(Some(5))], None, "the second use");
-    check(at(0), vec![judge(5, false)], None, "rejected");
+    check(at(0), vec![use_token(Some(5))], None, "the second use");
+    check(at(0), vec![decide_join(5, false)], None, "rejected");
     check(
         at(0),
-        vec![uses(Some(5))],
-        ticket,
+        vec![use_token(Some(5))],
+        join_token,
         "a rejected key, and no use is left",
     );
 }
 
 #[test]
-fn who_waits_and_who_was_rejected_are_bounded() {
-    let mut state = ticket(|it| {
-        it.approve = true;
-        it.uses_left = 1_000;
+fn pending_and_rejected_lists_are_bounded() {
+    let mut state = join_token(|token| {
+        token.approve = true;
+        token.uses_left = 1_000;
     });
-    let most = u8::try_from(limits::TICKET_WAITING).expect("small");
+    let most = u8::try_from(limits::MAX_PENDING_JOINS).expect("small");
     for key in 0..most {
-        assert_eq!(apply(&mut state, Given::default(), vec![uses(Some(key))]), None);
+        assert_eq!(
+            apply(&mut state, ApplyOptions::default(), vec![use_token(Some(key))]),
+            None
+        );
     }
-    let refused = apply(&mut state, Given::default(), vec![uses(Some(most))]);
-    assert_eq!(refused, Some(RejectionCode::Ticket));
+    let rejection = apply(&mut state, ApplyOptions::default(), vec![use_token(Some(most))]);
+    assert_eq!(rejection, Some(RejectionCode::JoinToken));
     for key in 0..=most {
         if key == most {
-            assert_eq!(apply(&mut state, Given::default(), vec![uses(Some(key))]), None);
+            assert_eq!(
+                apply(&mut state, ApplyOptions::default(), vec![use_token(Some(key))]),
+                None
+            );
         }
-        assert_eq!(apply(&mut state, Given::default(), vec![judge(key, false)]), None);
+        assert_eq!(
+            apply(&mut state, ApplyOptions::default(), vec![decide_join(key, false)]),
+            None
+        );
     }
-    let found = state.list(Kind::Ticket).next().expect("there");
-    let Some(Any::Ticket(found)) = &found.object else {
-        panic!("a ticket");
+    let found = state.list(Kind::JoinToken).next().expect("there");
+    let Some(Any::JoinToken(found)) = &found.object else {
+        panic!("expected a join token");
     };
     assert_eq!(
         (found.waiting.len(), found.rejected.len()),
-        (0, limits::TICKET_WAITING)
+        (0, limits::MAX_PENDING_JOINS)
     );
 }
 
 #[test]
-fn nobody_waits_with_a_ticket_that_asks_for_no_approval() {
-    let mut state = ticket(|_| ());
-    let refused = apply(&mut state, Given::default(), vec![uses(Some(3))]);
-    assert_eq!(refused, Some(RejectionCode::Invalid));
+fn pending_join_is_invalid_if_token_needs_no_approval() {
+    let mut state = join_token(|_| ());
+    let rejection = apply(&mut state, ApplyOptions::default(), vec![use_token(Some(3))]);
+    assert_eq!(rejection, Some(RejectionCode::Invalid));
 }
 
 #[test]
-fn a_role_changes_only_where_an_operator_wants_it() {
+fn role_changes_only_at_operator_request() {
     let of = |role: Role, wanted: Role| {
         object(Any::Node(Box::new(Node {
             id: vec![2; 16],
@@ -464,7 +490,7 @@ fn a_role_changes_only_where_an_operator_wants_it() {
         Some(Any::Node(node)) => node.member_id,
         _ => panic!("a node"),
     };
-    let change = |state: &mut State, to| apply(state, Given::default(), vec![Step::Replace(to)]);
+    let change = |state: &mut State, to| apply(state, ApplyOptions::default(), vec![Step::Replace(to)]);
     const NONE: Role = Role::Unspecified;
     for (from, wanted, to) in [
         (Role::Standby, NONE, Role::Manager),
@@ -475,27 +501,31 @@ fn a_role_changes_only_where_an_operator_wants_it() {
         (Role::Manager, Role::Worker, Role::Worker),
     ] {
         let mut state = State::default();
-        apply(&mut state, Given::default(), vec![Step::Create(of(from, wanted))]);
-        let refused = change(&mut state, of(to, NONE));
+        apply(
+            &mut state,
+            ApplyOptions::default(),
+            vec![Step::Create(of(from, wanted))],
+        );
+        let rejection = change(&mut state, of(to, NONE));
         assert_eq!(
-            refused,
+            rejection,
             Some(RejectionCode::Invalid),
             "{from:?} {wanted:?} {to:?}"
         );
     }
 
     let mut state = State::default();
-    let made = vec![
+    let steps = vec![
         Step::Create(cluster(Vec::new())),
         Step::Create(of(Role::Standby, Role::Manager)),
     ];
-    assert_eq!(apply(&mut state, Given::default(), made), None);
+    assert_eq!(apply(&mut state, ApplyOptions::default(), steps), None);
     assert_eq!(member(&state), 0);
     assert_eq!(change(&mut state, of(Role::Manager, Role::Standby)), None);
     let first = member(&state);
     assert_eq!(first, state.index(), "a member id is never used twice");
 
-    // While it counts, it stays a manager.
+    // A desired voter cannot be demoted.
     let voters = |voters: &[u64]| {
         object(Any::Cluster(Box::new(Cluster {
             id: vec![1; 16],
@@ -516,7 +546,7 @@ fn a_role_changes_only_where_an_operator_wants_it() {
 }
 
 #[test]
-fn a_secret_that_is_sealed_anew_is_still_the_one_that_its_maker_asked_for() {
+fn retry_is_recognized_after_secret_reencryption() {
     let secret = |epoch, size| {
         object(Any::Secret(Box::new(Secret {
             id: vec![1; 16],
@@ -531,7 +561,7 @@ fn a_secret_that_is_sealed_anew_is_still_the_one_that_its_maker_asked_for() {
     };
     let request = |state: &mut State, id: u8, step: Step| {
         let transaction = Transaction {
-            level: 1,
+            feature_version: 1,
             request_id: vec![id; 16],
             changes: vec![Change { change: Some(step) }],
             ..Default::default()
@@ -542,20 +572,20 @@ fn a_secret_that_is_sealed_anew_is_still_the_one_that_its_maker_asked_for() {
             .expect("a known level")
             .outcome
             .rejection
-            .map(|it| it.code())
+            .map(|rejection| rejection.code())
     };
     let mut state = State::default();
     assert_eq!(request(&mut state, 1, Step::Create(secret(1, 5))), None);
     assert_eq!(request(&mut state, 2, Step::Replace(secret(2, 5))), None);
     let again = request(&mut state, 1, Step::Create(secret(1, 5)));
-    assert_eq!(again, None, "the answer was lost, and the retry finds itself");
+    assert_eq!(again, None, "the response was lost, and the retry is recognized");
     assert_eq!(request(&mut state, 3, Step::Replace(secret(3, 6))), None);
     let other = request(&mut state, 1, Step::Create(secret(1, 5)));
     assert_eq!(other, Some(RejectionCode::Exists), "that was a change");
 }
 
 #[test]
-fn a_request_finds_itself_although_the_leader_went_on_with_the_cluster_since() {
+fn retry_is_recognized_after_leader_updates_cluster() {
     let step = |state: &mut State, request: u8, term: u64, reseal: u32| {
         let cluster = object(Any::Cluster(Box::new(Cluster {
             id: vec![1; 16],
@@ -564,7 +594,7 @@ fn a_request_finds_itself_although_the_leader_went_on_with_the_cluster_since() {
         })));
         let known = state.list(Kind::Cluster).next();
         let version = known
-            .and_then(|it| object::meta(it))
+            .and_then(|stored| object::meta(stored))
             .map_or(0, |meta| meta.version);
         let read = Condition::VersionIs(VersionIs {
             object: Some(Key::new(Kind::Cluster, [1; 16]).to_wire()),
@@ -575,13 +605,13 @@ fn a_request_finds_itself_although_the_leader_went_on_with_the_cluster_since() {
             Some(_) => (vec![read], Step::Replace(cluster)),
         };
         let transaction = Transaction {
-            level: 1,
+            feature_version: 1,
             request_id: vec![request; 16],
             term,
             preconditions: preconditions
                 .into_iter()
-                .map(|it| Precondition {
-                    precondition: Some(it),
+                .map(|condition| Precondition {
+                    precondition: Some(condition),
                 })
                 .collect(),
             changes: vec![Change { change: Some(change) }],
@@ -604,7 +634,7 @@ fn a_request_finds_itself_although_the_leader_went_on_with_the_cluster_since() {
     assert_eq!(
         requests,
         [vec![1; 16], vec![2; 16]],
-        "a leader's step is no request"
+        "the leader's own transaction is not recorded as a request"
     );
     for request in 10..60 {
         step(&mut state, request, 0, u32::from(request));
@@ -613,9 +643,9 @@ fn a_request_finds_itself_although_the_leader_went_on_with_the_cluster_since() {
 }
 
 #[test]
-fn a_manager_with_another_store_is_another_member() {
+fn manager_with_new_store_gets_new_member_id() {
     let mut state = State::default();
-    let given = Given::default;
+    let given = ApplyOptions::default;
     let create = |object| Step::Create(object);
     assert_eq!(
         apply(&mut state, given(), vec![create(cluster(vec![epoch(1, &[2])]))]),
@@ -632,7 +662,7 @@ fn a_manager_with_another_store_is_another_member() {
     );
     let record = |state: &State, n: u8| {
         let object = state.get(Key::new(Kind::Node, [n; 16]));
-        match object.and_then(|it| it.object.clone()) {
+        match object.and_then(|stored| stored.object.clone()) {
             Some(Any::Node(node)) => node,
             other => panic!("{other:?}"),
         }
@@ -647,7 +677,7 @@ fn a_manager_with_another_store_is_another_member() {
     };
     let before = record(&state, 2).member_id;
 
-    // Before it proved anything, and only a manager.
+    // Only a manager can change its store, and the new store must not claim a decrypted epoch.
     let proved = vec![with_store(&state, 2, 7, 1)];
     assert_eq!(apply(&mut state, given(), proved), Some(RejectionCode::Invalid));
     let worker = vec![with_store(&state, 3, 7, 0)];
@@ -658,7 +688,7 @@ fn a_manager_with_another_store_is_another_member() {
     assert_eq!(apply(&mut state, given(), lost), None);
     let after = record(&state, 2).member_id;
     assert!(after > before && after == state.index());
-    // The same store is the same member, whatever else changes.
+    // The member id stays the same as long as the store does.
     let proves = vec![with_store(&state, 2, 7, 1)];
     assert_eq!(apply(&mut state, given(), proves), None);
     assert_eq!(record(&state, 2).member_id, after);

@@ -8,22 +8,22 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditRecord, Object, StateHeader};
 use prost::Message;
 
-use super::events::Recent;
+use super::events::RecentChanges;
 use super::{AuditLog, State, object};
 
-/// Why a snapshot is not taken.
+/// An error from decoding a snapshot.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("the snapshot's header is damaged")]
+    #[error("the snapshot header is corrupt")]
     Header,
-    #[error("a record of the snapshot is damaged")]
+    #[error("a snapshot record is corrupt")]
     Record,
-    #[error("the snapshot is incomplete or its digest differs")]
+    #[error("the snapshot is incomplete or its digest does not match")]
     Incomplete,
 }
 
-/// The header; then chunks of whole length-delimited objects of about [`limits::CHUNK_BYTES`] each, and as many of audit
-/// records.
+/// Encodes a state as a header, then chunks of objects, then chunks of audit records. Each chunk holds about
+/// [`limits::CHUNK_BYTES`] of whole, length-delimited messages.
 pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
     let header = StateHeader {
         index: state.index,
@@ -32,15 +32,15 @@ pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
         audit: Some(state.audit.anchor().to_wire()),
         records: state.audit.records().len() as u64,
     };
-    let objects = packed(state.objects.clone().into_iter().map(|(_, held)| held.object));
+    let objects = pack_into_chunks(state.objects.clone().into_iter().map(|(_, held)| held.object));
     let audit = state.audit.clone();
     let records: Vec<Arc<AuditRecord>> = audit.records().cloned().collect();
     std::iter::once(header.encode_to_vec())
         .chain(objects)
-        .chain(packed(records.into_iter()))
+        .chain(pack_into_chunks(records.into_iter()))
 }
 
-fn packed<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> impl Iterator<Item = Vec<u8>> {
+fn pack_into_chunks<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> impl Iterator<Item = Vec<u8>> {
     std::iter::from_fn(move || {
         let mut chunk = Vec::new();
         while chunk.len() < limits::CHUNK_BYTES {
@@ -51,19 +51,20 @@ fn packed<M: Message>(mut messages: impl Iterator<Item = Arc<M>>) -> impl Iterat
     })
 }
 
-/// Builds a state from chunks; nothing is visible before [`Decoder::finish`] has checked the whole.
+/// A decoder that builds a state from chunks. The state is not available until [`Decoder::finish`] has
+/// verified it.
 #[derive(Debug)]
 pub struct Decoder {
     state: State,
     audit: AuditLog,
-    /// Objects and then records that are still to come.
+    /// Number of objects, and then of records, that are still expected.
     objects: u64,
     records: u64,
     digest: [u8; 32],
 }
 
 impl Decoder {
-    /// Starts from the first chunk.
+    /// Creates a decoder from the header chunk.
     pub fn new(header: &[u8]) -> Result<Self, SnapshotError> {
         let header = StateHeader::decode(header).map_err(|_| SnapshotError::Header)?;
         let anchor = header.audit.as_ref().and_then(Head::from_wire);
@@ -71,7 +72,7 @@ impl Decoder {
         Ok(Self {
             state: State {
                 index: header.index,
-                recent: Recent::after(header.index),
+                recent: RecentChanges::after(header.index),
                 ..State::default()
             },
             audit: AuditLog::after(anchor.ok_or(SnapshotError::Header)?),
@@ -81,7 +82,7 @@ impl Decoder {
         })
     }
 
-    /// Takes the next chunk.
+    /// Decodes the next chunk.
     pub fn push(&mut self, mut chunk: &[u8]) -> Result<(), SnapshotError> {
         while !chunk.is_empty() {
             if self.objects > 0 {
@@ -100,7 +101,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// The state, if it is whole.
+    /// Returns the state, if it is complete and its digest matches.
     pub fn finish(mut self) -> Result<State, SnapshotError> {
         self.state.audit = Arc::new(self.audit);
         let whole = (self.objects, self.records) == (0, 0) && self.state.digest() == self.digest;

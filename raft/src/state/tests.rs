@@ -3,15 +3,15 @@ use std::sync::Arc;
 
 use bulkhead_proto::KeyId;
 use bulkhead_proto::wire::{
-    Change, Cluster, Image, Kind, Node, NodeKey, Object, RejectionCode, Role, Secret, SecretReference,
-    Service, ServiceSpec, ServiceVersion, Task, TaskObserved, TaskState, TaskStatus, Ticket, TicketUse,
+    Change, Cluster, Image, JoinToken, JoinTokenUse, Kind, Node, NodeKey, Object, RejectionCode, Role,
+    Secret, SecretReference, Service, ServiceSpec, ServiceVersion, Task, TaskObserved, TaskState, TaskStatus,
     Transaction, change::Change as Step, object::Object as Any,
 };
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::events::Recent;
-use super::{Decoder, EventRing, FatalApply, Key, State, chunks};
+use super::events::RecentChanges;
+use super::{Decoder, EventRing, FatalApplyError, Key, State, chunks};
 
 fn id(n: u8) -> Vec<u8> {
     vec![n; 16]
@@ -96,7 +96,7 @@ fn transaction(request: u8, steps: Vec<Step>) -> Vec<u8> {
         .map(|step| Change { change: Some(step) })
         .collect();
     Transaction {
-        level: 1,
+        feature_version: 1,
         request_id: vec![request; 16],
         at: 1_000,
         changes,
@@ -105,14 +105,14 @@ fn transaction(request: u8, steps: Vec<Step>) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Applies at the next index; gives the code of the refusal.
+/// Applies a transaction at the next index, and returns the rejection code, if any.
 fn apply(state: &mut State, request: u8, steps: Vec<Step>) -> Option<RejectionCode> {
     let index = state.index() + 1;
     let applied = state
         .apply(index, 1, &transaction(request, steps))
         .expect("a known level");
     assert_eq!((applied.outcome.index, state.index()), (index, index));
-    applied.outcome.rejection.map(|it| it.code())
+    applied.outcome.rejection.map(|rejection| rejection.code())
 }
 
 fn state_of(state: &State, n: u8) -> TaskState {
@@ -122,9 +122,10 @@ fn state_of(state: &State, n: u8) -> TaskState {
     }
 }
 
-/// A manager that stood still has copies of requests whose callers went to another one long ago.
+/// A paused manager can hold duplicates of requests that the client has long since retried on another
+/// manager.
 #[test]
-fn a_late_copy_of_a_request_does_not_bring_back_what_was_removed() {
+fn late_duplicate_request_does_not_recreate_deleted_object() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]), None);
     assert_eq!(apply(&mut state, 2, vec![delete(Kind::Secret, 1)]), None);
@@ -140,13 +141,13 @@ fn a_late_copy_of_a_request_does_not_bring_back_what_was_removed() {
         let late = apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]);
         assert_eq!(late, Some(RejectionCode::NotFound));
         assert_eq!(state.get(Key::new(Kind::Secret, [1; 16])), None);
-        // Another request may take the name, and the id.
+        // Another request may reuse the name and the id.
         assert_eq!(apply(&mut state, 3, vec![Step::Create(secret(1, "db"))]), None);
     }
 }
 
 #[test]
-fn a_name_is_held_by_one_object_and_free_after_its_deletion() {
+fn name_is_unique_and_released_on_deletion() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]), None);
     assert_eq!(
@@ -164,7 +165,7 @@ fn a_name_is_held_by_one_object_and_free_after_its_deletion() {
 }
 
 #[test]
-fn a_refused_transaction_leaves_nothing_behind() {
+fn rejected_transaction_changes_nothing() {
     let mut state = State::default();
     let before = state.digest();
     let steps = vec![Step::Create(secret(1, "db")), Step::Create(service(2, 9))];
@@ -174,7 +175,7 @@ fn a_refused_transaction_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_is_referred_to_stays() {
+fn referenced_object_cannot_be_deleted() {
     let mut state = State::default();
     assert_eq!(
         apply(
@@ -212,7 +213,7 @@ fn what_is_referred_to_stays() {
 }
 
 #[test]
-fn a_node_goes_when_only_ended_tasks_ran_there_and_their_records_stay() {
+fn node_with_only_terminal_tasks_can_be_deleted() {
     let mut state = State::default();
     let steps = vec![
         secret(1, "db"),
@@ -232,7 +233,7 @@ fn a_node_goes_when_only_ended_tasks_ran_there_and_their_records_stay() {
     assert_eq!(
         apply(&mut state, 4, vec![lost()]),
         None,
-        "the record can change still"
+        "the task record can still be updated"
     );
     let node_key = Key::new(Kind::Node, [3; 16]);
     assert_eq!(state.referrers(node_key, Kind::Task).count(), 1);
@@ -240,22 +241,22 @@ fn a_node_goes_when_only_ended_tasks_ran_there_and_their_records_stay() {
     assert_eq!(
         apply(&mut state, 5, vec![late]),
         Some(RejectionCode::Dangling),
-        "no task starts on a node that is gone"
+        "no task can be assigned to a deleted node"
     );
 }
 
 #[test]
-fn a_ticket_admits_as_often_as_it_says_and_a_retry_counts_once() {
+fn join_token_enforces_use_limit_and_counts_retry_once() {
     let mut state = State::default();
-    let ticket = Ticket {
+    let join_token = JoinToken {
         id: id(1),
         uses_left: 1,
         expires_at: 2_000,
         ..Default::default()
     };
     let spend = || {
-        Step::UseTicket(TicketUse {
-            ticket_id: id(1),
+        Step::UseJoinToken(JoinTokenUse {
+            join_token_id: id(1),
             waiting: None,
         })
     };
@@ -263,7 +264,7 @@ fn a_ticket_admits_as_often_as_it_says_and_a_retry_counts_once() {
         apply(
             &mut state,
             1,
-            vec![Step::Create(object(Any::Ticket(Box::new(ticket))))]
+            vec![Step::Create(object(Any::JoinToken(Box::new(join_token))))]
         ),
         None
     );
@@ -271,10 +272,10 @@ fn a_ticket_admits_as_often_as_it_says_and_a_retry_counts_once() {
     assert_eq!(apply(&mut state, 2, vec![spend(), Step::Create(node(1))]), None);
     assert_eq!(
         apply(&mut state, 3, vec![spend(), Step::Create(node(2))]),
-        Some(RejectionCode::Ticket)
+        Some(RejectionCode::JoinToken)
     );
     assert!(state.by_name(Kind::Node, "node-2").is_none());
-    let expired = Ticket {
+    let expired = JoinToken {
         id: id(2),
         uses_left: 1,
         expires_at: 1_000,
@@ -284,21 +285,21 @@ fn a_ticket_admits_as_often_as_it_says_and_a_retry_counts_once() {
         apply(
             &mut state,
             4,
-            vec![Step::Create(object(Any::Ticket(Box::new(expired))))]
+            vec![Step::Create(object(Any::JoinToken(Box::new(expired))))]
         ),
         None
     );
-    let spend = Step::UseTicket(TicketUse {
-        ticket_id: id(2),
+    let spend = Step::UseJoinToken(JoinTokenUse {
+        join_token_id: id(2),
         waiting: None,
     });
-    assert_eq!(apply(&mut state, 5, vec![spend]), Some(RejectionCode::Ticket));
+    assert_eq!(apply(&mut state, 5, vec![spend]), Some(RejectionCode::JoinToken));
 }
 
 #[test]
-fn another_node_under_the_request_of_the_last_one_is_no_retry() {
+fn different_node_with_reused_request_id_is_not_a_retry() {
     let mut state = State::default();
-    let ticket = Ticket {
+    let join_token = JoinToken {
         id: id(1),
         uses_left: 1,
         expires_at: i64::MAX,
@@ -308,14 +309,14 @@ fn another_node_under_the_request_of_the_last_one_is_no_retry() {
         apply(
             &mut state,
             1,
-            vec![Step::Create(object(Any::Ticket(Box::new(ticket))))]
+            vec![Step::Create(object(Any::JoinToken(Box::new(join_token))))]
         ),
         None
     );
     let join = |n| {
         vec![
-            Step::UseTicket(TicketUse {
-                ticket_id: id(1),
+            Step::UseJoinToken(JoinTokenUse {
+                join_token_id: id(1),
                 waiting: None,
             }),
             Step::Create(node(n)),
@@ -327,12 +328,12 @@ fn another_node_under_the_request_of_the_last_one_is_no_retry() {
         None,
         "the same join again is a retry"
     );
-    assert_eq!(apply(&mut state, 2, join(8)), Some(RejectionCode::Ticket));
+    assert_eq!(apply(&mut state, 2, join(8)), Some(RejectionCode::JoinToken));
     assert_eq!(state.list(Kind::Node).count(), 1);
 }
 
 #[test]
-fn a_task_never_goes_back_and_only_its_owner_reports() {
+fn task_state_is_monotonic_and_reported_only_by_owner() {
     let mut state = State::default();
     let steps = vec![
         secret(1, "db"),
@@ -360,26 +361,26 @@ fn a_task_never_goes_back_and_only_its_owner_reports() {
 }
 
 #[test]
-fn an_unknown_level_stops_the_replica_unchanged() {
+fn unknown_feature_version_is_fatal_and_changes_nothing() {
     let mut state = State::default();
     let bytes = Transaction {
-        level: 2,
+        feature_version: 2,
         ..Default::default()
     }
     .encode_to_vec();
     assert_eq!(
         state.apply(1, 1, &bytes).expect_err("too new"),
-        FatalApply::UnknownLevel { index: 1, level: 2 }
+        FatalApplyError::UnknownLevel { index: 1, level: 2 }
     );
     assert_eq!(state.index(), 0);
 }
 
 #[test]
-fn a_request_has_an_id_of_sixteen_bytes_or_none() {
+fn request_id_must_be_16_bytes_or_empty() {
     let mut state = State::default();
-    for (n, bytes, refused) in [(1, 0, false), (2, 15, true), (3, 16, false), (4, 17, true)] {
+    for (n, bytes, is_rejected) in [(1, 0, false), (2, 15, true), (3, 16, false), (4, 17, true)] {
         let transaction = Transaction {
-            level: 1,
+            feature_version: 1,
             request_id: vec![n; bytes],
             changes: vec![Change {
                 change: Some(Step::Create(node(n))),
@@ -388,12 +389,12 @@ fn a_request_has_an_id_of_sixteen_bytes_or_none() {
         };
         let applied = state.apply(n.into(), 1, &transaction.encode_to_vec());
         let rejection = applied.expect("a known level").outcome.rejection;
-        assert_eq!(rejection.is_some(), refused, "{bytes} bytes: {rejection:?}");
+        assert_eq!(rejection.is_some(), is_rejected, "{bytes} bytes: {rejection:?}");
     }
 }
 
 #[test]
-fn a_node_is_found_by_the_keys_that_it_has_now() {
+fn node_is_found_by_current_keys_only() {
     let with = |n: u8, keys: &[u8]| {
         let keys = keys.iter().map(|key| NodeKey {
             key_id: vec![*key; 32],
@@ -407,22 +408,22 @@ fn a_node_is_found_by_the_keys_that_it_has_now() {
         })))
     };
     let mut state = State::default();
-    let whose =
+    let owners =
         |state: &State| [1, 2, 3].map(|key| Some(state.node_of_key(KeyId::from_bytes([key; 32]))?.id[0]));
     apply(
         &mut state,
         1,
         vec![Step::Create(with(1, &[1, 2])), Step::Create(with(2, &[3]))],
     );
-    assert_eq!(whose(&state), [Some(1), Some(1), Some(2)]);
+    assert_eq!(owners(&state), [Some(1), Some(1), Some(2)]);
     apply(&mut state, 2, vec![Step::Replace(with(1, &[2]))]);
-    assert_eq!(whose(&state), [None, Some(1), Some(2)]);
+    assert_eq!(owners(&state), [None, Some(1), Some(2)]);
     apply(&mut state, 3, vec![delete(Kind::Node, 2)]);
-    assert_eq!(whose(&state), [None, Some(1), None]);
+    assert_eq!(owners(&state), [None, Some(1), None]);
 }
 
 #[test]
-fn a_ring_says_when_it_forgot() {
+fn event_ring_reports_compaction() {
     let mut state = State::default();
     let mut ring = EventRing::new(0, 2);
     for n in 1..=4 {
@@ -441,7 +442,7 @@ fn a_ring_says_when_it_forgot() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_refused() {
+fn corrupt_snapshot_is_rejected() {
     let mut state = State::default();
     assert_eq!(apply(&mut state, 1, vec![Step::Create(secret(1, "db"))]), None);
     let mut parts: Vec<_> = chunks(&state).collect();
@@ -481,13 +482,13 @@ fn any_step() -> impl Strategy<Value = Step> {
         2 => any_object.prop_map(Step::Replace),
         2 => (0..9i32, small()).prop_map(|(kind, n)| Step::Delete(bulkhead_proto::wire::ObjectRef { kind, id: id(n) })),
         2 => (small(), small(), states).prop_map(|(t, n, state)| observed(t, n, state)),
-        1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|ticket_id| Step::UseTicket(TicketUse { ticket_id, waiting: None })),
+        1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|join_token_id| Step::UseJoinToken(JoinTokenUse { join_token_id, waiting: None })),
     ]
 }
 
 proptest! {
     #[test]
-    fn replicas_agree_and_a_snapshot_is_the_state(
+    fn replicas_agree_and_snapshot_round_trips(
         log in prop::collection::vec((0..20u8, prop::collection::vec(any_step(), 0..4)), 0..60),
     ) {
         let (mut one, mut other) = (State::default(), State::default());
@@ -503,15 +504,16 @@ proptest! {
         }
         let restored = decoder.finish().expect("whole");
         prop_assert_eq!(restored.index(), one.index());
-        let objects = |state: &State| state.objects.values().map(|it| it.object.clone()).collect::<Vec<_>>();
+        let objects = |state: &State| state.objects.values().map(|held| held.object.clone()).collect::<Vec<_>>();
         prop_assert_eq!(objects(&restored), objects(&one));
         prop_assert_eq!(&restored.names, &one.names);
         prop_assert_eq!(&restored.references, &one.references);
     }
 
-    /// Each state says of each older one what changed since, whether it remembers that or compares the two.
+    /// The diff against every older state is correct, both from the recent changes and from a full
+    /// comparison.
     #[test]
-    fn what_changed_since_is_whatever_is_not_the_same(
+    fn since_returns_exactly_the_changed_objects(
         log in prop::collection::vec((0..20u8, prop::collection::vec(any_step(), 0..4)), 0..20),
     ) {
         let mut states = vec![State::default()];
@@ -521,18 +523,18 @@ proptest! {
             states.push(next);
         }
         for (at, new) in states.iter().enumerate() {
-            let mut forgot = new.clone();
-            forgot.recent = Recent::after(new.index());
+            let mut without_history = new.clone();
+            without_history.recent = RecentChanges::after(new.index());
             for old in &states[..at] {
                 let keys: BTreeSet<Key> = old.objects.keys().chain(new.objects.keys()).copied().collect();
-                let those = keys.into_iter().map(|key| (old.get(key), new.get(key)));
+                let pairs = keys.into_iter().map(|key| (old.get(key), new.get(key)));
                 let same = |(old, new): &(Option<&Arc<Object>>, Option<&Arc<Object>>)| {
                     old.map(Arc::as_ptr) == new.map(Arc::as_ptr)
                 };
-                let changed: Vec<_> = those.filter(|both| !same(both)).collect();
-                for state in [new, &forgot] {
-                    let said: Vec<_> = state.since(old).map(|it| (it.old, it.new)).collect();
-                    prop_assert_eq!(&said, &changed);
+                let changed: Vec<_> = pairs.filter(|both| !same(both)).collect();
+                for state in [new, &without_history] {
+                    let reported: Vec<_> = state.since(old).map(|diff| (diff.old, diff.new)).collect();
+                    prop_assert_eq!(&reported, &changed);
                 }
             }
         }
@@ -545,13 +547,13 @@ proptest! {
 }
 
 #[test]
-fn a_manager_gets_a_member_id_that_nobody_chose_or_had() {
-    let manager = |n: u8, asked: u64| {
+fn manager_gets_fresh_member_id_regardless_of_request() {
+    let manager = |n: u8, requested_id: u64| {
         object(Any::Node(Box::new(Node {
             id: id(n),
             name: format!("manager-{n}"),
             role: Role::Manager.into(),
-            member_id: asked,
+            member_id: requested_id,
             ..Default::default()
         })))
     };

@@ -1,4 +1,4 @@
-//! Stores as a replica left them, read and begun again.
+//! Tests that read a replica's store offline and start a new epoch from it.
 
 use std::time::Duration;
 
@@ -12,37 +12,37 @@ use tonic::transport::Channel;
 use super::*;
 use crate::encryption::DataKeys;
 use crate::file_system::SimFileSystem;
-use crate::log_store::Flushing;
-use crate::log_store::tests::Counting;
-use crate::runtime::Blocking;
+use crate::log_store::FlushMode;
+use crate::log_store::tests::CountingEntropy;
+use crate::runtime::BlockingExecutor;
 use crate::transport::{Binding, Dial, DialError, Network};
-use crate::{Parts, Replica, StartError, Timing, Vote};
+use crate::{Replica, ReplicaConfig, StartError, Timing, Vote};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Nobody else is there.
-struct Alone;
+/// A dialer that cannot reach any member.
+struct NoPeers;
 
-impl Dial for Alone {
+impl Dial for NoPeers {
     fn channel(&self, _: u64, _: &Member) -> Result<Channel, DialError> {
-        Err(DialError("nobody is there".into()))
+        Err(DialError("there are no peers".into()))
     }
 }
 
-pub(crate) fn store(fs: &SimFileSystem, folder: &str, epoch: u64, member: u64) -> Store {
+pub(crate) fn store(fs: &SimFileSystem, directory: &str, epoch: u64, member: u64) -> Store {
     Store {
         fs: Arc::new(fs.clone()),
-        folder: folder.into(),
-        sealing: Sealing {
+        directory: directory.into(),
+        sealing: FrameCipher {
             keys: Arc::new(DataKeys::new(&[1; 32], None)),
             store: [u8::try_from(epoch).expect("small"); 16],
             cluster_epoch: epoch,
             member,
         },
-        entropy: Arc::new(Counting::default()),
+        entropy: Arc::new(CountingEntropy::default()),
         log: Options {
             segment_bytes: 64 << 10,
-            flushing: Flushing::Inline,
+            flushing: FlushMode::Inline,
             ..Options::default()
         },
     }
@@ -69,20 +69,20 @@ pub(crate) async fn start_with(store: &Store, timing: Timing) -> Result<Replica,
         epoch: store.sealing.cluster_epoch,
         member: store.sealing.member,
     };
-    Replica::start(Parts {
+    Replica::start(ReplicaConfig {
         store: store.clone(),
-        network: Network::new(Alone, binding, Default::default()),
+        network: Network::new(NoPeers, binding, Default::default()),
         timing,
-        blocking: Blocking::Inline,
-        witness: Default::default(),
+        blocking: BlockingExecutor::Inline,
+        rollback_detector: Default::default(),
     })
     .await
 }
 
-pub(crate) async fn leads(replica: &Replica) {
+pub(crate) async fn wait_until_leading(replica: &Replica) {
     let mut leadership = replica.leadership();
     let leads = leadership.wait_for(|now| now.leading.is_some());
-    tokio::time::timeout(PATIENCE, leads)
+    tokio::time::timeout(TEST_TIMEOUT, leads)
         .await
         .expect("in time")
         .expect("it runs");
@@ -98,7 +98,7 @@ pub(crate) fn secret(n: u8) -> Bytes {
         object: Some(object::Object::Secret(Box::new(secret))),
     });
     let transaction = Transaction {
-        level: 1,
+        feature_version: 1,
         request_id: vec![n; 16],
         changes: vec![Change { change: Some(create) }],
         ..Default::default()
@@ -112,61 +112,65 @@ async fn write(replica: &Replica, n: u8) -> u64 {
     outcome.index
 }
 
-/// Lets whoever still reads the log end.
-async fn read(store: &Store) -> Held {
+/// Reads the store, after waiting for other tasks to release the log.
+async fn read(store: &Store) -> StoreContents {
     for _ in 0..1_000 {
         match store.read() {
             Err(OfflineError::Open(OpenError::Locked { .. })) => tokio::task::yield_now().await,
             read => return read.expect("readable"),
         }
     }
-    panic!("the log is never let go");
+    panic!("the log was never released");
 }
 
 #[tokio::test]
-async fn a_log_that_begins_after_what_no_snapshot_holds_is_a_loss() {
+async fn purged_log_without_snapshot_is_data_loss() {
     let fs = SimFileSystem::new();
     let store = store(&fs, "/raft", 1, 1);
     let replica = start(&store).await;
-    replica.initialise(me()).await.expect("it runs");
-    leads(&replica).await;
+    replica.initialize(me()).await.expect("it runs");
+    wait_until_leading(&replica).await;
     write(&replica, 1).await;
     replica.reseal().await.expect("a snapshot, and no log before it");
     replica.shutdown().await;
     drop(replica);
     read(&store).await;
-    fs.unlink(&store.folder.join("snapshot")).expect("it is there");
+    fs.unlink(&store.directory.join("snapshot")).expect("it is there");
     let lost = try_start(&store)
         .await
         .map(drop)
-        .expect_err("what it acknowledged is gone");
+        .expect_err("acknowledged entries are lost");
     assert!(matches!(lost, StartError::NoSnapshot { .. }), "{lost}");
-    assert!(lost.is_loss());
+    assert!(lost.is_data_loss());
 }
 
 #[tokio::test]
-async fn what_a_replica_wrote_is_read_and_goes_on_in_a_store_of_the_next_epoch() {
+async fn store_contents_carry_over_to_next_epoch() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
-    replica.initialise(me()).await.expect("it runs");
-    leads(&replica).await;
+    replica.initialize(me()).await.expect("it runs");
+    wait_until_leading(&replica).await;
     write(&replica, 1).await;
     let last = write(&replica, 2).await;
     let before = replica.state();
     replica.shutdown().await;
     drop(replica);
-    let held = read(&old).await;
-    assert_eq!((held.state.index(), held.state.digest()), (last, before.digest()));
-    assert!(held.committed <= Some(last));
+    let contents = read(&old).await;
+    assert_eq!(
+        (contents.state.index(), contents.state.digest()),
+        (last, before.digest())
+    );
+    assert!(contents.committed <= Some(last));
 
-    let mut state = held.state;
+    let mut state = contents.state;
     let jump = 1_000_000_000;
     state.apply(jump, 0, &secret(3)).expect("a known level");
     let new = store(&fs, "/raft-2", 2, jump);
-    new.plant(&state, me()).expect("an empty folder");
+    new.create_from_state(&state, me())
+        .expect("the directory is empty");
     let replica = start(&new).await;
-    leads(&replica).await;
+    wait_until_leading(&replica).await;
     assert_eq!(replica.state().digest(), state.digest());
     assert!(write(&replica, 4).await > jump);
     assert_eq!(replica.members().voters, BTreeSet::from([jump]));
@@ -177,59 +181,63 @@ async fn what_a_replica_wrote_is_read_and_goes_on_in_a_store_of_the_next_epoch()
     // And again after a restart.
     assert_eq!(read(&new).await.state.digest(), digest);
     let replica = start(&new).await;
-    leads(&replica).await;
+    wait_until_leading(&replica).await;
     assert_eq!(replica.state().digest(), digest);
     replica.shutdown().await;
 }
 
-/// One vote of such a term was stored, before there was a bound: no term follows it, and no leader.
+/// Before terms were bounded, a vote with the maximum term could be stored, after which no election is
+/// possible.
 #[tokio::test]
-async fn a_store_whose_terms_came_to_their_end_goes_on_in_the_next_epoch() {
+async fn store_with_exhausted_terms_recovers_in_next_epoch() {
     let fs = SimFileSystem::new();
     let old = store(&fs, "/raft", 1, 1);
     let replica = start(&old).await;
-    replica.initialise(me()).await.expect("it runs");
-    leads(&replica).await;
+    replica.initialize(me()).await.expect("it runs");
+    wait_until_leading(&replica).await;
     let last = write(&replica, 1).await;
     replica.shutdown().await;
     drop(replica);
     read(&old).await;
-    let mut log = LogStore::open(&old).expect("it is let go");
+    let mut log = LogStore::open(&old).expect("the log is released");
     log.save_vote(&Vote::new(u64::MAX, 2))
         .await
         .expect("it is stored");
     drop(log);
 
-    let held = read(&old).await;
-    assert_eq!(held.state.index(), last);
+    let contents = read(&old).await;
+    assert_eq!(contents.state.index(), last);
     let new = store(&fs, "/raft-2", 2, 9);
-    new.plant(&held.state, me()).expect("an empty folder");
+    new.create_from_state(&contents.state, me())
+        .expect("the directory is empty");
     let replica = start(&new).await;
-    leads(&replica).await;
+    wait_until_leading(&replica).await;
     assert!(write(&replica, 2).await > last);
-    assert!(replica.members().term < 10, "terms begin anew");
+    assert!(replica.members().term < 10, "terms restart in the new epoch");
     replica.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_store_of_another_epoch_member_or_content_is_refused() {
+async fn foreign_or_occupied_store_is_rejected() {
     let fs = SimFileSystem::new();
-    let planted = store(&fs, "/raft", 2, 5);
-    planted.plant(&State::default(), me()).expect("an empty folder");
+    let recovered = store(&fs, "/raft", 2, 5);
+    recovered
+        .create_from_state(&State::default(), me())
+        .expect("the directory is empty");
     for foreign in [store(&fs, "/raft", 1, 5), store(&fs, "/raft", 2, 6)] {
         assert!(matches!(
             foreign.read(),
             Err(OfflineError::Open(OpenError::Foreign { .. }))
         ));
     }
-    let replica = start(&planted).await;
-    leads(&replica).await;
+    let replica = start(&recovered).await;
+    wait_until_leading(&replica).await;
     write(&replica, 1).await;
     replica.shutdown().await;
     drop(replica);
-    read(&planted).await;
+    read(&recovered).await;
     assert!(matches!(
-        planted.plant(&State::default(), me()),
+        recovered.create_from_state(&State::default(), me()),
         Err(OfflineError::Occupied(_))
     ));
 }

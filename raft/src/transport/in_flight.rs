@@ -1,15 +1,17 @@
-//! Tracks the pipelined appends of one stream: when an answer is overdue, and which answers may be passed to consensus.
+//! Tracks the pipelined appends of one stream: when a response is overdue, and which responses may be passed
+//! to openraft.
 //!
-//! openraft 0.10.0-alpha.37 remembers when it sent each append, and takes an answer as the answer to all appends up to the index
-//! that it names. An append without entries names the same index as the append before it. If this process was paused, the late
-//! answer to the earlier append would seem to confirm that the follower still followed when the later one was sent, and a leader
-//! that was deposed meanwhile would answer reads. So an answer is held back while a later append with the same index is
-//! unanswered, and no append is taken from consensus until it has processed the last answer.
+//! openraft 0.10.0-alpha.37 records when it sent each append, and treats a response as acknowledging all
+//! appends up to its index. An empty append has the same index as the one before it. If this process was
+//! paused, a late response to the earlier append would appear to confirm leadership at the time of the later
+//! one, and a deposed leader would serve stale reads. A response is therefore withheld while a later append
+//! with the same index is outstanding, and no append is taken from openraft until it has processed the last
+//! response.
 //!
-//! There are two answers that no honest member gives, and after which openraft would send that member nothing more: that it lacks
-//! an entry which it acknowledged before, and a refusal that names a higher vote which is not higher. Both are refused here.
-//! Acknowledgements are remembered across streams, because members flush before they acknowledge, and a member that loses its
-//! store comes back under another id.
+//! Two responses that no honest member sends would make openraft stop replicating to that member: a conflict
+//! at an entry that it has already acknowledged, and a "higher vote" that is not higher. Both are rejected
+//! here. Acknowledgments are remembered across streams, because members flush before they acknowledge, and a
+//! member that loses its store rejoins with a new id.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,32 +22,33 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::{APPEND_WAIT, Bounds, Refused, votes};
+use super::{APPEND_TIMEOUT, Bounds, InvalidMessageError, votes};
 use crate::type_config::{LogId, TypeConfig, Vote};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Answer = StreamAppendResult<TypeConfig>;
+type AppendResponse = StreamAppendResult<TypeConfig>;
 
-/// What an append names, which its answer has to name again.
+/// The vote and log ids of an outstanding append, which its response must match.
 #[derive(Debug)]
-struct Asked {
+struct PendingAppend {
     vote: Vote,
     previous: Option<LogId>,
-    /// The last entry, or the one before its own where it has none.
+    /// The last entry, or the previous log id if the append is empty.
     last: Option<LogId>,
 }
 
-/// The newest entry that each member acknowledged, and to which leader. Clones share it.
+/// The latest entry that each member has acknowledged, and the leader's vote at that time. Clones share the
+/// map.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Acknowledged(Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>);
+pub(super) struct AcknowledgedEntries(Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>);
 
-impl Acknowledged {
+impl AcknowledgedEntries {
     fn newest(&self) -> MutexGuard<'_, BTreeMap<u64, (Vote, LogId)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A member has this entry, and all before it.
+    /// Records that a member has `entry` and all earlier entries.
     pub(super) fn add(&self, member: u64, to: Vote, entry: Option<LogId>) {
         let Some(entry) = entry else { return };
         let mut newest = self.newest();
@@ -55,7 +58,7 @@ impl Acknowledged {
         }
     }
 
-    /// Whether a member told this leader that it has the entry.
+    /// Returns whether a member has acknowledged `entry` to this leader.
     fn has(&self, member: u64, leader: Vote, entry: LogId) -> bool {
         let newest = self.newest();
         newest
@@ -64,26 +67,26 @@ impl Acknowledged {
     }
 }
 
-/// Appends sent to a member and not answered yet.
+/// The appends that were sent to a member and have no response yet.
 #[derive(Debug)]
 pub(super) struct InFlight {
     member: u64,
-    acknowledged: Acknowledged,
+    acknowledged: AcknowledgedEntries,
     state: Mutex<State>,
     more: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    asked: VecDeque<Asked>,
-    /// Consensus has an answer, and did not ask for the next one yet.
+    pending: VecDeque<PendingAppend>,
+    /// Whether openraft has received a response and not polled for the next one yet.
     delivering: bool,
     waiting: Option<Waker>,
 }
 
 impl InFlight {
-    /// Of a new stream to a member.
-    pub(super) fn new(member: u64, acknowledged: Acknowledged) -> Self {
+    /// Creates the tracker for a new stream to a member.
+    pub(super) fn new(member: u64, acknowledged: AcknowledgedEntries) -> Self {
         Self {
             member,
             acknowledged,
@@ -96,14 +99,14 @@ impl InFlight {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The appends of consensus, each noted as it is taken.
+    /// Wraps openraft's stream of appends, and records each one as it is taken.
     pub(super) fn requests<S>(self: &Arc<Self>, mut input: S) -> impl Stream<Item = Request> + use<S>
     where
         S: Stream<Item = Request> + Unpin,
     {
         let in_flight = self.clone();
         stream::poll_fn(move |cx| {
-            // Held while consensus hands one out, since it notes then that it was sent.
+            // Hold the lock while polling, because openraft records the send time at that moment.
             let mut state = in_flight.state();
             if state.delivering {
                 state.waiting = Some(cx.waker().clone());
@@ -112,7 +115,7 @@ impl InFlight {
             let next = input.poll_next_unpin(cx);
             if let Poll::Ready(Some(request)) = &next {
                 let last = request.entries.last().map(|entry| entry.log_id);
-                state.asked.push_back(Asked {
+                state.pending.push_back(PendingAppend {
                     vote: request.vote,
                     previous: request.prev_log_id,
                     last: last.or(request.prev_log_id),
@@ -123,8 +126,8 @@ impl InFlight {
         })
     }
 
-    /// Consensus asks for an answer: it has made of the last one what it makes of it.
-    pub(super) fn asked(&self) {
+    /// Records that openraft polls for the next response, which means that it has processed the previous one.
+    pub(super) fn on_response_polled(&self) {
         let mut state = self.state();
         state.delivering = false;
         if let Some(waiting) = state.waiting.take() {
@@ -132,46 +135,55 @@ impl InFlight {
         }
     }
 
-    /// The oldest append was answered: what consensus is to be told. Nothing, where a later answer says the same.
+    /// Handles the response to the oldest append. Returns the result to pass to openraft, or `None` if a
+    /// later response supersedes it.
     ///
     /// # Errors
-    /// Consensus believes what an answer names. One that names anything but what was asked is refused, and one that takes back what
-    /// the member acknowledged.
-    pub(super) fn answered(&self, bounds: &Bounds, answer: Answer) -> Result<Option<Answer>, Refused> {
+    /// Fails if the response does not match the request or contradicts an earlier acknowledgment. openraft
+    /// would trust it.
+    pub(super) fn on_response(
+        &self,
+        bounds: &Bounds,
+        response: AppendResponse,
+    ) -> Result<Option<AppendResponse>, InvalidMessageError> {
         let mut state = self.state();
-        let asked = state.asked.pop_front().ok_or(Refused::Contradiction)?;
-        let fits = match &answer {
+        let asked = state
+            .pending
+            .pop_front()
+            .ok_or(InvalidMessageError::Contradiction)?;
+        let fits = match &response {
             Ok(matching) => *matching == asked.last,
             Err(StreamAppendError::Conflict(previous)) => {
                 let had = self.acknowledged.has(self.member, asked.vote, *previous);
                 Some(*previous) == asked.previous && !had
             }
             Err(StreamAppendError::HigherVote(vote)) => {
-                bounds.term(vote.leader_id().term)?;
-                let vote = votes::counts(&asked.vote, self.member, *vote);
-                return match vote > asked.vote || planted(Bug::BelievesAnyAnswer) {
+                bounds.check_term(vote.leader_id().term)?;
+                let vote = votes::sanitize_vote(&asked.vote, self.member, *vote);
+                return match vote > asked.vote || is_injected(Bug::BelievesAnyAnswer) {
                     true => Ok(Some(Err(StreamAppendError::HigherVote(vote)))),
-                    false => Err(Refused::Rival),
+                    false => Err(InvalidMessageError::ConflictingLeader),
                 };
             }
         };
-        if !fits && !planted(Bug::BelievesAnyAnswer) {
-            return Err(Refused::Contradiction);
+        if !fits && !is_injected(Bug::BelievesAnyAnswer) {
+            return Err(InvalidMessageError::Contradiction);
         }
-        if let Ok(matching) = &answer {
+        if let Ok(matching) = &response {
             self.acknowledged.add(self.member, asked.vote, *matching);
-            state.delivering = state.asked.front().is_none_or(|next| next.last > *matching);
-            return Ok(state.delivering.then_some(answer));
+            state.delivering = state.pending.front().is_none_or(|next| next.last > *matching);
+            return Ok(state.delivering.then_some(response));
         }
-        Ok(Some(answer))
+        Ok(Some(response))
     }
 
-    /// Resolves when an answer is overdue: something was sent, and nothing came since this was called.
+    /// Resolves when a response is overdue: an append is outstanding, and the timeout has passed since this
+    /// call.
     pub(super) async fn overdue(&self) {
-        while self.state().asked.is_empty() {
+        while self.state().pending.is_empty() {
             self.more.notified().await;
         }
-        sleep(APPEND_WAIT).await;
+        sleep(APPEND_TIMEOUT).await;
     }
 }
 
@@ -187,7 +199,7 @@ mod tests {
         crate::type_config::log_id(1, index)
     }
 
-    /// After `prev`, with entries up to `last`.
+    /// Returns an append with the entries after `prev` up to `last`.
     fn append(prev: u64, last: u64) -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest {
             vote: Vote::new(1, 1),
@@ -202,12 +214,12 @@ mod tests {
         }
     }
 
-    fn nothing() -> Arc<InFlight> {
-        Arc::new(InFlight::new(2, Acknowledged::default()))
+    fn empty_tracker() -> Arc<InFlight> {
+        Arc::new(InFlight::new(2, AcknowledgedEntries::default()))
     }
 
     fn sent(appends: &[(u64, u64)]) -> Arc<InFlight> {
-        send(nothing(), appends)
+        send(empty_tracker(), appends)
     }
 
     fn send(in_flight: Arc<InFlight>, appends: &[(u64, u64)]) -> Arc<InFlight> {
@@ -218,40 +230,49 @@ mod tests {
         in_flight
     }
 
-    fn answered(in_flight: &InFlight, answer: Answer) -> Result<Option<Answer>, Refused> {
-        in_flight.answered(&Bounds::at(0), answer)
+    fn respond(
+        in_flight: &InFlight,
+        answer: AppendResponse,
+    ) -> Result<Option<AppendResponse>, InvalidMessageError> {
+        in_flight.on_response(&Bounds::at(0), answer)
     }
 
     #[test]
-    fn an_answer_is_held_back_while_an_append_without_entries_of_the_same_index_is_on_its_way() {
+    fn response_is_withheld_while_empty_append_with_same_index_is_pending() {
         let in_flight = sent(&[(3, 5), (5, 5), (5, 5), (5, 8)]);
-        let told = [5, 5, 5, 8].map(|matching| {
-            in_flight.asked();
-            answered(&in_flight, Ok(Some(id(matching)))).map(|told| told.is_some())
+        let delivered = [5, 5, 5, 8].map(|matching| {
+            in_flight.on_response_polled();
+            respond(&in_flight, Ok(Some(id(matching)))).map(|delivered| delivered.is_some())
         });
-        assert_eq!(told, [Ok(false), Ok(false), Ok(true), Ok(true)]);
+        assert_eq!(delivered, [Ok(false), Ok(false), Ok(true), Ok(true)]);
     }
 
     #[test]
-    fn a_refusal_is_always_told() {
+    fn conflict_is_always_delivered() {
         let in_flight = sent(&[(3, 5), (5, 5)]);
-        let refusal = Err(StreamAppendError::Conflict(id(3)));
-        assert_eq!(answered(&in_flight, refusal.clone()), Ok(Some(refusal)));
+        let conflict = Err(StreamAppendError::Conflict(id(3)));
+        assert_eq!(respond(&in_flight, conflict.clone()), Ok(Some(conflict)));
     }
 
     #[test]
-    fn an_answer_names_what_was_asked_and_makes_nobody_lead() {
-        let same = |answer: Answer| (answer.clone(), Ok(Some(answer)));
-        let refused = |answer: Answer| (answer, Err(Refused::Contradiction));
+    fn response_must_match_request_and_cannot_name_a_leader() {
+        let same = |response: AppendResponse| (response.clone(), Ok(Some(response)));
+        let refused = |response: AppendResponse| (response, Err(InvalidMessageError::Contradiction));
         let higher = |vote| Err(StreamAppendError::HigherVote(vote));
-        for (answer, told) in [
+        for (response, expected) in [
             same(Ok(Some(id(5)))),
             refused(Ok(Some(id(6)))),
             refused(Ok(Some(id(u64::MAX)))),
             refused(Ok(None)),
             refused(Err(StreamAppendError::Conflict(id(2)))),
-            (higher(Vote::new(0, 2)), Err(Refused::Rival)),
-            (higher(Vote::new(1, 1)), Err(Refused::Rival)),
+            (
+                higher(Vote::new(0, 2)),
+                Err(InvalidMessageError::ConflictingLeader),
+            ),
+            (
+                higher(Vote::new(1, 1)),
+                Err(InvalidMessageError::ConflictingLeader),
+            ),
             (
                 higher(Vote::new_committed(9, 1)),
                 Ok(Some(higher(Vote::new(9, 2)))),
@@ -262,48 +283,52 @@ mod tests {
             ),
             (
                 higher(Vote::new(u64::MAX, 3)),
-                Err(Refused::Term {
+                Err(InvalidMessageError::Term {
                     term: u64::MAX,
                     most: Bounds::at(0).term,
                 }),
             ),
         ] {
-            assert_eq!(answered(&sent(&[(3, 5)]), answer.clone()), told, "{answer:?}");
+            assert_eq!(
+                respond(&sent(&[(3, 5)]), response.clone()),
+                expected,
+                "{response:?}"
+            );
         }
-        let unasked = answered(&nothing(), Ok(None));
-        assert_eq!(unasked, Err(Refused::Contradiction));
+        let unasked = respond(&empty_tracker(), Ok(None));
+        assert_eq!(unasked, Err(InvalidMessageError::Contradiction));
     }
 
     #[test]
-    fn a_member_does_not_take_back_what_it_acknowledged() {
-        let acknowledged = Acknowledged::default();
+    fn conflict_at_acknowledged_entry_is_rejected() {
+        let acknowledged = AcknowledgedEntries::default();
         let stream = |appends| send(Arc::new(InFlight::new(2, acknowledged.clone())), appends);
-        assert!(answered(&stream(&[(3, 5)]), Ok(Some(id(5)))).is_ok());
+        assert!(respond(&stream(&[(3, 5)]), Ok(Some(id(5)))).is_ok());
         let lacks = |entry| Err(StreamAppendError::Conflict(id(entry)));
         assert_eq!(
-            answered(&stream(&[(5, 8)]), lacks(5)),
-            Err(Refused::Contradiction),
+            respond(&stream(&[(5, 8)]), lacks(5)),
+            Err(InvalidMessageError::Contradiction),
             "on a later stream too"
         );
-        assert_eq!(answered(&stream(&[(6, 8)]), lacks(6)), Ok(Some(lacks(6))));
+        assert_eq!(respond(&stream(&[(6, 8)]), lacks(6)), Ok(Some(lacks(6))));
         acknowledged.add(2, Vote::new(2, 3), Some(id(1)));
         assert_eq!(
-            answered(&stream(&[(5, 8)]), lacks(5)),
+            respond(&stream(&[(5, 8)]), lacks(5)),
             Ok(Some(lacks(5))),
-            "another leader may have taken it away meanwhile"
+            "another leader may have truncated the entry"
         );
     }
 
     #[test]
-    fn no_append_is_taken_between_an_answer_and_the_question_for_the_next() {
-        let in_flight = nothing();
+    fn no_append_is_taken_until_response_is_processed() {
+        let in_flight = empty_tracker();
         let appends = stream::iter([append(3, 5), append(5, 5)]);
         let mut requests = in_flight.requests(appends);
-        let mut take = || requests.next().now_or_never().map(|it| it.is_some());
+        let mut take = || requests.next().now_or_never().map(|request| request.is_some());
         assert_eq!(take(), Some(true));
-        assert!(answered(&in_flight, Ok(Some(id(5)))).is_ok());
+        assert!(respond(&in_flight, Ok(Some(id(5)))).is_ok());
         assert_eq!(take(), None, "it waits");
-        in_flight.asked();
+        in_flight.on_response_polled();
         assert_eq!(take(), Some(true));
     }
 }

@@ -1,14 +1,14 @@
-//! Converts openraft's requests and answers to protobuf messages and back. The transport limits their size.
+//! Converts openraft's requests and responses to protobuf messages and back. The transport limits their size.
 
-use bulkhead_proto::wire::{AppendEntries, Appended, Ballot};
+use bulkhead_proto::wire::{AppendEntries, AppendEntriesResult, VoteMessage};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::encoding::{Malformed, from_entry, from_id, from_vote, to_entry, to_id, to_vote};
+use crate::encoding::{MalformedError, from_entry, from_id, from_vote, to_entry, to_id, to_vote};
 use crate::{LogId, TypeConfig};
 
-/// What an append answers: the last entry that matches, or why not.
+/// The result of an append: the last matching entry, or the reason for the rejection.
 pub(super) type AppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
 pub(super) fn from_append(request: &AppendEntriesRequest<TypeConfig>) -> AppendEntries {
@@ -20,7 +20,7 @@ pub(super) fn from_append(request: &AppendEntriesRequest<TypeConfig>) -> AppendE
     }
 }
 
-pub(super) fn to_append(wire: AppendEntries) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+pub(super) fn to_append(wire: AppendEntries) -> Result<AppendEntriesRequest<TypeConfig>, MalformedError> {
     Ok(AppendEntriesRequest {
         vote: to_vote(wire.vote),
         prev_log_id: wire.previous.map(to_id),
@@ -29,8 +29,8 @@ pub(super) fn to_append(wire: AppendEntries) -> Result<AppendEntriesRequest<Type
     })
 }
 
-pub(super) fn from_appended(result: &AppendResult) -> Appended {
-    let mut wire = Appended::default();
+pub(super) fn from_appended(result: &AppendResult) -> AppendEntriesResult {
+    let mut wire = AppendEntriesResult::default();
     match result {
         Ok(matched) => wire.matched = matched.map(from_id),
         Err(StreamAppendError::Conflict(id)) => wire.conflict = Some(from_id(*id)),
@@ -39,55 +39,55 @@ pub(super) fn from_appended(result: &AppendResult) -> Appended {
     wire
 }
 
-pub(super) fn to_appended(wire: Appended) -> Result<AppendResult, Malformed> {
+pub(super) fn to_appended(wire: AppendEntriesResult) -> Result<AppendResult, MalformedError> {
     match (wire.matched, wire.conflict, wire.higher) {
         (matched, None, None) => Ok(Ok(matched.map(to_id))),
         (None, Some(id), None) => Ok(Err(StreamAppendError::Conflict(to_id(id)))),
         (None, None, Some(vote)) => Ok(Err(StreamAppendError::HigherVote(to_vote(Some(vote))))),
-        _ => Err(Malformed),
+        _ => Err(MalformedError),
     }
 }
 
-pub(super) fn from_vote_request(request: &VoteRequest<TypeConfig>) -> Ballot {
-    Ballot {
+pub(super) fn from_vote_request(request: &VoteRequest<TypeConfig>) -> VoteMessage {
+    VoteMessage {
         vote: from_vote(&request.vote),
         last: request.last_log_id.map(from_id),
-        yes: request.leadership_transfer,
+        granted: request.leadership_transfer,
         to: 0,
     }
 }
 
-pub(super) fn to_vote_request(wire: Ballot) -> VoteRequest<TypeConfig> {
+pub(super) fn to_vote_request(wire: VoteMessage) -> VoteRequest<TypeConfig> {
     VoteRequest {
         vote: to_vote(wire.vote),
         last_log_id: wire.last.map(to_id),
-        leadership_transfer: wire.yes,
+        leadership_transfer: wire.granted,
     }
 }
 
-pub(super) fn from_vote_response(response: &VoteResponse<TypeConfig>) -> Ballot {
-    Ballot {
+pub(super) fn from_vote_response(response: &VoteResponse<TypeConfig>) -> VoteMessage {
+    VoteMessage {
         vote: from_vote(&response.vote),
         last: response.last_log_id.map(from_id),
-        yes: response.vote_granted,
+        granted: response.vote_granted,
         to: 0,
     }
 }
 
-pub(super) fn to_vote_response(wire: Ballot) -> VoteResponse<TypeConfig> {
-    VoteResponse::new(to_vote(wire.vote), wire.last.map(to_id), wire.yes)
+pub(super) fn to_vote_response(wire: VoteMessage) -> VoteResponse<TypeConfig> {
+    VoteResponse::new(to_vote(wire.vote), wire.last.map(to_id), wire.granted)
 }
 
-pub(super) fn from_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Ballot {
-    Ballot {
+pub(super) fn from_transfer(request: &TransferLeaderRequest<TypeConfig>) -> VoteMessage {
+    VoteMessage {
         vote: from_vote(request.from_leader()),
         last: request.last_log_id().copied().map(from_id),
-        yes: false,
+        granted: false,
         to: *request.to_node_id(),
     }
 }
 
-pub(super) fn to_transfer(wire: Ballot) -> TransferLeaderRequest<TypeConfig> {
+pub(super) fn to_transfer(wire: VoteMessage) -> TransferLeaderRequest<TypeConfig> {
     TransferLeaderRequest::new(to_vote(wire.vote), wire.to, wire.last.map(to_id))
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use crate::{StoredMembership, Vote, log_id};
 
     #[test]
-    fn every_message_reads_as_it_was_written() {
+    fn all_messages_round_trip() {
         for previous in [None, Some(log_id(2, 6))] {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(3, 1),

@@ -1,8 +1,9 @@
-//! The Raft transport. [`Network`] sends this member's requests over a [`Carrier`], which is gRPC outside of simulations, and
-//! [`RaftService`] answers the requests of the other members.
+//! The Raft transport. [`Network`] sends this member's requests over a [`RaftTransport`], which is gRPC
+//! except in simulations, and [`RaftService`] handles the requests of the other members.
 //!
-//! Each message names its cluster, epoch, sender and receiver. The receiver refuses a message that is meant for somebody else, or
-//! whose sender the caller's certificate does not stand for. The terms and indexes inside must be plausible ([`Bounds`]).
+//! Each message carries its cluster, epoch, sender and receiver. The receiver rejects a message that is
+//! addressed to another member, or whose sender does not match the client's certificate. The terms and
+//! indexes in it must be plausible ([`Bounds`]).
 
 mod bounds;
 mod in_flight;
@@ -24,56 +25,57 @@ use prost::Message;
 use tonic::Status;
 
 use crate::encoding::{from_head, to_head};
-use bounds::Complaints;
+use bounds::LogThrottle;
 
-pub use bounds::{Bounds, Refused};
-pub use network::{Calling, Carrier, Dial, DialError, Network, Requests};
+pub use bounds::{Bounds, InvalidMessageError};
+pub use network::{Dial, DialError, Network, PendingCall, RaftTransport, Requests};
 pub use service::{BindPeer, RaftService};
-pub use witness::{MarkKey, RolledBack, Witness};
+pub use witness::{RollbackDetector, RolledBackError, WatermarkKey};
 
-/// An append without an answer for this long ends its stream. Several disk flushes; longer only hides a dead peer.
-const APPEND_WAIT: Duration = Duration::from_secs(2);
-/// A snapshot whose next chunk does not come, or is not taken, for this long is given up.
-const CHUNK_WAIT: Duration = Duration::from_secs(10);
-/// Bytes of a snapshot in all: what a manager may have to hold decoded.
-const SNAPSHOT_BYTES: usize = 1 << 30;
+/// Time without a response after which an append stream is closed. Allows for several disk flushes; a longer
+/// timeout would only hide a dead peer.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum total size of a snapshot, which a manager has to hold decoded in memory.
+const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
-/// The messages that arrive in one direction of a call. An error ends them.
+/// The incoming messages of an RPC. An error ends the stream.
 pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;
 
-/// Whose messages these are. The same on every message of one connection.
+/// The identity of the local member, which is the same for every message of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Binding {
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// Its epoch: raised by restore and recover, so that replicas of before are not listened to.
+    /// The cluster epoch. Restore and recovery increment it to fence off older replicas.
     pub epoch: u64,
-    /// This member.
+    /// This member's id.
     pub member: u64,
 }
 
-/// How this member speaks with the others: as whom, and what it remembers of them.
+/// The local end of the transport: this member's identity and its records about the other members.
 #[derive(Debug, Clone)]
-struct Voice {
+struct LocalPeer {
     binding: Binding,
-    witness: Witness,
-    complaints: Complaints,
+    rollback_detector: RollbackDetector,
+    log_throttle: LogThrottle,
 }
 
-impl Voice {
-    fn new(binding: Binding, witness: Witness) -> Self {
+impl LocalPeer {
+    fn new(binding: Binding, witness: RollbackDetector) -> Self {
         Self {
             binding,
-            witness,
-            complaints: Complaints::default(),
+            rollback_detector: witness,
+            log_throttle: LogThrottle::default(),
         }
     }
 
-    fn say(&self, to: u64, said: &impl Message) -> RaftMessage {
-        self.send(to, said.encode_to_vec().into())
+    fn encode_message(&self, to: u64, payload: &impl Message) -> RaftMessage {
+        self.wrap_payload(to, payload.encode_to_vec().into())
     }
 
-    fn send(&self, to: u64, payload: Bytes) -> RaftMessage {
+    fn wrap_payload(&self, to: u64, payload: Bytes) -> RaftMessage {
         let mut message = RaftMessage {
             payload,
             cluster_id: self.binding.cluster.to_wire(),
@@ -82,20 +84,20 @@ impl Voice {
             to,
             ..RaftMessage::default()
         };
-        self.witness.tell(&mut message);
+        self.rollback_detector.attach_watermarks(&mut message);
         message
     }
 
-    /// Whether a message is of this cluster and epoch, and to this member.
-    fn is_meant(&self, message: &RaftMessage) -> bool {
+    /// Returns whether a message is addressed to this cluster, epoch and member.
+    fn is_recipient_of(&self, message: &RaftMessage) -> bool {
         message.cluster_id == self.binding.cluster.as_bytes()
             && message.epoch == self.binding.epoch
             && message.to == self.binding.member
     }
 }
 
-/// For tests with damaged bytes: reads them as the messages that need more than decoding. What is one reads the same once it is
-/// written again.
+/// Fuzzing entry point: parses `bytes` as each message type that needs more than protobuf decoding, and
+/// asserts that valid messages round-trip.
 #[doc(hidden)]
 pub fn read_every_message(bytes: &[u8]) {
     if let Ok(Ok(request)) = AppendEntries::decode(bytes).map(message::to_append) {

@@ -1,4 +1,4 @@
-//! The calling side of the Raft transport. Every call has a deadline.
+//! The client side of the Raft transport. Every RPC has a deadline.
 
 use std::future::Future;
 use std::pin::pin;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bulkhead_proto::wire::{Ballot, RaftMessage};
+use bulkhead_proto::wire::{RaftMessage, VoteMessage};
 use bulkhead_proto::{Method, limits};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -25,86 +25,87 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::bounds::{Bounds, Refused};
-use super::in_flight::{Acknowledged, InFlight};
+use super::bounds::{Bounds, InvalidMessageError};
+use super::in_flight::{AcknowledgedEntries, InFlight};
 use super::message::{self, AppendResult};
-use super::{APPEND_WAIT, Binding, CHUNK_WAIT, Messages, Voice, Witness, votes};
+use super::{APPEND_TIMEOUT, Binding, CHUNK_TIMEOUT, LocalPeer, Messages, RollbackDetector, votes};
 use crate::encoding::{from_head, to_vote};
 use crate::state::{State, chunks};
 use crate::state_machine::Snapshot;
 use crate::{Member, TypeConfig, Vote};
 
-/// Why a member cannot be dialled at all: a malformed address, say.
+/// An error that prevents dialing a member at all, such as a malformed address.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot dial the member: {0}")]
 pub struct DialError(pub String);
 
-/// How members are reached: channels that expect exactly this node's certificate.
+/// A source of gRPC channels that accept only the given member's certificate.
 pub trait Dial: Send + Sync + 'static {
-    /// A channel to a member; lazy, and connecting again by itself.
+    /// Returns a channel to a member, which connects lazily and reconnects automatically.
     ///
     /// # Errors
-    /// [`DialError`].
+    /// See [`DialError`].
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError>;
 }
 
-/// Takes the messages of a call to a member's [`super::RaftService`] and brings the answers back: gRPC over the channels of a
-/// [`Dial`], or the network of a simulation.
-pub trait Carrier: Send + Sync + 'static {
-    /// Calls a method of the `Raft` service. Most methods take one request and give one answer.
-    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> Calling;
+/// Delivers an RPC to a member's [`super::RaftService`] and returns the responses. Implemented by gRPC over
+/// the channels of a [`Dial`], and by the simulated network.
+pub trait RaftTransport: Send + Sync + 'static {
+    /// Calls a method of the `Raft` service. Most methods are unary.
+    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall;
 
-    /// Is told when an answer of a member was refused, so that a simulation can check that the member deserved it.
-    fn refused(&self, _from: u64, _refused: Refused) {}
+    /// Called when a member's response is rejected, so that a simulation can check that the rejection was
+    /// justified.
+    fn on_rejected(&self, _from: u64, _refused: InvalidMessageError) {}
 }
 
-/// The messages that a caller sends.
+/// The request stream of an RPC.
 pub type Requests = BoxStream<'static, RaftMessage>;
-/// A call that is being opened. It resolves to the answers.
-pub type Calling = BoxFuture<'static, Result<Messages, Status>>;
+/// An RPC that is being opened. It resolves to the response stream.
+pub type PendingCall = BoxFuture<'static, Result<Messages, Status>>;
 
-impl<D: Dial> Carrier for D {
-    /// Each call asks for the channel, which is another one once this member's credentials changed.
-    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> Calling {
+impl<D: Dial> RaftTransport for D {
+    /// Gets the channel for each call, because it is replaced when this member's credentials change.
+    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> PendingCall {
         over_grpc(self.channel(to, member), method, requests)
     }
 }
 
-/// To gRPC, a call with one message in each direction is a stream like any other.
-fn over_grpc(channel: Result<Channel, DialError>, method: Method, requests: Requests) -> Calling {
+/// Starts a gRPC call. On the wire, a unary call is a stream with one message in each direction.
+fn over_grpc(channel: Result<Channel, DialError>, method: Method, requests: Requests) -> PendingCall {
     Box::pin(async move {
         let mut client = Grpc::new(channel.map_err(|error| Status::unavailable(error.to_string()))?)
-            .max_decoding_message_size(limits::MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MESSAGE_BYTES);
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
         let ready = client.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static(method.path());
-        let answers = client.streaming(Request::new(requests), path, ProstCodec::default());
-        Ok(answers.await?.into_inner().boxed())
+        let responses = client.streaming(Request::new(requests), path, ProstCodec::default());
+        Ok(responses.await?.into_inner().boxed())
     })
 }
 
-/// The other members, as consensus reaches them.
+/// openraft's network: creates the clients for the other members.
 #[derive(Clone)]
 pub struct Network {
-    carrier: Arc<dyn Carrier>,
-    voice: Voice,
-    acknowledged: Acknowledged,
+    transport: Arc<dyn RaftTransport>,
+    local: LocalPeer,
+    acknowledged: AcknowledgedEntries,
 }
 
 impl std::fmt::Debug for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Network").field(&self.voice.binding).finish()
+        f.debug_tuple("Network").field(&self.local.binding).finish()
     }
 }
 
 impl Network {
-    /// Reaches members by this carrier, as the member that the binding names.
-    pub fn new(carrier: impl Carrier, binding: Binding, witness: Witness) -> Self {
+    /// Creates a network that sends over `carrier` as the member in `binding`.
+    pub fn new(carrier: impl RaftTransport, binding: Binding, witness: RollbackDetector) -> Self {
         Self {
-            carrier: Arc::new(carrier),
-            voice: Voice::new(binding, witness),
-            acknowledged: Acknowledged::default(),
+            transport: Arc::new(carrier),
+            local: LocalPeer::new(binding, witness),
+            acknowledged: AcknowledgedEntries::default(),
         }
     }
 }
@@ -121,7 +122,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One other member.
+/// The client for one other member.
 #[derive(Debug)]
 pub struct Peer {
     network: Network,
@@ -130,98 +131,111 @@ pub struct Peer {
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type Candidacy = VoteRequest<TypeConfig>;
-type Voted = VoteResponse<TypeConfig>;
+type RaftVoteRequest = VoteRequest<TypeConfig>;
+type RaftVoteResponse = VoteResponse<TypeConfig>;
 
 impl Peer {
     async fn call(&self, method: Method, requests: Requests) -> RpcResult<Messages> {
-        let carrier = &self.network.carrier;
+        let carrier = &self.network.transport;
         let calling = carrier.call(self.target, &self.member, method, requests);
-        calling.await.map_err(failed)
+        calling.await.map_err(to_rpc_error)
     }
 
-    /// Makes a call that has one answer.
-    async fn call_for_ballot(&self, method: Method, requests: Requests) -> RpcResult<Ballot> {
-        let mut answers = self.call(method, requests).await?;
-        let answer = answers.try_next().await.map_err(failed)?;
-        // The status of the call comes last.
-        while answers.try_next().await.map_err(failed)?.is_some() {}
-        self.open(answer.ok_or_else(|| Unreachable::from_string("the call ended without an answer"))?)
+    /// Makes a call that has a single response.
+    async fn call_for_ballot(&self, method: Method, requests: Requests) -> RpcResult<VoteMessage> {
+        let mut responses = self.call(method, requests).await?;
+        let response = responses.try_next().await.map_err(to_rpc_error)?;
+        // Drain the stream, because the call's status comes last.
+        while responses.try_next().await.map_err(to_rpc_error)?.is_some() {}
+        self.decode_response(
+            response.ok_or_else(|| Unreachable::from_string("the call ended without a response"))?,
+        )
     }
 
-    /// What an answer holds, once it was looked at for what it says of this member's own store.
-    fn open<M: Message + Default>(&self, answer: RaftMessage) -> RpcResult<M> {
-        let checked = self.network.voice.witness.heard(&answer);
+    /// Checks a response's watermarks for a rollback of this member's store, and decodes its payload.
+    fn decode_response<M: Message + Default>(&self, response: RaftMessage) -> RpcResult<M> {
+        let checked = self.network.local.rollback_detector.check_watermarks(&response);
         checked.map_err(|found| Unreachable::new(&found))?;
-        Ok(M::decode(answer.payload).map_err(|error| NetworkError::new(&error))?)
+        Ok(M::decode(response.payload).map_err(|error| NetworkError::new(&error))?)
     }
 
-    /// Fails the call where the member answered what it must not.
-    fn believe<T>(&self, checked: Result<T, Refused>) -> RpcResult<T> {
+    /// Converts a failed validation of the member's response into an RPC error, and reports it.
+    fn require_valid<T>(&self, checked: Result<T, InvalidMessageError>) -> RpcResult<T> {
         checked.map_err(|refused| {
-            self.network.carrier.refused(self.target, refused);
-            Unreachable::new(&self.network.voice.complaints.about(self.target, refused)).into()
+            self.network.transport.on_rejected(self.target, refused);
+            Unreachable::new(&self.network.local.log_throttle.warn_once(self.target, refused)).into()
         })
     }
 
-    fn late(&self, action: RPCTypes, limit: Duration) -> RPCError<TypeConfig> {
+    fn timeout_error(&self, action: RPCTypes, limit: Duration) -> RPCError<TypeConfig> {
         RPCError::Timeout(Timeout {
             action,
-            id: self.network.voice.binding.member,
+            id: self.network.local.binding.member,
             target: self.target,
             timeout: limit,
         })
     }
 
-    /// One question with one answer.
-    async fn ask(&self, method: Method, question: Ballot, limit: Duration) -> RpcResult<Ballot> {
+    /// Makes a unary call with a timeout.
+    async fn call_unary(
+        &self,
+        method: Method,
+        request: VoteMessage,
+        limit: Duration,
+    ) -> RpcResult<VoteMessage> {
         let action = match method {
             Method::RaftTransferLeader => RPCTypes::TransferLeader,
             _ => RPCTypes::Vote,
         };
-        let question = stream::iter([self.network.voice.say(self.target, &question)]);
-        let answer = timeout(limit, self.call_for_ballot(method, question.boxed())).await;
-        answer.map_err(|_| self.late(action, limit))?
+        let request = stream::iter([self.network.local.encode_message(self.target, &request)]);
+        let response = timeout(limit, self.call_for_ballot(method, request.boxed())).await;
+        response.map_err(|_| self.timeout_error(action, limit))?
     }
 
-    /// Asks for a vote or a pre-vote.
-    async fn canvass(&self, method: Method, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
-        let answer = self.ask(method, message::from_vote_request(&request), option.hard_ttl());
-        let answer = message::to_vote_response(answer.await?);
-        self.believe(Bounds::now().voted(&answer))?;
-        Ok(votes::answered(request.vote, self.target, answer))
+    /// Requests a vote or a pre-vote.
+    async fn request_vote(
+        &self,
+        method: Method,
+        request: RaftVoteRequest,
+        option: RPCOption,
+    ) -> RpcResult<RaftVoteResponse> {
+        let response = self.call_unary(method, message::from_vote_request(&request), option.hard_ttl());
+        let response = message::to_vote_response(response.await?);
+        self.require_valid(Bounds::now().check_vote_response(&response))?;
+        Ok(votes::adjust_response(request.vote, self.target, response))
     }
 
-    /// Waits for a step of an append stream, unless an answer becomes overdue first.
-    async fn in_time<T>(&self, in_flight: &InFlight, step: impl Future<Output = T>) -> RpcResult<T> {
+    /// Waits for a step of an append stream, and fails if a response becomes overdue first.
+    async fn unless_overdue<T>(&self, in_flight: &InFlight, step: impl Future<Output = T>) -> RpcResult<T> {
         tokio::select! {
             biased;
             done = step => Ok(done),
-            () = in_flight.overdue() => Err(self.late(RPCTypes::AppendEntries, APPEND_WAIT)),
+            () = in_flight.overdue() => Err(self.timeout_error(RPCTypes::AppendEntries, APPEND_TIMEOUT)),
         }
     }
 
-    /// The next answer of an append stream that consensus is to be told; `None` where the stream ended.
-    async fn appended(
+    /// Returns the next response of an append stream to pass to openraft, or `None` if the stream has ended.
+    async fn next_append_result(
         &self,
         in_flight: &InFlight,
-        answers: &mut Messages,
+        responses: &mut Messages,
     ) -> RpcResult<Option<AppendResult>> {
-        in_flight.asked();
-        while let Some(answer) = self.in_time(in_flight, answers.next()).await? {
-            let said = message::to_appended(self.open(answer.map_err(failed)?)?);
-            let said = said.map_err(|error| NetworkError::new(&error))?;
-            // An answer is held back where a later one says the same.
-            if let Some(told) = self.believe(in_flight.answered(&Bounds::now(), said))? {
-                return Ok(Some(told));
+        in_flight.on_response_polled();
+        while let Some(response) = self.unless_overdue(in_flight, responses.next()).await? {
+            let result = message::to_appended(self.decode_response(response.map_err(to_rpc_error)?)?);
+            let result = result.map_err(|error| NetworkError::new(&error))?;
+            // A response is withheld if a later one supersedes it.
+            if let Some(delivered) = self.require_valid(in_flight.on_response(&Bounds::now(), result))? {
+                return Ok(Some(delivered));
             }
         }
         Ok(None)
     }
 }
 
-/// A member that cannot be reached, or refuses, is asked again after a pause; other failures at once.
-fn failed(status: Status) -> RPCError<TypeConfig> {
+/// Maps a status to an RPC error. openraft backs off if the member is unreachable or rejects the call, and
+/// retries other failures immediately.
+fn to_rpc_error(status: Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded | Code::Aborted => NetworkError::new(&status).into(),
         _ => Unreachable::new(&status).into(),
@@ -231,16 +245,16 @@ fn failed(status: Status) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = State;
 
-    /// Never asked for: consensus appends by streams.
+    /// Never called: openraft uses `stream_append`.
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        Err(Unreachable::from_string("appends go by a stream").into())
+        Err(Unreachable::from_string("only streaming appends are supported").into())
     }
 
-    /// Pipelined: requests go out as they are made, whatever answers are still under way.
+    /// Pipelined: each request is sent without waiting for earlier responses.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -250,37 +264,42 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            // Asked for before anything is dialled: after a failure, consensus waits in its stream of requests. A peer that
-            // cannot be reached would otherwise be dialled thousands of times a second.
+            // Wait for the first request before dialing, because openraft backs off inside its request
+            // stream. Otherwise an unreachable peer would be dialed thousands of times per second.
             let in_flight = Arc::new(InFlight::new(self.target, self.network.acknowledged.clone()));
             let mut input = in_flight.requests(input);
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
-            let (voice, target) = (self.network.voice.clone(), self.target);
+            let (voice, target) = (self.network.local.clone(), self.target);
             let requests = stream::once(async { first })
                 .chain(input)
-                .map(move |request| voice.say(target, &message::from_append(&request)));
-            // The peer answers the call itself once it has the first request; idle until then is not late.
+                .map(move |request| voice.encode_message(target, &message::from_append(&request)));
+            // The peer accepts the call only after the first request, so idle time before that is not a
+            // timeout.
             let opened = self.call(Method::RaftAppend, requests.boxed());
-            let answers = self.in_time(&in_flight, opened).await??;
-            // A refused append ends the stream: what was pipelined behind it is refused as well.
-            let answers = stream::unfold(Some((&*self, in_flight, answers)), |open| async move {
-                let (peer, in_flight, mut answers) = open?;
-                let answer = peer.appended(&in_flight, &mut answers).await.transpose()?;
-                let more = matches!(answer, Ok(Ok(_))).then_some((peer, in_flight, answers));
-                Some((answer, more))
+            let responses = self.unless_overdue(&in_flight, opened).await??;
+            // A rejected append ends the stream, because the appends pipelined behind it would be rejected
+            // too.
+            let responses = stream::unfold(Some((&*self, in_flight, responses)), |open| async move {
+                let (peer, in_flight, mut responses) = open?;
+                let response = peer
+                    .next_append_result(&in_flight, &mut responses)
+                    .await
+                    .transpose()?;
+                let more = matches!(response, Ok(Ok(_))).then_some((peer, in_flight, responses));
+                Some((response, more))
             });
-            Ok(answers.boxed())
+            Ok(responses.boxed())
         })
     }
 
-    async fn vote(&mut self, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
-        self.canvass(Method::RaftVote, request, option).await
+    async fn vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> RpcResult<RaftVoteResponse> {
+        self.request_vote(Method::RaftVote, request, option).await
     }
 
-    async fn pre_vote(&mut self, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
-        self.canvass(Method::RaftPreVote, request, option).await
+    async fn pre_vote(&mut self, request: RaftVoteRequest, option: RPCOption) -> RpcResult<RaftVoteResponse> {
+        self.request_vote(Method::RaftPreVote, request, option).await
     }
 
     async fn full_snapshot(
@@ -292,14 +311,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let taken = Arc::new(AtomicU64::new(0));
         let head = from_head(Some(&vote), &snapshot.meta).encode_to_vec();
-        let (voice, target, counter) = (self.network.voice.clone(), self.target, taken.clone());
+        let (voice, target, counter) = (self.network.local.clone(), self.target, taken.clone());
         let last = snapshot.meta.last_log_id;
-        // Encoded chunk by chunk as the peer takes them.
+        // Chunks are encoded lazily as the peer consumes them.
         let messages = std::iter::once(head)
             .chain(chunks(&snapshot.snapshot))
             .map(move |payload| {
                 counter.fetch_add(1, Ordering::Relaxed);
-                voice.send(target, payload.into())
+                voice.wrap_payload(target, payload.into())
             });
         let messages = stream::iter(messages).boxed();
         let mut sending = pin!(self.call_for_ballot(Method::RaftInstallSnapshot, messages));
@@ -309,23 +328,23 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let before = taken.load(Ordering::Relaxed);
             tokio::select! {
                 biased;
-                answer = &mut sending => {
-                    let heard = to_vote(answer?.vote);
-                    let checked = Bounds::now().term(heard.leader_id().term);
-                    let counts = votes::counts(&vote, self.target, heard);
+                response = &mut sending => {
+                    let peer_vote = to_vote(response?.vote);
+                    let checked = Bounds::now().check_term(peer_vote.leader_id().term);
+                    let counts = votes::sanitize_vote(&vote, self.target, peer_vote);
                     if counts == vote {
                         self.network.acknowledged.add(self.target, vote, last);
                     }
-                    self.believe(checked)?;
+                    self.require_valid(checked)?;
                     return Ok(SnapshotResponse::new(counts));
                 }
                 closed = &mut cancel => return Err(closed.into()),
                 () = &mut deadline => {
-                    return Err(self.late(RPCTypes::InstallSnapshot, option.hard_ttl()).into());
+                    return Err(self.timeout_error(RPCTypes::InstallSnapshot, option.hard_ttl()).into());
                 }
-                () = sleep(CHUNK_WAIT) => {
+                () = sleep(CHUNK_TIMEOUT) => {
                     if taken.load(Ordering::Relaxed) == before {
-                        return Err(self.late(RPCTypes::InstallSnapshot, CHUNK_WAIT).into());
+                        return Err(self.timeout_error(RPCTypes::InstallSnapshot, CHUNK_TIMEOUT).into());
                     }
                 }
             }
@@ -337,8 +356,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<Result<(), TransferLeaderError<TypeConfig>>> {
-        let question = message::from_transfer(&request);
-        let answer = self.ask(Method::RaftTransferLeader, question, option.hard_ttl());
-        answer.await.map(|_taken| Ok(())) // who does not take it refuses the call
+        let ballot = message::from_transfer(&request);
+        let response = self.call_unary(Method::RaftTransferLeader, ballot, option.hard_ttl());
+        response.await.map(|_taken| Ok(())) // a member that declines fails the call
     }
 }

@@ -1,4 +1,4 @@
-//! Replicas that speak real gRPC over the loopback.
+//! Tests of replicas that communicate over real gRPC on the loopback interface.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,30 +24,32 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Extensions};
 
 use super::message::{from_append, from_transfer, from_vote_request};
-use super::{BindPeer, Binding, Dial, DialError, MarkKey, Network, RaftService, Voice, Witness};
+use super::{
+    BindPeer, Binding, Dial, DialError, LocalPeer, Network, RaftService, RollbackDetector, WatermarkKey,
+};
 use crate::encoding::from_head;
 use crate::file_system::{FileSystem as _, SimFileSystem};
-use crate::log_store::Durable;
-use crate::log_store::tests::stands;
-use crate::runtime::Blocking;
+use crate::log_store::DurableWatermark;
+use crate::log_store::tests::log_state_with;
+use crate::runtime::BlockingExecutor;
 use crate::state_machine::SnapshotMeta;
 use crate::store::tests::{me, start_with, store};
-use crate::{Entry, Member, Parts, Reconciled, Replica, Timing, TypeConfig, Vote, log_id};
+use crate::{Entry, Member, ReconcileProgress, Replica, ReplicaConfig, Timing, TypeConfig, Vote, log_id};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-/// Without certificates: whoever is in the list speaks for any member but 666.
+/// Authentication without certificates: any client may act as any member except 666.
 struct AnyButOne;
 
 impl BindPeer for AnyButOne {
-    fn speaks_for(&self, _extensions: &Extensions, member: u64) -> bool {
+    fn is_authenticated_as(&self, _extensions: &Extensions, member: u64) -> bool {
         member != 666
     }
 }
 
-struct Plain;
+struct PlaintextDialer;
 
-impl Dial for Plain {
+impl Dial for PlaintextDialer {
     fn channel(&self, _id: u64, member: &Member) -> Result<Channel, DialError> {
         let endpoint = Endpoint::from_shared(format!("http://{}", member.address));
         let endpoint = endpoint.map_err(|error| DialError(error.to_string()))?;
@@ -64,19 +66,19 @@ struct Manager {
 
 impl Manager {
     async fn start(id: u64, timing: Timing) -> Self {
-        Self::start_with(id, timing, Witness::default()).await
+        Self::start_with(id, timing, RollbackDetector::default()).await
     }
 
-    async fn start_with(id: u64, timing: Timing, witness: Witness) -> Self {
+    async fn start_with(id: u64, timing: Timing, witness: RollbackDetector) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let binding = binding(id);
-        let replica = Replica::start(Parts {
+        let replica = Replica::start(ReplicaConfig {
             store: store(&SimFileSystem::new(), "/raft", 1, id),
-            network: Network::new(Plain, binding, witness.clone()),
+            network: Network::new(PlaintextDialer, binding, witness.clone()),
             timing,
-            blocking: Blocking::Threads,
-            witness: witness.clone(),
+            blocking: BlockingExecutor::Threads,
+            rollback_detector: witness.clone(),
         })
         .await
         .expect("a new replica starts");
@@ -102,7 +104,7 @@ impl Manager {
     async fn stop(self) {
         self.replica.shutdown().await;
         self.stop.cancel();
-        self.server.abort(); // open streams of others would hold it
+        self.server.abort(); // open streams from other members would block a graceful shutdown
         let _cancelled = self.server.await;
     }
 }
@@ -115,7 +117,7 @@ fn binding(member: u64) -> Binding {
     }
 }
 
-/// Generous, for a busy machine: what is tested is not how fast elections are.
+/// Returns generous timeouts for busy machines; these tests do not measure election speed.
 fn timing() -> Timing {
     Timing {
         election_ms: 1_000..2_000,
@@ -136,7 +138,7 @@ fn transaction(n: u32) -> Bytes {
         object: Some(Any::Node(Box::new(node))),
     });
     let transaction = Transaction {
-        level: 1,
+        feature_version: 1,
         request_id: id.to_vec(),
         changes: vec![Change { change: Some(create) }],
         ..Default::default()
@@ -150,23 +152,26 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
         .unwrap_or_else(|_| panic!("{what} did not happen"))
 }
 
-async fn leads(replica: &Replica) {
+async fn wait_until_leading(replica: &Replica) {
     let mut leadership = replica.leadership();
-    within("leading", leadership.wait_for(|it| it.leading.is_some()))
-        .await
-        .expect("it runs");
+    within(
+        "leading",
+        leadership.wait_for(|leadership| leadership.leading.is_some()),
+    )
+    .await
+    .expect("it runs");
 }
 
-/// A message of this member to member 1.
-fn says(member: u64, said: &impl prost::Message) -> RaftMessage {
-    Voice::new(binding(member), Witness::default()).say(1, said)
+/// Returns a message from `member` to member 1.
+fn message_from(member: u64, payload: &impl prost::Message) -> RaftMessage {
+    LocalPeer::new(binding(member), RollbackDetector::default()).encode_message(1, payload)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn learners_become_voters_a_snapshot_reaches_one_that_lags_and_leadership_moves() {
+async fn learner_catches_up_by_snapshot_becomes_voter_and_takes_leadership() {
     let timing = Timing {
         snapshot_every: 50,
-        keep: 5,
+        retained_entries: 5,
         ..timing()
     };
     let (one, two) = (
@@ -174,26 +179,26 @@ async fn learners_become_voters_a_snapshot_reaches_one_that_lags_and_leadership_
         Manager::start(2, timing.clone()).await,
     );
     one.replica
-        .initialise(one.member.clone())
+        .initialize(one.member.clone())
         .await
         .expect("the first time");
-    leads(&one.replica).await;
+    wait_until_leading(&one.replica).await;
     for n in 0..120 {
         let outcome = one.replica.propose(transaction(n)).await.expect("it leads alone");
         assert_eq!(outcome.rejection, None);
         assert!(
             one.replica.index() >= outcome.index,
-            "published before it is answered"
+            "the state is published before the response"
         );
     }
     within("a purge", async {
-        while one.replica.kept().1 == 0 {
+        while one.replica.snapshot_and_purge_indexes().1 == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
 
-    // The log's start is gone, so only a snapshot can bring the second one up.
+    // The start of the log is purged, so the second member needs a snapshot.
     one.replica
         .add_learner(2, two.member.clone())
         .await
@@ -204,27 +209,30 @@ async fn learners_become_voters_a_snapshot_reaches_one_that_lags_and_leadership_
         .reconcile_voters(&desired)
         .await
         .expect("both are there")
-        == Reconciled::Moved
+        == ReconcileProgress::Moved
     {}
     assert_eq!(one.replica.members().voters, desired);
     let last = one.replica.propose(transaction(1_000)).await.expect("both vote");
     within("applying", two.replica.wait_applied(last.index)).await;
     assert_eq!(two.replica.state().digest(), one.replica.state().digest());
-    assert!(two.replica.events_since(1).is_err(), "a snapshot tells no events");
-    let read = one.replica.read_index().await.expect("a quorum answers");
+    assert!(
+        two.replica.events_since(1).is_err(),
+        "a snapshot carries no events"
+    );
+    let read = one.replica.read_index().await.expect("a quorum responds");
     assert!(read >= last.index);
     let refused = two.replica.propose(transaction(1_001)).await;
     assert_eq!(refused, Err(crate::ProposeError::NotLeader { leader: Some(1) }));
 
-    one.replica.hand_over(Some(2)).await;
-    leads(&two.replica).await;
+    one.replica.transfer_leadership(Some(2)).await;
+    wait_until_leading(&two.replica).await;
     two.replica
         .propose(transaction(1_002))
         .await
         .expect("it leads now");
     let alone = BTreeSet::from([2]);
     within("removal", async {
-        while two.replica.reconcile_voters(&alone).await != Ok(Reconciled::Settled) {}
+        while two.replica.reconcile_voters(&alone).await != Ok(ReconcileProgress::Settled) {}
     })
     .await;
     assert_eq!(two.replica.members().voters, alone);
@@ -237,35 +245,41 @@ async fn learners_become_voters_a_snapshot_reaches_one_that_lags_and_leadership_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_is_not_for_this_member_or_not_from_its_sender_is_refused() {
+async fn misaddressed_or_spoofed_message_is_rejected() {
     let manager = Manager::start(1, timing()).await;
-    let channel = Plain.channel(1, &manager.member).expect("an address");
+    let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
-    let good = says(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
+    let good = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
     let with = |change: fn(&mut RaftMessage)| {
         let mut message = good.clone();
         change(&mut message);
         message
     };
     let table = [
-        (with(|it| it.cluster_id = vec![8; 16]), Code::FailedPrecondition),
-        (with(|it| it.cluster_id.clear()), Code::FailedPrecondition),
-        (with(|it| it.epoch = 2), Code::FailedPrecondition),
-        (with(|it| it.to = 3), Code::FailedPrecondition),
-        (with(|it| it.from = 666), Code::PermissionDenied),
-        // The candidate named inside is 2.
-        (with(|it| it.from = 3), Code::PermissionDenied),
         (
-            with(|it| it.payload = vec![0xff; 9].into()),
+            with(|message| message.cluster_id = vec![8; 16]),
+            Code::FailedPrecondition,
+        ),
+        (
+            with(|message| message.cluster_id.clear()),
+            Code::FailedPrecondition,
+        ),
+        (with(|message| message.epoch = 2), Code::FailedPrecondition),
+        (with(|message| message.to = 3), Code::FailedPrecondition),
+        (with(|message| message.from = 666), Code::PermissionDenied),
+        // The candidate named inside is 2.
+        (with(|message| message.from = 3), Code::PermissionDenied),
+        (
+            with(|message| message.payload = vec![0xff; 9].into()),
             Code::InvalidArgument,
         ),
     ];
     for (message, code) in table {
-        for asked in [
+        for result in [
             client.vote(message.clone()).await,
             client.pre_vote(message.clone()).await,
         ] {
-            assert_eq!(asked.expect_err("refused").code(), code, "{message:?}");
+            assert_eq!(result.expect_err("refused").code(), code, "{message:?}");
         }
         let appended = client.append(tokio_stream::once(message.clone())).await;
         assert!(appended.is_err(), "{message:?}");
@@ -273,36 +287,36 @@ async fn a_message_that_is_not_for_this_member_or_not_from_its_sender_is_refused
         assert!(installed.is_err(), "{message:?}");
         assert!(client.transfer_leader(message).await.is_err());
     }
-    assert_eq!(manager.replica.members().term, 0, "nothing of it was heard");
-    let answer = client
+    assert_eq!(manager.replica.members().term, 0, "no message was accepted");
+    let response = client
         .vote(good)
         .await
         .expect("it is for this member")
         .into_inner();
-    assert_eq!((answer.from, answer.to), (1, 2));
+    assert_eq!((response.from, response.to), (1, 2));
     manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_others_remember_more_of_takes_no_message_and_says_so() {
+async fn rolled_back_member_rejects_all_messages_and_reports_it() {
     let store = |last_index| {
-        let (fs, folder) = (SimFileSystem::new(), Path::new("/data"));
-        fs.create_directory(folder).expect("a folder");
-        let key = MarkKey::new(&[3; 32], &[5; 16], 1, 1);
-        let witness = Witness::open(&fs, &folder.join("members"), key).expect("a file");
-        let durable = Durable::default();
-        durable.set(&stands(5, (5, last_index)));
-        witness.opened(1, durable);
+        let (fs, directory) = (SimFileSystem::new(), Path::new("/data"));
+        fs.create_directory(directory).expect("the directory is created");
+        let key = WatermarkKey::new(&[3; 32], &[5; 16], 1, 1);
+        let witness = RollbackDetector::open(&fs, &directory.join("members"), key).expect("a file");
+        let durable = DurableWatermark::default();
+        durable.set(&log_state_with(5, (5, last_index)));
+        witness.register_store(1, durable);
         witness
     };
     let witness = store(8);
     let manager = Manager::start_with(1, timing(), witness.clone()).await;
-    let channel = Plain.channel(1, &manager.member).expect("an address");
+    let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
-    let mut message = says(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
+    let mut message = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(9, 2), None)));
     let known = |last_index| {
-        Voice::new(binding(1), store(last_index))
-            .send(2, Bytes::new())
+        LocalPeer::new(binding(1), store(last_index))
+            .wrap_payload(2, Bytes::new())
             .held
     };
     message.known = known(9).into_iter().collect();
@@ -311,20 +325,20 @@ async fn a_member_that_others_remember_more_of_takes_no_message_and_says_so() {
         .await
         .expect_err("it had entry 9 before");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    let found = within("it finds out", witness.rolled_back()).await;
+    let found = within("rollback detection", witness.rolled_back()).await;
     assert!(found.to_string().contains("entry 9 of term 5"), "{found}");
-    // For good: also what nobody objects to is not heard any more.
+    // The state is permanent: messages without a newer watermark are rejected too.
     message.known = known(8).into_iter().collect();
     assert!(client.vote(message.clone()).await.is_err());
     assert!(client.append(tokio_stream::once(message)).await.is_err());
-    assert_eq!(manager.replica.members().term, 0, "nothing of it was heard");
+    assert_eq!(manager.replica.members().term, 0, "no message was accepted");
     manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_later_append_of_a_stream_is_checked_like_the_first() {
+async fn every_append_in_stream_is_authenticated() {
     let manager = Manager::start(1, timing()).await;
-    let channel = Plain.channel(1, &manager.member).expect("an address");
+    let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let append = || {
         from_append(&AppendEntriesRequest {
@@ -334,25 +348,25 @@ async fn a_later_append_of_a_stream_is_checked_like_the_first() {
             leader_commit: None,
         })
     };
-    let good = says(2, &append());
-    let other = says(666, &append());
-    let mut answers = client
+    let good = message_from(2, &append());
+    let other = message_from(666, &append());
+    let mut responses = client
         .append(tokio_stream::iter([good.clone(), other, good]))
         .await
         .expect("the first is good")
         .into_inner();
-    let first = within("an answer", answers.message()).await;
-    assert_eq!(first.expect("answered").map(|it| it.to), Some(2));
-    let second = within("a refusal", answers.message()).await;
+    let first = within("an answer", responses.message()).await;
+    assert_eq!(first.expect("answered").map(|response| response.to), Some(2));
+    let second = within("a refusal", responses.message()).await;
     assert_eq!(second.expect_err("refused").code(), Code::PermissionDenied);
     manager.stop().await;
 }
 
-/// What no election and no write can have brought about would be stored, and end all elections for ever.
+/// An implausible term or index would be persisted and prevent elections permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_number_that_no_cluster_comes_to_is_refused_and_never_stored() {
+async fn implausible_term_or_index_is_rejected_and_not_stored() {
     let manager = Manager::start(1, timing()).await;
-    let channel = Plain.channel(1, &manager.member).expect("an address");
+    let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     for (term, last) in [
         (u64::MAX, None),
@@ -360,19 +374,19 @@ async fn a_number_that_no_cluster_comes_to_is_refused_and_never_stored() {
         (1 << 60, None),
         (9, Some(log_id(9, u64::MAX))),
     ] {
-        let vote = says(2, &from_vote_request(&VoteRequest::new(Vote::new(term, 2), last)));
+        let vote = message_from(2, &from_vote_request(&VoteRequest::new(Vote::new(term, 2), last)));
         let append = AppendEntriesRequest {
             vote: Vote::new_committed(term, 2),
             prev_log_id: last,
             leader_commit: None,
             entries: Vec::new(),
         };
-        let append = says(2, &from_append(&append));
+        let append = message_from(2, &from_append(&append));
         let head = SnapshotMeta {
             last_log_id: last,
             ..SnapshotMeta::default()
         };
-        let snapshot = says(2, &from_head(Some(&Vote::new_committed(term, 2)), &head));
+        let snapshot = message_from(2, &from_head(Some(&Vote::new_committed(term, 2)), &head));
         let transfer = TransferLeaderRequest::new(Vote::new_committed(term, 2), 1, last);
         let refused = [
             client.vote(vote.clone()).await.map(drop),
@@ -383,7 +397,7 @@ async fn a_number_that_no_cluster_comes_to_is_refused_and_never_stored() {
                 .await
                 .map(drop),
             client
-                .transfer_leader(says(2, &from_transfer(&transfer)))
+                .transfer_leader(message_from(2, &from_transfer(&transfer)))
                 .await
                 .map(drop),
         ];
@@ -395,15 +409,15 @@ async fn a_number_that_no_cluster_comes_to_is_refused_and_never_stored() {
             );
         }
     }
-    assert_eq!(manager.replica.members().term, 0, "nothing of it was heard");
+    assert_eq!(manager.replica.members().term, 0, "no message was accepted");
     manager.stop().await;
 }
 
-/// A leader may go on with a stream of entries whose next ones it has purged meanwhile.
+/// A leader may continue a stream after it has purged the next entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_append_that_would_leave_a_hole_is_refused_and_the_replica_goes_on() {
+async fn append_with_gap_is_rejected_and_replica_keeps_running() {
     let manager = Manager::start(1, timing()).await;
-    let channel = Plain.channel(1, &manager.member).expect("an address");
+    let channel = PlaintextDialer.channel(1, &manager.member).expect("an address");
     let mut client = raft_client::RaftClient::new(channel);
     let entry = |index| Entry {
         log_id: log_id(3, index),
@@ -416,17 +430,17 @@ async fn an_append_that_would_leave_a_hole_is_refused_and_the_replica_goes_on() 
             entries: entries.iter().map(|index| entry(*index)).collect(),
             leader_commit: None,
         };
-        says(2, &from_append(&append))
+        message_from(2, &from_append(&append))
     };
     for broken in [&[1][..], &[0, 2], &[0, 0]] {
-        let mut answers = client
+        let mut responses = client
             .append(tokio_stream::iter([append(&[0]), append(broken)]))
             .await
             .expect("the first is good")
             .into_inner();
-        let first = within("an answer", answers.message()).await;
+        let first = within("an answer", responses.message()).await;
         assert!(first.expect("answered").is_some());
-        let second = within("a refusal", answers.message()).await;
+        let second = within("a refusal", responses.message()).await;
         assert_eq!(
             second.expect_err("refused").code(),
             Code::FailedPrecondition,
@@ -443,22 +457,25 @@ async fn an_append_that_would_leave_a_hole_is_refused_and_the_replica_goes_on() 
     manager.stop().await;
 }
 
-/// A replica without others, for what needs none.
-async fn alone(fs: &SimFileSystem) -> Replica {
+/// Starts a single-member cluster.
+async fn start_single_member(fs: &SimFileSystem) -> Replica {
     let mut store = store(fs, "/raft", 1, 1);
-    store.log.segment_bytes = 1 << 20; // none is begun while the disk is full, which would stop the replica
+    store.log.segment_bytes = 1 << 20; // avoids starting a segment while the disk is full, which would stop the replica
     let replica = start_with(&store, timing()).await;
     let replica = replica.expect("a new replica starts");
-    replica.initialise(me()).await.expect("the first time");
+    replica.initialize(me()).await.expect("the first time");
     replica
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_proposals_and_no_others() {
+async fn full_disk_rejects_proposals_until_space_is_freed() {
     let fs = SimFileSystem::new();
-    let replica = alone(&fs).await;
-    leads(&replica).await;
-    replica.propose(transaction(1)).await.expect("there is room");
+    let replica = start_single_member(&fs).await;
+    wait_until_leading(&replica).await;
+    replica
+        .propose(transaction(1))
+        .await
+        .expect("there is disk space");
     fs.set_capacity(Some(1));
     within("Full", async {
         while replica.propose(transaction(2)).await != Err(crate::ProposeError::Full) {
@@ -467,17 +484,17 @@ async fn a_full_disk_refuses_proposals_and_no_others() {
     })
     .await;
     fs.set_capacity(None);
-    within("room", async {
+    within("recovery from a full disk", async {
         while replica.propose(transaction(3)).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })
     .await;
-    let too_large = vec![0; bulkhead_proto::limits::TRANSACTION_BYTES + 1];
+    let too_large = vec![0; bulkhead_proto::limits::MAX_TRANSACTION_BYTES + 1];
     let refused = replica.propose(too_large.into()).await;
     assert!(matches!(refused, Err(crate::ProposeError::TooLarge { .. })));
     replica.shutdown().await;
-    assert_eq!(replica.stopped().await, crate::Fatal::Stopped);
+    assert_eq!(replica.stopped().await, crate::FatalError::Stopped);
     assert_eq!(
         replica.propose(transaction(4)).await,
         Err(crate::ProposeError::Stopped)
@@ -485,27 +502,27 @@ async fn a_full_disk_refuses_proposals_and_no_others() {
 }
 
 #[tokio::test]
-async fn an_entry_of_a_newer_level_stops_the_replica() {
-    let replica = alone(&SimFileSystem::new()).await;
-    leads(&replica).await;
+async fn entry_with_newer_feature_version_stops_replica() {
+    let replica = start_single_member(&SimFileSystem::new()).await;
+    wait_until_leading(&replica).await;
     let newer = Transaction {
-        level: 99,
+        feature_version: 99,
         ..Default::default()
     };
     let refused = replica.propose(newer.encode_to_vec().into()).await;
     assert!(refused.is_err(), "{refused:?}");
     let fatal = within("stopping", replica.stopped()).await;
     assert!(
-        matches!(&fatal, crate::Fatal::Store(why) if why.contains("level 99")),
+        matches!(&fatal, crate::FatalError::Store(why) if why.contains("feature version 99")),
         "{fatal:?}"
     );
 }
 
 #[tokio::test]
-async fn who_cannot_be_reached_is_asked_again_only_when_consensus_has_something_to_send() {
-    // Consensus waits after failures inside the stream of its requests: one that is never asked for never waits.
-    let asked = Arc::new(AtomicBool::new(false));
-    let seen = asked.clone();
+async fn unreachable_peer_is_dialed_only_after_polling_requests() {
+    // openraft backs off inside its request stream, so there is no backoff unless the stream is polled.
+    let polled = Arc::new(AtomicBool::new(false));
+    let seen = polled.clone();
     let requests = futures::stream::once(async move {
         seen.store(true, Ordering::Relaxed);
         AppendEntriesRequest::<TypeConfig> {
@@ -515,18 +532,18 @@ async fn who_cannot_be_reached_is_asked_again_only_when_consensus_has_something_
             leader_commit: None,
         }
     });
-    let nobody = Member {
+    let unreachable_member = Member {
         node: NodeId::from_bytes([2; 16]),
         address: "127.0.0.1:1".into(),
     };
-    let mut peer = Network::new(Plain, binding(1), Witness::default())
-        .new_client(2, &nobody)
+    let mut peer = Network::new(PlaintextDialer, binding(1), RollbackDetector::default())
+        .new_client(2, &unreachable_member)
         .await;
     let option = RPCOption::new(Duration::from_secs(1));
     let sent = peer.stream_append(Box::pin(requests), option).await;
     assert!(matches!(sent.map(drop), Err(RPCError::Unreachable(_))));
     assert!(
-        asked.load(Ordering::Relaxed),
+        polled.load(Ordering::Relaxed),
         "it failed before anything was to be sent"
     );
 }

@@ -1,13 +1,13 @@
-//! Adjusts vote requests and answers before consensus sees them.
+//! Adjusts vote requests and responses before openraft sees them.
 
 use openraft::raft::{VoteRequest, VoteResponse};
 
 use crate::{TypeConfig, Vote, log_id};
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// What a voter is asked.
-pub(super) fn asked(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
-    match planted(Bug::VotesForStaleLog) {
+/// Returns the request to pass to a voter. It is unchanged unless a mutant is active.
+pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
+    match is_injected(Bug::VotesForStaleLog) {
         true => VoteRequest {
             last_log_id: Some(log_id(u64::MAX, u64::MAX)),
             ..request
@@ -16,29 +16,34 @@ pub(super) fn asked(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig>
     }
 }
 
-/// The vote that counts at a member, as it answers one that asked under an earlier one: of a later vote, the term alone is believed.
+/// Returns the vote to use from member `by`'s response to a request sent with the vote `sent`. Of a vote with
+/// a later term, only the term is trusted.
 ///
-/// Consensus takes over such a vote as it is. It would lead by one that names itself, without an election, and follow whoever
-/// else is named, who may never have stood for one.
-pub(super) fn counts(asked: &Vote, by: u64, vote: Vote) -> Vote {
+/// openraft adopts such a vote as it is. If the vote named this member, it would lead without an election;
+/// otherwise it would follow the named member, which may never have been a candidate.
+pub(super) fn sanitize_vote(sent: &Vote, by: u64, vote: Vote) -> Vote {
     let term = vote.leader_id().term;
-    match term > asked.leader_id().term && !planted(Bug::BelievesWhoLeads) {
+    match term > sent.leader_id().term && !is_injected(Bug::BelievesWhoLeads) {
         true => Vote::new(term, by),
         false => vote,
     }
 }
 
-/// What a candidate that asked for this vote is answered by a member.
-pub(super) fn answered(asked: Vote, by: u64, answer: VoteResponse<TypeConfig>) -> VoteResponse<TypeConfig> {
-    match planted(Bug::CountsRefusedVotes) {
+/// Returns member `by`'s response to a vote request, with its vote sanitized.
+pub(super) fn adjust_response(
+    sent: Vote,
+    by: u64,
+    response: VoteResponse<TypeConfig>,
+) -> VoteResponse<TypeConfig> {
+    match is_injected(Bug::CountsRefusedVotes) {
         true => VoteResponse {
-            vote: asked,
+            vote: sent,
             vote_granted: true,
-            ..answer
+            ..response
         },
         false => VoteResponse {
-            vote: counts(&asked, by, answer.vote),
-            ..answer
+            vote: sanitize_vote(&sent, by, response.vote),
+            ..response
         },
     }
 }

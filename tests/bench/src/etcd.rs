@@ -1,7 +1,7 @@
-//! Three members of etcd on this machine, and the two of its calls that are measured.
+//! A local three-member etcd cluster, and a client for the two RPCs that the benchmark uses.
 //!
-//! Plain HTTP/2 between members and to clients, as etcd runs unless told otherwise; the messages are those of its
-//! `rpc.proto`, as far as they are used.
+//! Peer and client traffic is plaintext, which is etcd's default. The messages are the needed subset of
+//! etcd's `rpc.proto`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::load::Send1;
-use bulkhead_lab::client::{new_id, until};
+use crate::load::RequestSender;
+use bulkhead_lab::client::{new_id, poll_until};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct PutRequest {
@@ -86,10 +86,10 @@ impl Client {
     }
 }
 
-impl Send1 for Client {
+impl RequestSender for Client {
     type Request = PutRequest;
 
-    /// The value under a new key.
+    /// Returns a put of the value under a new key.
     fn next(&self) -> anyhow::Result<PutRequest> {
         Ok(PutRequest {
             key: new_id()?,
@@ -103,37 +103,37 @@ impl Send1 for Client {
     }
 }
 
-/// Three members; dropping it ends and removes them.
+/// A three-member etcd cluster. Dropping it stops the members and removes their data.
 #[derive(Debug)]
 pub(crate) struct Etcd {
     members: Vec<Child>,
     addresses: Vec<String>,
     pub(crate) version: String,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
-/// The program, if it is there.
+/// Returns the path of the etcd binary: `named`, or else the first match in `PATH`.
 pub(crate) fn find(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     let found = match named {
         Some(path) => path.is_file().then(|| path.to_owned()),
         None => {
             #[expect(
                 clippy::disallowed_methods,
-                reason = "where programs are is for the environment to say"
+                reason = "PATH is the standard way to locate a binary"
             )]
             let path = std::env::var("PATH").unwrap_or_default();
             std::env::split_paths(&path)
-                .map(|folder| folder.join("etcd"))
+                .map(|directory| directory.join("etcd"))
                 .find(|program| program.is_file())
         }
     };
-    found.context("etcd is not installed; `apt-get install etcd-server` brings it")
+    found.context("etcd is not installed; install it with `apt-get install etcd-server`")
 }
 
 impl Etcd {
-    /// Starts them with their data below a folder, on the first three addresses of a network.
+    /// Starts the members on the first three addresses of `subnet`, with their data in `below`.
     pub(crate) async fn start(program: &Path, below: &Path, subnet: &str) -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix("bulkhead-bench-etcd.")
             .tempdir_in(below)?;
         let names: Vec<(String, String)> = (1..=3)
@@ -147,21 +147,21 @@ impl Etcd {
             members: Vec::new(),
             addresses: names.iter().map(|(_, ip)| format!("{ip}:2379")).collect(),
             version: String::new(),
-            _folder: folder,
+            _directory: directory,
         };
         for (name, ip) in &names {
-            let folder = etcd._folder.path();
-            let log = fs::File::create(folder.join(format!("{name}.log")))?;
+            let directory = etcd._directory.path();
+            let log = fs::File::create(directory.join(format!("{name}.log")))?;
             let member = Command::new(program)
                 .args(["--name", name, "--data-dir"])
-                .arg(folder.join(name))
+                .arg(directory.join(name))
                 .args(["--listen-client-urls", &format!("http://{ip}:2379")])
                 .args(["--advertise-client-urls", &format!("http://{ip}:2379")])
                 .args(["--listen-peer-urls", &format!("http://{ip}:2380")])
                 .args(["--initial-advertise-peer-urls", &format!("http://{ip}:2380")])
                 .args(["--initial-cluster", &all.join(",")])
                 .args(["--initial-cluster-state", "new", "--log-level", "error"])
-                // The default is for a small disk; it bounds no write of these tests.
+                // Raise the default quota, so that it does not limit the benchmark's writes.
                 .args(["--quota-backend-bytes", "8589934592"])
                 .env(
                     "ETCD_UNSUPPORTED_ARCH",
@@ -175,8 +175,8 @@ impl Etcd {
             etcd.members.push(member);
         }
         let mut probe = Client::new(&etcd.addresses[0], b"x".to_vec())?;
-        until(
-            "etcd takes a write",
+        poll_until(
+            "etcd accepts a write",
             Duration::from_secs(30),
             async || match probe.next() {
                 Ok(put) => probe.send(put).await.is_ok(),
@@ -188,12 +188,12 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Connections to the member that leads, each made.
-    pub(crate) async fn to_leader(&self, count: usize, value: &[u8]) -> anyhow::Result<Vec<Client>> {
+    /// Opens `count` connections to the leader.
+    pub(crate) async fn connect_to_leader(&self, count: usize, value: &[u8]) -> anyhow::Result<Vec<Client>> {
         for address in &self.addresses {
             let client = Client::new(address, Vec::new())?;
             let status = client.status().await?;
-            if status.header.is_some_and(|it| it.member == status.leader) {
+            if status.header.is_some_and(|header| header.member == status.leader) {
                 let mut clients = Vec::with_capacity(count);
                 for _ in 0..count {
                     let client = Client::new(address, value.to_vec())?;
@@ -203,7 +203,7 @@ impl Etcd {
                 return Ok(clients);
             }
         }
-        bail!("no member of etcd leads")
+        bail!("etcd has no leader")
     }
 
     pub(crate) fn pids(&self) -> Vec<u32> {
@@ -214,7 +214,7 @@ impl Etcd {
 impl Drop for Etcd {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // It may have ended by itself; then there is nothing to end.
+            // The member may have exited already.
             let _ = member.kill();
             let _ = member.wait();
         }

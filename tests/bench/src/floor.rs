@@ -1,5 +1,5 @@
-//! What a replicated write cannot be faster than on this machine: two loopback round trips over TLS (client to leader,
-//! leader to follower) and one flush of a disk that three members write to at once.
+//! The lower bound for a replicated write on this machine: two TLS loopback round trips (client to leader,
+//! leader to follower) and one flush of a disk that three members write to concurrently.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -17,13 +17,13 @@ use tokio::time::Instant;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 const REQUEST_BYTES: usize = 1_024;
-const ANSWER_BYTES: usize = 64;
-/// A block: what a write of 1 KiB takes on disk.
+const RESPONSE_BYTES: usize = 64;
+/// One block, which is what a 1 KiB write occupies on disk.
 const WRITE_BYTES: usize = 4_096;
 const FILE_BYTES: usize = 4 << 20;
 const NAME: &str = "floor.invalid";
 
-/// Round trips of 1 KiB there and a short answer back, TLS 1.3 over the loopback.
+/// Times round trips with a 1 KiB request and a short response, over TLS 1.3 on loopback.
 pub(crate) async fn tls_round_trips(count: usize) -> anyhow::Result<Vec<Duration>> {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = rcgen::CertificateParams::new(vec![NAME.to_owned()])?.self_signed(&key)?;
@@ -45,14 +45,14 @@ pub(crate) async fn tls_round_trips(count: usize) -> anyhow::Result<Vec<Duration
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
-    let answering = tokio::spawn(async move {
+    let server_task = tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
         let mut stream = TlsAcceptor::from(Arc::new(server)).accept(stream).await?;
-        let (mut request, answer) = (vec![0; REQUEST_BYTES], vec![0; ANSWER_BYTES]);
-        // Ends when the other end closes.
+        let (mut request, response) = (vec![0; REQUEST_BYTES], vec![0; RESPONSE_BYTES]);
+        // Runs until the client closes the connection.
         while stream.read_exact(&mut request).await.is_ok() {
-            stream.write_all(&answer).await?;
+            stream.write_all(&response).await?;
             stream.flush().await?;
         }
         Ok::<_, std::io::Error>(())
@@ -61,28 +61,28 @@ pub(crate) async fn tls_round_trips(count: usize) -> anyhow::Result<Vec<Duration
     stream.set_nodelay(true)?;
     let name = ServerName::try_from(NAME)?;
     let mut stream = TlsConnector::from(Arc::new(client)).connect(name, stream).await?;
-    let (request, mut answer) = (vec![0; REQUEST_BYTES], vec![0; ANSWER_BYTES]);
+    let (request, mut response) = (vec![0; REQUEST_BYTES], vec![0; RESPONSE_BYTES]);
     let mut times = Vec::with_capacity(count);
     for _ in 0..count {
         let start = Instant::now();
         stream.write_all(&request).await?;
         stream.flush().await?;
-        stream.read_exact(&mut answer).await?;
+        stream.read_exact(&mut response).await?;
         times.push(start.elapsed());
     }
     drop(stream);
-    answering.await??;
+    server_task.await??;
     Ok(times)
 }
 
-/// Writes of a block with a flush each, three files at once, preallocated.
-pub(crate) fn flushes_of_three(folder: &Path, count: usize) -> anyhow::Result<Vec<Duration>> {
-    let folder = tempfile::Builder::new()
+/// Times flushed single-block writes to three preallocated files concurrently.
+pub(crate) fn concurrent_flushes(directory: &Path, count: usize) -> anyhow::Result<Vec<Duration>> {
+    let directory = tempfile::Builder::new()
         .prefix("bulkhead-bench-floor.")
-        .tempdir_in(folder)?;
+        .tempdir_in(directory)?;
     let mut files = Vec::new();
     for number in 0..3 {
-        let mut file = File::create_new(folder.path().join(format!("{number}")))?;
+        let mut file = File::create_new(directory.path().join(format!("{number}")))?;
         file.write_all(&vec![0; FILE_BYTES])?;
         file.sync_all()?;
         files.push(file);
@@ -101,7 +101,7 @@ pub(crate) fn flushes_of_three(folder: &Path, count: usize) -> anyhow::Result<Ve
     let mut times = Vec::with_capacity(count * 3);
     for writer in writers {
         let done = writer.join().ok().context("a writer panicked")?;
-        times.extend(done.with_context(|| format!("could not write below {}", folder.path().display()))?);
+        times.extend(done.with_context(|| format!("could not write to {}", directory.path().display()))?);
     }
     Ok(times)
 }

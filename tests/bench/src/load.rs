@@ -1,4 +1,4 @@
-//! Clients in a closed loop: each sends its next request when the last one was answered.
+//! Closed-loop clients: each sends its next request when the previous one completes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,19 +9,19 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-/// One kind of request over one connection. Clones share the connection.
-pub(crate) trait Send1: Clone + Send + 'static {
-    /// What is sent; sent again it is the same request.
+/// A client for one kind of request over one connection. Clones share the connection.
+pub(crate) trait RequestSender: Clone + Send + 'static {
+    /// The request type. Resending a value retries the same request.
     type Request: Clone + Send;
 
-    /// A new request.
+    /// Creates a new request.
     fn next(&self) -> anyhow::Result<Self::Request>;
 
-    /// Sends it and waits for its answer.
+    /// Sends a request and waits for the response.
     fn send(&mut self, request: Self::Request) -> impl Future<Output = Result<(), tonic::Status>> + Send;
 }
 
-/// So many clients over so many connections, so many requests in all.
+/// The numbers of clients, connections and total requests in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Load {
     pub(crate) clients: usize,
@@ -29,13 +29,13 @@ pub(crate) struct Load {
     pub(crate) requests: usize,
 }
 
-/// What came of one round.
+/// The result of one round.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) took: Duration,
-    /// Of each request, what it took to send it again included.
+    /// The latency of each request, including retries.
     pub(crate) latencies: Vec<Duration>,
-    /// How often one was sent again.
+    /// The total number of retries.
     pub(crate) retries: usize,
 }
 
@@ -45,14 +45,14 @@ impl Round {
     }
 }
 
-/// A request that was put off is sent again after this.
-const PAUSE: Duration = Duration::from_millis(5);
-/// A request that is put off for longer ends the round.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The delay before retrying a request that failed with a transient error.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The round fails if a request is still failing after this time.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs one round over connections that stand. What a server puts off is sent again, as any client would, and counted;
-/// any other failure ends the round: a rate with failures in it means nothing.
-pub(crate) async fn round<S: Send1>(connections: &[S], load: Load) -> anyhow::Result<Round> {
+/// Runs one round over established connections. Transient errors are retried and counted. Any other error
+/// fails the round, because a rate that includes failures is meaningless.
+pub(crate) async fn round<S: RequestSender>(connections: &[S], load: Load) -> anyhow::Result<Round> {
     let left = Arc::new(AtomicUsize::new(load.requests));
     let start = Instant::now();
     let clients = (0..load.clients).map(|at| {
@@ -73,9 +73,12 @@ pub(crate) async fn round<S: Send1>(connections: &[S], load: Load) -> anyhow::Re
     Ok(round)
 }
 
-async fn client<S: Send1>(mut sender: S, left: Arc<AtomicUsize>) -> anyhow::Result<(Vec<Duration>, usize)> {
+async fn client<S: RequestSender>(
+    mut sender: S,
+    left: Arc<AtomicUsize>,
+) -> anyhow::Result<(Vec<Duration>, usize)> {
     let (mut latencies, mut retries) = (Vec::new(), 0);
-    // `checked_sub` fails at zero: then nothing is left.
+    // `checked_sub` fails at zero, when no requests are left.
     while left
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
         .is_ok()
@@ -83,12 +86,12 @@ async fn client<S: Send1>(mut sender: S, left: Arc<AtomicUsize>) -> anyhow::Resu
         let request = sender.next()?;
         let start = Instant::now();
         while let Err(status) = sender.send(request.clone()).await {
-            let put_off = matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
-            if !put_off || start.elapsed() > PATIENCE {
+            let retryable = matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
+            if !retryable || start.elapsed() > RETRY_TIMEOUT {
                 return Err(status.into());
             }
             retries += 1;
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         latencies.push(start.elapsed());
     }
@@ -101,11 +104,11 @@ mod tests {
 
     use super::*;
 
-    /// Answers the n-th request that it gets, counted from 0, with this status.
+    /// Fails the n-th request, counted from 0, with the given status code.
     #[derive(Clone)]
-    struct Count(Arc<AtomicUsize>, usize, Code);
+    struct FailingSender(Arc<AtomicUsize>, usize, Code);
 
-    impl Send1 for Count {
+    impl RequestSender for FailingSender {
         type Request = ();
 
         fn next(&self) -> anyhow::Result<()> {
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_request_is_answered_once_and_a_failure_ends_the_round() {
+    async fn round_retries_transient_errors_and_aborts_on_others() {
         let load = Load {
             clients: 7,
             connections: 2,
@@ -130,7 +133,10 @@ mod tests {
         };
         for (code, ends) in [(Code::Unavailable, false), (Code::Aborted, true)] {
             let sent = Arc::new(AtomicUsize::new(0));
-            let connections = [Count(sent.clone(), 50, code), Count(sent.clone(), 50, code)];
+            let connections = [
+                FailingSender(sent.clone(), 50, code),
+                FailingSender(sent.clone(), 50, code),
+            ];
             let done = round(&connections, load).await;
             match done {
                 Ok(done) => {

@@ -1,8 +1,9 @@
-//! `bulkhead-bench`: how fast a real cluster is, beside etcd on the same disk in the same run, as one table.
+//! `bulkhead-bench`: benchmarks a real cluster, compares it with etcd on the same disk in the same run, and
+//! prints one table.
 //!
-//! Programs are started as an operator starts them, with all security on; the load comes from this program, which speaks
-//! to both systems with the same client stack. Each figure says its n, and the table how busy other programs kept the
-//! machine meanwhile: a figure from a busy machine is none to quote. Nothing is asserted about time.
+//! The daemons run as in production, with all security enabled. This process generates the load and uses the
+//! same client stack for both systems. Each figure includes its sample size and the CPU usage of other
+//! processes, because figures from a busy machine should not be quoted. No timing is asserted.
 
 mod etcd;
 mod floor;
@@ -23,32 +24,32 @@ use tokio::signal::unix::{SignalKind, signal};
 use parts::{Bench, Part};
 use report::Report;
 
-/// Measures Bulkhead and prints the table of its speed
+/// Benchmark Bulkhead and print the results
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-bench", version)]
 struct Arguments {
-    /// Only these parts, in the order of the table
+    /// Run only these benchmarks, in table order
     #[arg(long, value_delimiter = ',', value_enum)]
     only: Vec<Part>,
-    /// Fewer repetitions: to see that all works, not to quote
+    /// Use fewer repetitions, as a smoke test. Do not quote the results
     #[arg(long)]
     quick: bool,
-    /// How the result is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
-    /// Also keeps the result as JSON in this file
+    /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Folder of the programs [default: beside this one]
+    /// Directory of the Bulkhead binaries [default: the directory of this binary]
     #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
-    /// Folder on the disk that is measured [default: the temporary one]
-    #[arg(long, value_name = "DIR")]
-    folder: Option<PathBuf>,
-    /// First three numbers of the loopback addresses of the nodes; etcd has the next network
+    /// Directory on the disk to measure [default: the temporary directory]
+    #[arg(long = "dir", value_name = "DIR")]
+    directory: Option<PathBuf>,
+    /// First three octets of the nodes' loopback addresses; etcd uses the next subnet
     #[arg(long, value_name = "A.B.C", default_value = "127.83.0")]
     subnet: String,
-    /// The etcd program [default: from PATH]
+    /// Path of the etcd binary [default: from PATH]
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
 }
@@ -81,43 +82,43 @@ fn start(arguments: Arguments) -> anyhow::Result<bool> {
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         tokio::select! {
             biased;
-            // Dropping the run ends and removes whatever it started.
-            _ = terminate.recv() => anyhow::bail!("ended by a signal"),
-            _ = interrupt.recv() => anyhow::bail!("ended by a signal"),
+            // Dropping the run stops and removes whatever it started.
+            _ = terminate.recv() => anyhow::bail!("interrupted by a signal"),
+            _ = interrupt.recv() => anyhow::bail!("interrupted by a signal"),
             ran = Box::pin(run(arguments)) => ran,
         }
     })
 }
 
-/// Whether every part was measured.
+/// Runs the benchmarks. Returns whether all of them completed.
 async fn run(arguments: Arguments) -> anyhow::Result<bool> {
-    let beside = || {
-        let own = std::env::current_exe().context("this program's own folder")?;
+    let own_dir = || {
+        let own = std::env::current_exe().context("could not find the path of this executable")?;
         Ok::<_, anyhow::Error>(own.parent().map(PathBuf::from).unwrap_or_default())
     };
     let mut parts = arguments.only;
     if parts.is_empty() {
-        parts = Part::of_the_table();
+        parts = Part::defaults();
     }
     parts.sort_unstable();
     parts.dedup();
     let mut bench = Bench::new(parts::Options {
-        programs: arguments.bin.map_or_else(beside, Ok)?,
-        folder: arguments.folder.unwrap_or_else(std::env::temp_dir),
+        programs: arguments.bin.map_or_else(own_dir, Ok)?,
+        directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
         etcd: arguments.etcd,
         quick: arguments.quick,
     });
-    let mut report = Report::new(system::machine(bench.folder()));
+    let mut report = Report::new(system::machine(bench.directory()));
     let mut complete = true;
     for part in parts {
         complete &= bench.measure(part, &mut report).await;
     }
     bench.end().await;
     if let Some(path) = arguments.out {
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder)
-                .with_context(|| format!("could not make {}", folder.display()))?;
+        if let Some(directory) = path.parent() {
+            std::fs::create_dir_all(directory)
+                .with_context(|| format!("could not create {}", directory.display()))?;
         }
         std::fs::write(&path, report.json())
             .with_context(|| format!("could not write {}", path.display()))?;

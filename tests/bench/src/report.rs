@@ -8,30 +8,31 @@ use crate::system::Machine;
 /// One line of the table.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Row {
-    /// What was measured.
+    /// The name of the measurement.
     pub(crate) what: String,
     pub(crate) median: String,
     pub(crate) p99: String,
     pub(crate) n: String,
-    /// Processor time, per what.
+    /// CPU time, with its unit.
     pub(crate) cpu: String,
     /// etcd in the same run.
     pub(crate) etcd: String,
-    /// SwarmKit, quoted.
+    /// SwarmKit's result from an earlier measurement.
     pub(crate) swarmkit: &'static str,
     pub(crate) goal: &'static str,
-    /// Whether the goal is reached; nothing where there is none, or nothing to hold against it.
+    /// Whether the goal is met, or `None` if there is no goal or no baseline.
     pub(crate) reached: Option<bool>,
-    /// What the goal compares: the ratio, mostly.
+    /// The comparison behind the goal, usually a ratio.
     pub(crate) against: String,
-    /// How much of the machine other programs took meanwhile, in percent.
+    /// The CPU usage of unrelated processes during the measurement, in percent.
     pub(crate) others_percent: Option<f64>,
-    /// All numbers behind the line.
+    /// The raw numbers behind the row.
     pub(crate) figures: serde_json::Value,
 }
 
 impl Row {
-    /// A line without a measurement. Why is kept whole among the figures; a cell is for a few words.
+    /// Creates the row of a failed benchmark. The full error goes into the JSON, because a cell fits only a
+    /// few words.
     pub(crate) fn failed(what: impl Into<String>, why: &str) -> Self {
         Self {
             what: what.into(),
@@ -41,16 +42,16 @@ impl Row {
         }
     }
 
-    /// With median, p99 and n of these values.
-    pub(crate) fn figures(mut self, summary: &Summary, unit: Unit) -> Self {
-        self.median = unit.show(summary.p50);
-        self.p99 = unit.show(summary.p99);
+    /// Fills in the median, p99 and n from `summary`.
+    pub(crate) fn with_summary(mut self, summary: &Summary, unit: Unit) -> Self {
+        self.median = unit.format(summary.p50);
+        self.p99 = unit.format(summary.p99);
         self.n = thousands(summary.n as f64);
         self
     }
 }
 
-/// How a number is shown.
+/// The unit in which a number is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
     Millis,
@@ -60,7 +61,7 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
-    pub(crate) fn show(self, value: f64) -> String {
+    pub(crate) fn format(self, value: f64) -> String {
         match self {
             Self::Millis if value < 10.0 => format!("{value:.2} ms"),
             Self::Millis => format!("{value:.0} ms"),
@@ -71,7 +72,7 @@ impl Unit {
     }
 }
 
-/// A whole number with its thousands set apart.
+/// Formats a whole number with thousands separators.
 fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();
@@ -84,7 +85,7 @@ fn thousands(value: f64) -> String {
     out
 }
 
-/// Everything that was measured, and where.
+/// All results, and the machine on which they were measured.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     machine: Machine,
@@ -122,7 +123,7 @@ impl Report {
         text
     }
 
-    /// As Markdown whose columns also line up as plain text.
+    /// Formats the results as a Markdown table whose columns also line up as plain text.
     pub(crate) fn table(&self) -> String {
         let mut lines: Vec<[String; 10]> = vec![HEADERS.map(str::to_owned)];
         lines.extend(self.rows.iter().map(cells));
@@ -149,8 +150,8 @@ impl Report {
         }
         text.push_str(
             "\nmedian, p99: of the n values; for writes, rates of the rounds and latencies of all writes. \
-             others: what programs that do not\nbelong to the measurement took of the machine meanwhile.\n\
-             * measured on 2026-11-23 on a guest with 2 vCPUs (AMD EPYC), Docker Engine 20.10.24; not run here.\n",
+             others: the CPU usage of\nunrelated processes during the measurement.\n* measured on \
+             2026-11-23 on a guest with 2 vCPUs (AMD EPYC), Docker Engine 20.10.24; not run here.\n",
         );
         text
     }
@@ -187,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_well() {
+    fn units_are_formatted() {
         for (value, unit, shown) in [
             (1234567.0, Unit::PerSecond, "1,234,567/s"),
             (999.6, Unit::PerSecond, "1,000/s"),
@@ -196,12 +197,12 @@ mod tests {
             (3.456, Unit::Seconds, "3.46 s"),
             (17.25, Unit::Mebibytes, "17.2 MiB"),
         ] {
-            assert_eq!(unit.show(value), shown);
+            assert_eq!(unit.format(value), shown);
         }
     }
 
     #[test]
-    fn the_columns_line_up_and_a_missing_peer_says_why() {
+    fn table_is_aligned_and_explains_missing_etcd() {
         let mut report = Report::new(Machine::default());
         report.add(Row {
             median: "1.00 ms".into(),

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// What many measurements of one thing come to.
+/// Summary statistics of a set of samples.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Summary {
-    /// How many there were.
+    /// The number of samples.
     pub(crate) n: usize,
     pub(crate) min: f64,
     pub(crate) p50: f64,
@@ -16,7 +16,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Of any numbers; nothing where there are none.
+    /// Summarizes the values, or returns `None` if there are none.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_unstable_by(f64::total_cmp);
@@ -30,13 +30,13 @@ impl Summary {
         })
     }
 
-    /// Of times, in milliseconds.
+    /// Summarizes durations in milliseconds.
     pub(crate) fn of_times(times: &[Duration]) -> Option<Self> {
         Self::of(times.iter().map(|time| time.as_secs_f64() * 1e3))
     }
 }
 
-/// The smallest value that at least so many percent do not exceed (nearest rank).
+/// Returns the nearest-rank percentile.
 fn rank(sorted: &[f64], percent: usize) -> f64 {
     let at = (sorted.len() * percent).div_ceil(100).max(1);
     sorted[at - 1]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_are_values_that_were_measured() {
+    fn percentiles_are_actual_samples() {
         let of = |count: u32| Summary::of((1..=count).rev().map(f64::from)).expect("some");
         let check = |count, p50: f64, p99: f64| {
             let got = of(count);

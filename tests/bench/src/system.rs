@@ -1,4 +1,4 @@
-//! What the kernel says about this machine, and about the processor time and memory that processes use.
+//! Reads the machine description and the CPU and memory usage of processes from `/proc`.
 
 use std::fmt;
 use std::fs;
@@ -10,7 +10,7 @@ use bulkhead_lab::system::{TICK, stat, status_field, tree};
 use serde::Serialize;
 use tokio::time::Instant;
 
-/// Where figures were measured.
+/// A description of the benchmark machine.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Machine {
     date: String,
@@ -38,9 +38,9 @@ impl fmt::Display for Machine {
     }
 }
 
-/// This machine, with the disk below a folder.
-pub(crate) fn machine(folder: &Path) -> Machine {
-    // What cannot be read stays empty: the figures are none the worse.
+/// Describes this machine and the file system that holds `directory`.
+pub(crate) fn machine(directory: &Path) -> Machine {
+    // Unreadable fields stay empty. They do not affect the results.
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -58,13 +58,13 @@ pub(crate) fn machine(folder: &Path) -> Machine {
         date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         processors: std::thread::available_parallelism().map_or(0, usize::from),
         model: if model.is_empty() {
-            "unknown processor".into()
+            "unknown CPU".into()
         } else {
             model
         },
         memory_mib: memory,
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-        file_system: file_system(folder, &read("/proc/self/mountinfo")),
+        file_system: file_system(directory, &read("/proc/self/mountinfo")),
         load_average: read("/proc/loadavg")
             .split_whitespace()
             .take(3)
@@ -73,32 +73,36 @@ pub(crate) fn machine(folder: &Path) -> Machine {
     }
 }
 
-/// Type of the file system that a folder is on: that of the longest mount point above it (`proc_pid_mountinfo(5)`).
-fn file_system(folder: &Path, mountinfo: &str) -> String {
-    let folder = fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
+/// Returns the type of the file system that holds `directory`, by the longest matching mount point
+/// (`proc_pid_mountinfo(5)`).
+fn file_system(directory: &Path, mountinfo: &str) -> String {
+    let directory = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
     mountinfo
         .lines()
         .filter_map(|line| {
-            let (place, kind) = line.split_once(" - ")?;
-            let point = place.split(' ').nth(4)?;
+            let (mount, kind) = line.split_once(" - ")?;
+            let point = mount.split(' ').nth(4)?;
             let kind = kind.split(' ').next()?;
-            folder.starts_with(point).then_some((point.len(), kind))
+            directory.starts_with(point).then_some((point.len(), kind))
         })
         .max_by_key(|(length, _)| *length)
         .map_or_else(|| "unknown file system".to_owned(), |(_, kind)| kind.to_owned())
 }
 
-/// Processor time of these processes so far; what ended counts nothing.
+/// Returns the total CPU time of the processes. Processes that have exited count as zero.
 pub(crate) fn cpu_of(pids: &[u32]) -> Duration {
-    pids.iter().filter_map(|pid| stat(*pid)).map(|it| it.own).sum()
+    pids.iter()
+        .filter_map(|pid| stat(*pid))
+        .map(|times| times.own)
+        .sum()
 }
 
-/// Processor time of single threads to the nanosecond, which a process of one short life needs: of all processes below
-/// one, and of the children that they had.
+/// Returns the CPU time of a process tree, including reaped children. Reads per-thread nanosecond counters,
+/// because clock ticks are too coarse for short-lived processes.
 pub(crate) fn cpu_of_tree(root: u32) -> Duration {
     let exact = |pid: u32| -> Duration {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
-            return Duration::ZERO; // it ended meanwhile; its parent has its time
+            return Duration::ZERO; // the process has exited, and its time counts toward its parent
         };
         threads
             .flatten()
@@ -110,18 +114,18 @@ pub(crate) fn cpu_of_tree(root: u32) -> Duration {
     };
     tree(root)
         .into_iter()
-        .map(|pid| exact(pid) + stat(pid).map_or(Duration::ZERO, |it| it.children))
+        .map(|pid| exact(pid) + stat(pid).map_or(Duration::ZERO, |times| times.children))
         .sum()
 }
 
-/// Resident memory of a process, in bytes: all of it, and its proportional share.
+/// The RSS and PSS of a process, in bytes.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Memory {
     pub(crate) resident: u64,
     pub(crate) proportional: u64,
 }
 
-/// Reads `smaps_rollup`; as root, since the programs are not dumpable.
+/// Reads `smaps_rollup`. Requires root, because the daemons are not dumpable.
 pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
     let path = format!("/proc/{pid}/smaps_rollup");
     let text = fs::read_to_string(&path).with_context(|| format!("could not read {path}"))?;
@@ -134,7 +138,7 @@ pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
                     .parse::<u64>()
                     .ok()
             })
-            .with_context(|| format!("{path} says no {name}"))
+            .with_context(|| format!("{path} has no {name}"))
     };
     Ok(Memory {
         resident: kib("Rss:")? * 1024,
@@ -142,22 +146,22 @@ pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
     })
 }
 
-/// The most memory that a process had resident, in bytes.
+/// Returns the peak RSS of a process, in bytes.
 pub(crate) fn peak_memory(pid: u32) -> anyhow::Result<u64> {
     let kib: Option<u64> = status_field(pid, "VmHWM:");
-    Ok(kib.with_context(|| format!("/proc/{pid}/status says no VmHWM"))? * 1024)
+    Ok(kib.with_context(|| format!("/proc/{pid}/status has no VmHWM"))? * 1024)
 }
 
-/// Watches what of the machine programs take that are not below this one.
+/// Measures the CPU usage of processes outside this process tree.
 #[derive(Debug)]
-pub(crate) struct Others {
+pub(crate) struct BackgroundLoad {
     since: Instant,
     busy: Duration,
     own: Duration,
 }
 
-impl Others {
-    pub(crate) fn watch() -> Self {
+impl BackgroundLoad {
+    pub(crate) fn start() -> Self {
         Self {
             since: Instant::now(),
             busy: busy(),
@@ -165,7 +169,7 @@ impl Others {
         }
     }
 
-    /// Percent of all processors since then.
+    /// Returns the usage since the start, as a percentage of all CPUs.
     pub(crate) fn percent(&self) -> f64 {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let all = self.since.elapsed().as_secs_f64() * processors as f64;
@@ -175,7 +179,7 @@ impl Others {
     }
 }
 
-/// Time that the processors of the machine worked (`proc_stat(5)`): all but idle, waiting and stolen time.
+/// Returns the machine's busy CPU time (`proc_stat(5)`), which excludes idle, iowait and steal time.
 fn busy() -> Duration {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = text.lines().next().unwrap_or_default();
@@ -192,12 +196,12 @@ fn busy() -> Duration {
         .sum()
 }
 
-/// Time of this program and all below it, ended ones included.
+/// Returns the CPU time of this process tree, including exited children.
 fn own() -> Duration {
     tree(std::process::id())
         .into_iter()
         .filter_map(stat)
-        .map(|it| it.own + it.children)
+        .map(|times| times.own + times.children)
         .sum()
 }
 
@@ -206,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_mount_point_decides() {
+    fn file_system_uses_longest_mount_point() {
         let mounts = "1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 0:5 / /tmp rw - tmpfs none rw\n";
         assert_eq!(file_system(Path::new("/tmp/x"), mounts), "tmpfs");
         assert_eq!(file_system(Path::new("/var"), mounts), "ext4");
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_below_its_parent_and_takes_memory() {
+    fn own_process_is_in_parent_tree_and_uses_memory() {
         let own = std::process::id();
         assert!(tree(nix::unistd::getppid().as_raw().cast_unsigned()).contains(&own));
         let memory = memory(own).expect("its own");

@@ -12,7 +12,7 @@ use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subjec
 use bulkhead_launcher::log_file;
 use bulkhead_launcher::unpack::extract::extract;
 use bulkhead_layer::{Compression, Hash, Layer, LayerError, Limits};
-use bulkhead_manager::ca::admission::Ask;
+use bulkhead_manager::ca::admission::AdmissionRequest;
 use bulkhead_manager::dispatcher::reports::check;
 use bulkhead_manager::validate;
 use bulkhead_proto::wire::{self, BackupHeader};
@@ -60,7 +60,7 @@ pub(crate) fn certificates() -> Vec<Vec<u8>> {
     vec![issued(&authority(), &Key::generate().expect("a key"))]
 }
 
-/// The first two bytes are the length of the first root; what follows is the second.
+/// The first two bytes give the length of the first root. The remainder is the second root.
 pub(crate) fn bundle(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first_chunk() else {
         return;
@@ -68,7 +68,7 @@ pub(crate) fn bundle(bytes: &[u8]) {
     let (one, two) = rest.split_at(usize::from(u16::from_le_bytes(*length)).min(rest.len()));
     let ders: Vec<Vec<u8>> = [one, two]
         .into_iter()
-        .filter(|it| !it.is_empty())
+        .filter(|der| !der.is_empty())
         .map(<[u8]>::to_vec)
         .collect();
     if let Ok(bundle) = Bundle::from_ders(ders) {
@@ -86,7 +86,7 @@ pub(crate) fn bundles() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn key_file(bytes: &[u8]) {
-    let _damaged = KeyFile::parse(bytes, Path::new("key"), None);
+    let _result = KeyFile::parse(bytes, Path::new("key"), None);
 }
 
 pub(crate) fn key_files() -> Vec<Vec<u8>> {
@@ -105,8 +105,8 @@ pub(crate) fn key_files() -> Vec<Vec<u8>> {
         lock: None,
         standby: None,
     };
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("key");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("key");
     file.save(&path).expect("written");
     vec![std::fs::read(path).expect("there")]
 }
@@ -140,7 +140,7 @@ pub(crate) fn backups() -> Vec<Vec<u8>> {
     vec![bytes]
 }
 
-/// The first byte chooses the kind of request; what follows is one.
+/// The first byte selects the request type. The remainder is the message.
 pub(crate) fn request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else {
         return;
@@ -149,12 +149,12 @@ pub(crate) fn request(bytes: &[u8]) {
     read(rest);
 }
 
-/// What decodes is written as the same bytes again, however often. (Messages are not compared: a number that is none
-/// differs from itself.)
+/// Checks that a decoded message re-encodes to stable bytes. The messages themselves are not compared,
+/// because NaN differs from itself.
 fn read<M: Message + Default>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
         let written = message.encode_to_vec();
-        let again = M::decode(&*written).expect("it was written just now");
+        let again = M::decode(&*written).expect("the message was just encoded");
         assert_eq!(again.encode_to_vec(), written);
     }
 }
@@ -163,17 +163,17 @@ macro_rules! every_request {
     ($($name:ident)*) => { &[$(read::<wire::$name>),*] };
 }
 
-/// What each method of each service gets.
+/// A decoder for each RPC request type.
 const READ: &[fn(&[u8])] = every_request!(
-    AttendRequest CancelRotationRequest ConfirmUnlockKeyRequest CreateBackupRequest CreateImageRequest CreateSecretRequest
-    CreateServiceRequest CreateTicketRequest EnrolRequest ExplainRequest FetchBlobRequest ForwardRequest
+    StandbyHeartbeatRequest CancelRotationRequest ConfirmUnlockKeyRequest CreateBackupRequest CreateImageRequest CreateSecretRequest
+    CreateServiceRequest CreateJoinTokenRequest EnrollRequest ExplainRequest FetchBlobRequest ForwardRequest
     GetClusterStatusRequest GetExposureRequest GetLocalStatusRequest GetRootRequest GetRotationRequest GetUnlockKeyRequest
-    HoldBlobRequest InitRequest IssueOperatorRequest JoinRaftRequest JoinRequest LeaveRaftRequest LeaveRequest ListAuditRequest
+    ReplicateBlobRequest InitRequest IssueOperatorRequest JoinRaftRequest JoinRequest LeaveRaftRequest LeaveRequest ListAuditRequest
     ListRequest LivenessReport LogUp LogsRequest MoveSignerRequest NodeRequest PushBlobRequest RaftMessage
     ReadIndexRequest RecoverRequest RegisterEnvelopeKeyRequest RelayLogsRequest RemoveRequest RenewRequest RestoreRequest
-    ReturnRequest RevokeAllTicketsRequest RotateKeyRingRequest RotateRootRequest RotateUnlockKeyRequest SessionUp
-    SetRecoveryKeyRequest TakeBackRequest UnlockRequest UpdateClusterRequest UpdateNodeRequest UpdateServiceRequest WatchRequest
-    WithdrawRequest CreateRequest
+    ReenrollRequest RevokeAllJoinTokensRequest RotateKeyRingRequest RotateRootRequest RotateUnlockKeyRequest SessionUp
+    SetRecoveryKeyRequest ReadmitRequest UnlockRequest UpdateClusterRequest UpdateNodeRequest UpdateServiceRequest WatchRequest
+    DeregisterRequest CreateRequest
 );
 
 pub(crate) fn requests() -> Vec<Vec<u8>> {
@@ -187,8 +187,8 @@ pub(crate) fn requests() -> Vec<Vec<u8>> {
 
 pub(crate) fn spec(bytes: &[u8]) {
     if let Ok(spec) = wire::ServiceSpec::decode(bytes) {
-        let mistakes = validate::spec(&spec).err().unwrap_or_default();
-        assert!(mistakes.len() < 10_000);
+        let errors = validate::validate_spec(&spec).err().unwrap_or_default();
+        assert!(errors.len() < 10_000);
     }
 }
 
@@ -203,20 +203,20 @@ pub(crate) fn specs() -> Vec<Vec<u8>> {
     vec![service().encode_to_vec()]
 }
 
-pub(crate) fn enrolment(bytes: &[u8]) {
-    if let Ok(request) = wire::EnrolRequest::decode(bytes) {
-        let _refused = Ask::from_wire(request, Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+pub(crate) fn enrollment(bytes: &[u8]) {
+    if let Ok(request) = wire::EnrollRequest::decode(bytes) {
+        let _refused = AdmissionRequest::from_wire(request, Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
 }
 
-pub(crate) fn enrolments() -> Vec<Vec<u8>> {
-    let request = wire::EnrolRequest {
-        ticket_secret: vec![1; 16],
+pub(crate) fn enrollments() -> Vec<Vec<u8>> {
+    let request = wire::EnrollRequest {
+        join_token_secret: vec![1; 16],
         csr: Key::generate().expect("a key").csr().expect("a request"),
         role: wire::Role::Manager.into(),
         name: "m".into(),
         advertise: "10.0.0.1:7443".into(),
-        ..wire::EnrolRequest::default()
+        ..wire::EnrollRequest::default()
     };
     vec![request.encode_to_vec()]
 }
@@ -242,8 +242,8 @@ pub(crate) fn all_reports() -> Vec<Vec<u8>> {
     vec![batch.encode_to_vec()]
 }
 
-/// What an archive may take here: little, so that a bomb shows.
-const LITTLE: Limits = Limits {
+/// Small limits, so that an archive bomb is detected.
+const SMALL_LIMITS: Limits = Limits {
     bytes: 1 << 20,
     archive_bytes: 1 << 20,
     entries: 200,
@@ -252,39 +252,39 @@ const LITTLE: Limits = Limits {
     name_bytes: 64 << 10,
 };
 
-/// Unpacks an archive into a folder whose neighbours must not change.
+/// Unpacks an archive, and checks that nothing is written outside its directory.
 pub(crate) fn layer(bytes: &[u8]) {
     use std::os::fd::AsFd as _;
-    let below = tempfile::tempdir().expect("a folder");
-    let made: Vec<std::fs::File> = ["root", "mask"]
+    let below = tempfile::tempdir().expect("create a temporary directory");
+    let dirs: Vec<std::fs::File> = ["root", "mask"]
         .into_iter()
         .map(|name| {
             let path = below.path().join(name);
-            std::fs::create_dir(&path).expect("a folder");
-            std::fs::File::open(path).expect("just made")
+            std::fs::create_dir(&path).expect("create a directory");
+            std::fs::File::open(path).expect("the directory was just created")
         })
         .collect();
-    let layer = || Layer::open(bytes, Compression::None, Hash::Elsewhere, &LITTLE).expect("no decompressor");
-    let written = extract(layer(), made[0].as_fd(), made[1].as_fd());
+    let layer = || Layer::open(bytes, Compression::None, Hash::Skip, &SMALL_LIMITS).expect("no decompressor");
+    let written = extract(layer(), dirs[0].as_fd(), dirs[1].as_fd());
     let mut checked = layer();
-    let refused = loop {
+    let rejected = loop {
         match checked.next_step() {
             Ok(Some(_)) => {}
             Ok(None) => break false,
             Err(_) => break true,
         }
     };
-    // Who is not root gives no file to others.
-    let denied = |error: &LayerError| matches!(error, LayerError::Read(it) if it.kind() == ErrorKind::PermissionDenied);
+    // A non-root user cannot change file ownership.
+    let denied = |error: &LayerError| matches!(error, LayerError::Read(cause) if cause.kind() == ErrorKind::PermissionDenied);
     if !written.as_ref().is_err_and(denied) {
         assert_eq!(
             written.is_err(),
-            refused,
-            "what is checked is not what is written: {written:?}"
+            rejected,
+            "validation and extraction disagree: {written:?}"
         );
     }
     let outside = std::fs::read_dir(below.path()).expect("there").count();
-    assert_eq!(outside, 2, "something was written beside the layer");
+    assert_eq!(outside, 2, "a file was written outside the layer");
 }
 
 pub(crate) fn layers() -> Vec<Vec<u8>> {
@@ -307,15 +307,15 @@ pub(crate) fn layers() -> Vec<Vec<u8>> {
         block
     };
     let file = [&header("a/b", b'0', "", 3)[..], b"abc", &[0; 509]].concat();
-    let folder = header("a/", b'5', "", 0).to_vec();
+    let directory = header("a/", b'5', "", 0).to_vec();
     let link = header("a/c", b'2', "../../../etc", 0).to_vec();
     let through = [&header("a/c/d", b'0', "", 3)[..], b"abc", &[0; 509]].concat();
     let hard = header("e", b'1', "a/b", 0).to_vec();
     let whiteout = header("a/.wh.f", b'0', "", 0).to_vec();
     let end = vec![0; 1024];
     vec![
-        [folder.clone(), file.clone(), hard, whiteout, end.clone()].concat(),
-        [folder, link, through, end.clone()].concat(),
+        [directory.clone(), file.clone(), hard, whiteout, end.clone()].concat(),
+        [directory, link, through, end.clone()].concat(),
         [file, end].concat(),
     ]
 }
@@ -333,12 +333,12 @@ pub(crate) fn task_log(bytes: &[u8]) {
 }
 
 pub(crate) fn task_logs() -> Vec<Vec<u8>> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let opened = std::fs::File::open(folder.path()).expect("there");
+    let directory = tempfile::tempdir().expect("a directory");
+    let opened = std::fs::File::open(directory.path()).expect("there");
     let mut writer = log_file::LogWriter::create(opened.into(), 1 << 16).expect("a log");
     writer.append(log_file::Stream::Output, 7, b"one line");
     drop(writer);
-    let files = std::fs::read_dir(folder.path()).expect("there").flatten();
+    let files = std::fs::read_dir(directory.path()).expect("there").flatten();
     files.filter_map(|file| std::fs::read(file.path()).ok()).collect()
 }
 

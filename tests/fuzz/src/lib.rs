@@ -1,24 +1,25 @@
-//! Every parser of bytes from outside, as a function of bytes: none may panic, hang or take memory without end, whatever it
-//! gets, and what one accepts must read the same once it is written again.
+//! Fuzz targets for every parser of untrusted input. No input may cause a panic, a hang or unbounded memory
+//! use, and accepted input must survive a round trip.
 //!
-//! `make fuzz` drives them by coverage; `tests/twins.rs` with random and with damaged bytes, in every test run.
+//! `make fuzz` runs them with coverage guidance. `tests/twins.rs` runs them with random and mutated input in
+//! every test run.
 
 mod encoded;
 mod text;
 
-use bulkhead_raft::encryption::{Frame, Part};
+use bulkhead_raft::encryption::{Frame, StorePart};
 use bulkhead_raft::state::{Decoder, State, chunks};
 
-/// Something that reads bytes from outside.
+/// A fuzz target.
 #[derive(Debug)]
 pub struct Target {
-    /// Its name.
+    /// The name that `FUZZ_TARGET` selects.
     pub name: &'static str,
-    /// Reads them; a panic is a finding.
+    /// Parses the input. A panic is a finding.
     pub run: fn(&[u8]),
-    /// Whether it reads text: its seeds are changed by characters then.
+    /// Whether the input is text, in which case mutations stay within ASCII.
     pub text: bool,
-    /// Bytes that it accepts, or nearly so, to begin with.
+    /// Returns the seed corpus: valid or nearly valid inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -31,9 +32,9 @@ const fn target(name: &'static str, text: bool, run: fn(&[u8]), seeds: fn() -> V
     }
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
-    target("ticket", true, text::ticket, text::tickets),
+    target("token", true, text::join_token, text::join_tokens),
     target("unlock-key", true, text::unlock_key, text::unlock_keys),
     target("recovery-key", true, text::recovery_key, text::recovery_keys),
     target("ids", true, text::ids, text::all_ids),
@@ -57,7 +58,7 @@ pub const TARGETS: &[Target] = &[
     target("backup", false, encoded::backup, encoded::backups),
     target("request", false, encoded::request, encoded::requests),
     target("spec", false, encoded::spec, encoded::specs),
-    target("enrolment", false, encoded::enrolment, encoded::enrolments),
+    target("enrollment", false, encoded::enrollment, encoded::enrollments),
     target("reports", false, encoded::reports, encoded::all_reports),
     target("layer", false, encoded::layer, encoded::layers),
     target("task-log", false, encoded::task_log, encoded::task_logs),
@@ -68,7 +69,7 @@ pub const TARGETS: &[Target] = &[
 ];
 
 fn log_frame(bytes: &[u8]) {
-    let _damaged = Frame::read(Part::Log, bytes);
+    let _result = Frame::read(StorePart::Log, bytes);
 }
 
 fn log_frames() -> Vec<Vec<u8>> {
@@ -90,7 +91,7 @@ fn snapshot(bytes: &[u8]) {
         .try_for_each(|chunk| decoder.push(chunk))
         .is_ok()
     {
-        // Its digest vouches for it, so what it decodes to can be written again.
+        // The digest matched, so the decoded state must encode again.
         if let Ok(state) = decoder.finish() {
             assert!(chunks(&state).count() > 0);
         }
@@ -104,7 +105,7 @@ fn snapshots() -> Vec<Vec<u8>> {
 }
 
 fn transaction(bytes: &[u8]) {
-    // Two replicas that apply the same bytes come to the same state, whatever the bytes are.
+    // Two replicas that apply the same bytes must reach the same state.
     let run = || {
         let mut state = State::default();
         let applied = state

@@ -1,5 +1,5 @@
-//! The program that libFuzzer drives: `FUZZ_TARGET` names what gets the bytes. `--names` lists the targets, `--seeds
-//! FOLDER` writes what one begins with.
+//! The libFuzzer entry point. `FUZZ_TARGET` selects the target. `--names` lists the targets, and `--seeds
+//! DIR` writes the target's seed corpus.
 
 #![no_main]
 
@@ -11,10 +11,10 @@ use libfuzzer_sys::fuzz_target;
 
 static TARGET: LazyLock<&'static Target> = LazyLock::new(|| {
     let name = std::env::var("FUZZ_TARGET").unwrap_or_default();
-    let target = TARGETS.iter().find(|it| it.name == name);
+    let target = TARGETS.iter().find(|target| target.name == name);
     target.unwrap_or_else(|| {
-        let names: Vec<_> = TARGETS.iter().map(|it| it.name).collect();
-        eprintln!("FUZZ_TARGET is one of {}", names.join(", "));
+        let names: Vec<_> = TARGETS.iter().map(|target| target.name).collect();
+        eprintln!("FUZZ_TARGET must be one of {}", names.join(", "));
         std::process::exit(3)
     })
 });
@@ -22,10 +22,10 @@ static TARGET: LazyLock<&'static Target> = LazyLock::new(|| {
 fn begin() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["--names"] => TARGETS.iter().for_each(|it| println!("{}", it.name)),
-        ["--seeds", folder] => {
+        ["--names"] => TARGETS.iter().for_each(|target| println!("{}", target.name)),
+        ["--seeds", directory] => {
             for (number, seed) in (TARGET.seeds)().iter().enumerate() {
-                let path = Path::new(folder).join(format!("seed-{number}"));
+                let path = Path::new(directory).join(format!("seed-{number}"));
                 if let Err(error) = std::fs::write(&path, seed) {
                     eprintln!("could not write {}: {error}", path.display());
                     std::process::exit(3);

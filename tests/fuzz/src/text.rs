@@ -4,10 +4,10 @@ use std::path::Path;
 
 use bulkhead_chaos::live::Scenario;
 use bulkhead_cli::quantity;
+use bulkhead_identity::join_token::{JoinToken, JoinTokenSecret};
 use bulkhead_identity::outside::Url;
 use bulkhead_identity::recovery::RecoveryKey;
 use bulkhead_identity::seam::SystemEntropy;
-use bulkhead_identity::ticket::{Ticket, TicketSecret};
 use bulkhead_identity::{UnlockKey, pem as pem_file};
 use bulkhead_launcher::message::{Envelope, FromLauncher};
 use bulkhead_manager::registry::{blobs, describe};
@@ -20,25 +20,25 @@ fn text(bytes: &[u8]) -> Option<&str> {
 }
 
 fn seeds(texts: &[&str]) -> Vec<Vec<u8>> {
-    texts.iter().map(|it| it.as_bytes().to_vec()).collect()
+    texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-pub(crate) fn ticket(bytes: &[u8]) {
-    let Some(ticket) = text(bytes).and_then(|it| it.parse::<Ticket>().ok()) else {
+pub(crate) fn join_token(bytes: &[u8]) {
+    let Some(join_token) = text(bytes).and_then(|input| input.parse::<JoinToken>().ok()) else {
         return;
     };
-    // It is shown as it is read, whatever blanks and capitals were around it.
-    let again = ticket.to_text().parse::<Ticket>().expect("its own text");
-    assert_eq!(again.secret().hash(), ticket.secret().hash());
+    // The token must round-trip, regardless of surrounding whitespace and case.
+    let again = join_token.to_text().parse::<JoinToken>().expect("its own text");
+    assert_eq!(again.secret().hash(), join_token.secret().hash());
 }
 
-pub(crate) fn tickets() -> Vec<Vec<u8>> {
-    let ticket = Ticket::new(b"a root", TicketSecret::new([7; 16].into()));
-    vec![ticket.to_text().as_bytes().to_vec()]
+pub(crate) fn join_tokens() -> Vec<Vec<u8>> {
+    let join_token = JoinToken::new(b"a root", JoinTokenSecret::new([7; 16].into()));
+    vec![join_token.to_text().as_bytes().to_vec()]
 }
 
 pub(crate) fn unlock_key(bytes: &[u8]) {
-    if let Some(key) = text(bytes).and_then(|it| it.parse::<UnlockKey>().ok()) {
+    if let Some(key) = text(bytes).and_then(|input| input.parse::<UnlockKey>().ok()) {
         let again = key.to_text().parse::<UnlockKey>().expect("its own text");
         assert_eq!(
             (again.generation(), again.expose()),
@@ -53,7 +53,7 @@ pub(crate) fn unlock_keys() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn recovery_key(bytes: &[u8]) {
-    if let Some(key) = text(bytes).and_then(|it| RecoveryKey::parse(it).ok()) {
+    if let Some(key) = text(bytes).and_then(|input| RecoveryKey::parse(input).ok()) {
         let again = RecoveryKey::parse(&key.to_text()).expect("its own text");
         assert_eq!(again.expose(), key.expose());
     }
@@ -87,7 +87,7 @@ pub(crate) fn all_ids() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn audit_head(bytes: &[u8]) {
-    if let Some(head) = text(bytes).and_then(|it| it.parse::<Head>().ok()) {
+    if let Some(head) = text(bytes).and_then(|input| input.parse::<Head>().ok()) {
         assert_eq!(head.to_string().parse::<Head>().ok(), Some(head));
     }
 }
@@ -101,7 +101,7 @@ pub(crate) fn audit_heads() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn url(bytes: &[u8]) {
-    if let Some(url) = text(bytes).and_then(|it| it.parse::<Url>().ok()) {
+    if let Some(url) = text(bytes).and_then(|input| input.parse::<Url>().ok()) {
         assert!(!url.address().is_empty() && url.path().starts_with('/'));
     }
 }
@@ -112,7 +112,7 @@ pub(crate) fn urls() -> Vec<Vec<u8>> {
 
 pub(crate) fn constraint(bytes: &[u8]) {
     if let Some(text) = text(bytes) {
-        let _not_one = text.parse::<Constraint>();
+        let _result = text.parse::<Constraint>();
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn constraints() -> Vec<Vec<u8>> {
 
 pub(crate) fn quantity(bytes: &[u8]) {
     let Some(text) = text(bytes) else { return };
-    let _not_one = (quantity::size(text), quantity::cpus(text), quantity::since(text));
+    let _results = (quantity::size(text), quantity::cpus(text), quantity::since(text));
     if let Ok(time) = quantity::duration(text) {
         assert_eq!(
             quantity::duration(&format!("{}ns", time.as_nanos())).is_ok(),
@@ -170,7 +170,7 @@ pub(crate) fn pems() -> Vec<Vec<u8>> {
     ])
 }
 
-/// A manifest, a zero byte, and the config.
+/// The input is a manifest, a zero byte, and the config.
 pub(crate) fn manifest(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
     let manifest = parts.next().unwrap_or_default();
@@ -200,7 +200,7 @@ pub(crate) fn launcher_request(bytes: &[u8]) {
         let again = serde_json::to_vec(&request).expect("it was read");
         assert_eq!(serde_json::from_slice::<Envelope>(&again).ok(), Some(request));
     }
-    let _not_one = serde_json::from_slice::<FromLauncher>(bytes);
+    let _result = serde_json::from_slice::<FromLauncher>(bytes);
 }
 
 pub(crate) fn launcher_requests() -> Vec<Vec<u8>> {

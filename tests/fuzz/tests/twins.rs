@@ -1,4 +1,4 @@
-//! The fuzz targets, with random bytes, whole seeds, and seeds that are damaged here and there.
+//! Runs the fuzz targets on their seeds, on mutated seeds and on random bytes.
 
 use bulkhead_fuzz::{TARGETS, Target};
 use proptest::collection::vec;
@@ -6,27 +6,27 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::{Config, TestRunner};
 
-/// What is done to a seed.
+/// A mutation of a seed.
 #[derive(Clone, Debug)]
-enum Damage {
+enum Mutation {
     Change(Index, u8),
     Insert(Index, u8),
     Cut(Index, Index),
     Repeat(Index, Index),
 }
 
-fn damage() -> impl Strategy<Value = Damage> {
+fn any_mutation() -> impl Strategy<Value = Mutation> {
     let any_index = any::<Index>;
     prop_oneof![
-        4 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Damage::Change(at, byte)),
-        2 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Damage::Insert(at, byte)),
-        1 => (any_index(), any_index()).prop_map(|(from, to)| Damage::Cut(from, to)),
-        1 => (any_index(), any_index()).prop_map(|(from, to)| Damage::Repeat(from, to)),
+        4 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Mutation::Change(at, byte)),
+        2 => (any_index(), any::<u8>()).prop_map(|(at, byte)| Mutation::Insert(at, byte)),
+        1 => (any_index(), any_index()).prop_map(|(from, to)| Mutation::Cut(from, to)),
+        1 => (any_index(), any_index()).prop_map(|(from, to)| Mutation::Repeat(from, to)),
     ]
 }
 
-impl Damage {
-    fn to(&self, bytes: &mut Vec<u8>, text: bool) {
+impl Mutation {
+    fn apply(&self, bytes: &mut Vec<u8>, text: bool) {
         let byte = |byte: u8| if text { byte & 0x7f } else { byte };
         let range = |from: &Index, to: &Index| {
             let (from, to) = (from.index(bytes.len() + 1), to.index(bytes.len() + 1));
@@ -48,9 +48,9 @@ impl Damage {
     }
 }
 
-fn try_out(target: &Target) {
+fn exercise(target: &Target) {
     let seeds = (target.seeds)();
-    assert!(!seeds.is_empty(), "{} has nothing to begin with", target.name);
+    assert!(!seeds.is_empty(), "{} has no seeds", target.name);
     for seed in &seeds {
         (target.run)(seed);
     }
@@ -59,11 +59,11 @@ fn try_out(target: &Target) {
         failure_persistence: None,
         ..Config::default()
     });
-    let damaged = (any::<Index>(), vec(damage(), 1..8));
+    let damaged = (any::<Index>(), vec(any_mutation(), 1..8));
     let tried = runner.run(&damaged, |(which, damages)| {
         let mut bytes = which.get(&seeds).clone();
         for damage in damages {
-            damage.to(&mut bytes, target.text);
+            damage.apply(&mut bytes, target.text);
         }
         (target.run)(&bytes);
         Ok(())
@@ -77,8 +77,8 @@ fn try_out(target: &Target) {
 }
 
 #[test]
-fn no_bytes_from_outside_break_a_parser() {
+fn untrusted_input_breaks_no_parser() {
     for target in TARGETS {
-        try_out(target);
+        exercise(target);
     }
 }

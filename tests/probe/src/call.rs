@@ -1,11 +1,11 @@
-//! Calls another service, as any client does: by name and port.
+//! Connects to another service by name and port, as any client would.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// Whether somebody listens on an abstract socket of this name, whom this may reach.
+/// Tries to connect to an abstract Unix socket, and returns the result as text.
 pub fn dial(name: &str) -> String {
     use std::os::linux::net::SocketAddrExt as _;
     use std::os::unix::net::{SocketAddr, UnixStream};
@@ -13,33 +13,33 @@ pub fn dial(name: &str) -> String {
     dialled.map_or_else(|error| error.to_string(), |_| "connected".to_owned())
 }
 
-/// What a request with this method to `NAME:PORT`, `NAME:PORT/PATH` or the path of a Unix socket comes to, in one line: the last one of the
-/// answer, or why there is none.
+/// Sends an HTTP request to `NAME:PORT`, `NAME:PORT/PATH` or the path of a Unix socket. Returns the last line
+/// of the response, or the error.
 pub fn call(method: &str, target: &str) -> String {
-    let answer = match target.starts_with('/') {
-        true => UnixStream::connect(target).and_then(|stream| ask(stream, method, "")),
+    let response = match target.starts_with('/') {
+        true => UnixStream::connect(target).and_then(|stream| send_request(stream, method, "")),
         false => call_by_name(method, target),
     };
-    match answer {
-        Ok(answer) => answer.lines().last().unwrap_or("an empty answer").to_owned(),
+    match response {
+        Ok(response) => response.lines().last().unwrap_or("an empty answer").to_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => "no such name".to_owned(),
         Err(error) => error.kind().to_string(),
     }
 }
 
 fn call_by_name(method: &str, target: &str) -> std::io::Result<String> {
-    let (place, path) = target.split_once('/').unwrap_or((target, ""));
-    let (name, port) = place.rsplit_once(':').unwrap_or((place, ""));
+    let (authority, path) = target.split_once('/').unwrap_or((target, ""));
+    let (name, port) = authority.rsplit_once(':').unwrap_or((authority, ""));
     let stream = connect(name, port.parse().unwrap_or(0))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-    ask(stream, method, path)
+    send_request(stream, method, path)
 }
 
-/// What a datagram with this word to `NAME:PORT/WORD` is answered with, in one line.
-pub fn say(target: &str) -> String {
-    let (place, word) = target.split_once('/').unwrap_or((target, ""));
-    let (name, port) = place.rsplit_once(':').unwrap_or((place, ""));
-    let said = || -> std::io::Result<String> {
+/// Sends `WORD` as a UDP datagram for the target `NAME:PORT/WORD`. Returns the response or the error.
+pub fn send_datagram(target: &str) -> String {
+    let (authority, word) = target.split_once('/').unwrap_or((target, ""));
+    let (name, port) = authority.rsplit_once(':').unwrap_or((authority, ""));
+    let exchange = || -> std::io::Result<String> {
         let to = resolve(name, port.parse().unwrap_or(0))?;
         let any = match to {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -49,39 +49,39 @@ pub fn say(target: &str) -> String {
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         socket.connect(to)?;
         socket.send(word.as_bytes())?;
-        let mut heard = [0; 1_024];
-        let length = socket.recv(&mut heard)?;
-        Ok(String::from_utf8_lossy(&heard[..length]).into_owned())
+        let mut buffer = [0; 1_024];
+        let length = socket.recv(&mut buffer)?;
+        Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
-    said().unwrap_or_else(|error| error.kind().to_string())
+    exchange().unwrap_or_else(|error| error.kind().to_string())
 }
 
-/// The IPv6 address that the name server has for a name.
-pub fn ask_for_v6(name: &str) -> String {
+/// Resolves a name to an IPv6 address through DNS.
+pub fn resolve_ipv6(name: &str) -> String {
     let address = look_up::<16>(name, 28).map(Ipv6Addr::from);
     address.map_or_else(|error| error.kind().to_string(), |address| address.to_string())
 }
 
-/// The last record of this type that the name server has for a name, asked for by packet (RFC 1035, RFC 3596).
+/// Sends a raw DNS query and returns the last record of the given type (RFC 1035, RFC 3596).
 fn look_up<const BYTES: usize>(name: &str, record: u8) -> std::io::Result<[u8; BYTES]> {
-    let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
-        question.push(u8::try_from(label.len()).map_err(|_| ErrorKind::InvalidInput)?);
-        question.extend(label.as_bytes());
+        query.push(u8::try_from(label.len()).map_err(|_| ErrorKind::InvalidInput)?);
+        query.extend(label.as_bytes());
     }
-    question.extend([0, 0, record, 0, 1]);
+    query.extend([0, 0, record, 0, 1]);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
     socket.connect((Ipv4Addr::new(10, 64, 0, 1), 53))?;
-    socket.send(&question)?;
-    let mut heard = [0; 512];
-    let length = socket.recv(&mut heard)?;
-    let (answers, data) = (&heard[6..8], heard[..length].last_chunk());
+    socket.send(&query)?;
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response)?;
+    let (answers, data) = (&response[6..8], response[..length].last_chunk());
     let data = data.filter(|_| answers != [0, 0]);
     Ok(*data.ok_or(ErrorKind::NotFound)?)
 }
 
-/// A connection to a service.
+/// Opens a TCP connection to a service.
 pub fn connect(name: &str, port: u16) -> std::io::Result<TcpStream> {
     TcpStream::connect_timeout(&resolve(name, port)?, Duration::from_secs(5))
 }
@@ -100,10 +100,10 @@ fn resolve(name: &str, port: u16) -> std::io::Result<SocketAddr> {
     Ok(SocketAddr::new(address, port))
 }
 
-fn ask(mut stream: impl Read + Write, method: &str, path: &str) -> std::io::Result<String> {
-    // In one piece: who reads only a part and closes breaks the call off.
+fn send_request(mut stream: impl Read + Write, method: &str, path: &str) -> std::io::Result<String> {
+    // Use a single write: a server that closes after a partial read would reset the connection.
     stream.write_all(format!("{method} /{path} HTTP/1.0\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }

@@ -1,4 +1,4 @@
-//! System calls that a task must not be able to make, and what came of trying.
+//! Attempts system calls that a task must not be able to make, and reports the results.
 
 use crate::json::{object, string};
 use std::io;
@@ -7,8 +7,8 @@ type Attempt = (&'static str, fn() -> i64);
 
 macro_rules! call {
     ($number:expr $(, $argument:expr)*) => {
-        // SAFETY: each call below is given null, empty or invalid arguments, or is refused; should one be
-        // allowed after all, then it fails on them or changes only this process.
+        // SAFETY: each call below has null, empty or invalid arguments, or is denied. If one is allowed after
+        // all, it fails on its arguments or affects only this process.
         unsafe { libc::syscall($number $(, $argument as libc::c_long)*) as i64 }
     };
 }
@@ -106,8 +106,8 @@ const ATTEMPTS: &[Attempt] = &[
     ("vhangup", || call!(libc::SYS_vhangup)),
 ];
 
-/// Each attempt's name with the error's name, `allowed`, or the signal that ended it.
-pub fn refused() -> String {
+/// Returns a JSON object that maps each attempt to its errno name, `allowed`, or the signal that killed it.
+pub fn attempt_all() -> String {
     let mut results: Vec<(&str, String)> = ATTEMPTS
         .iter()
         .map(|(name, attempt)| {
@@ -119,14 +119,14 @@ pub fn refused() -> String {
             (*name, string(&outcome))
         })
         .collect();
-    // Other doors to the same kernel: these end the process, so a copy goes through them.
+    // Other syscall ABIs kill the process, so try them in a forked child.
     #[cfg(target_arch = "x86_64")]
     results.extend([
         (
             "abi_x32",
-            string(&in_a_copy(|| call!(0x4000_0000 + libc::SYS_getpid))),
+            string(&in_forked_child(|| call!(0x4000_0000 + libc::SYS_getpid))),
         ),
-        ("abi_i386", string(&in_a_copy(getpid_i386))),
+        ("abi_i386", string(&in_forked_child(getpid_i386))),
     ]);
     object(results)
 }
@@ -151,8 +151,8 @@ fn getpid_i386() -> i64 {
     result
 }
 
-fn in_a_copy(attempt: impl Fn() -> i64) -> String {
-    // SAFETY: this program has one thread here, so the copy may run anything.
+fn in_forked_child(attempt: impl Fn() -> i64) -> String {
+    // SAFETY: this process has only one thread here, so the child may run anything.
     let child = unsafe { libc::fork() };
     if child == 0 {
         let allowed = attempt() >= 0;
@@ -173,19 +173,19 @@ fn in_a_copy(attempt: impl Fn() -> i64) -> String {
     }
 }
 
-/// Makes processes that make processes, then tells how many there could be.
+/// Forks until that fails, and prints the number of processes created.
 pub fn fork_bomb() {
-    let mut made = 0;
+    let mut created = 0;
     loop {
-        // SAFETY: the copy only sleeps.
+        // SAFETY: the child only sleeps.
         match unsafe { libc::fork() } {
             0 => loop {
                 std::thread::sleep(std::time::Duration::from_secs(3_600));
             },
             -1 => break,
-            _ => made += 1,
+            _ => created += 1,
         }
     }
-    println!("{made} processes, then: {}", io::Error::last_os_error());
+    println!("{created} processes, then: {}", io::Error::last_os_error());
     std::process::exit(3)
 }

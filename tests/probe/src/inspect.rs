@@ -1,4 +1,4 @@
-//! What a task sees from inside, as JSON.
+//! Reports a task's view of its sandbox as JSON.
 
 use crate::json::{array, object, string, strings};
 use crate::sha256;
@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
-/// The numbers of all open descriptors.
+/// Returns all open file descriptors.
 pub fn open_descriptors() -> Vec<i32> {
     // SAFETY: F_GETFD only reads a flag.
     (0..4_096)
@@ -17,15 +17,15 @@ pub fn open_descriptors() -> Vec<i32> {
         .collect()
 }
 
-/// What runtimes size themselves by, in bytes: of control groups version 2, or else 1.
+/// Returns the memory limit that language runtimes read, in bytes, from cgroup v2 or else v1.
 fn memory_limit() -> String {
-    let places = ["memory.max", "memory/memory.limit_in_bytes"];
-    let found = places.map(|place| std::fs::read_to_string(format!("/sys/fs/cgroup/{place}")));
+    let files = ["memory.max", "memory/memory.limit_in_bytes"];
+    let found = files.map(|file| std::fs::read_to_string(format!("/sys/fs/cgroup/{file}")));
     let found = found.into_iter().flatten().next();
     found.unwrap_or_default().trim().to_owned()
 }
 
-/// Everything, with the descriptors that were open at the start.
+/// Returns the full report. `descriptors` are those that were open at startup.
 pub fn inspect(descriptors: &[i32]) -> String {
     object([
         ("pid", std::process::id().to_string()),
@@ -77,7 +77,7 @@ pub fn inspect(descriptors: &[i32]) -> String {
     ])
 }
 
-/// Places to make a file in, or to open for writing.
+/// Directories to create a file in, and files to open for writing.
 const WRITES: [&str; 17] = [
     "/",
     "/etc",
@@ -97,7 +97,7 @@ const WRITES: [&str; 17] = [
     "/etc/hosts",
     "/dev/null",
 ];
-/// Files that tell about the host.
+/// Files that would reveal information about the host.
 const READS: [&str; 14] = [
     "/proc/kcore",
     "/proc/cmdline",
@@ -162,7 +162,7 @@ fn status() -> String {
 
 fn groups() -> Vec<u32> {
     let mut groups = [0; 64];
-    // SAFETY: the buffer has the 64 entries that are named.
+    // SAFETY: the buffer has the 64 entries that are passed as its size.
     let count = unsafe { libc::getgroups(64, groups.as_mut_ptr()) };
     groups[..usize::try_from(count).unwrap_or(0)].to_vec()
 }
@@ -195,7 +195,7 @@ fn limits() -> String {
     ])
 }
 
-/// Names, modes, owners and digests. Never a value.
+/// Returns the names, modes, owners and digests of the secrets, but never their values.
 fn secrets() -> String {
     let Ok(entries) = fs::read_dir("/run/secrets") else {
         return array([]);
@@ -244,7 +244,7 @@ fn devices() -> String {
     let mut names: Vec<String> = entries
         .map(|entry| {
             let name = entry.file_name().to_string_lossy().into_owned();
-            // The folder's own idea of the type is that of the file below the mount.
+            // The directory entry has the type of the file under the mount, so stat the path instead.
             match fs::symlink_metadata(entry.path()).map(|facts| facts.file_type()) {
                 Ok(kind) if kind.is_char_device() => {
                     let number = fs::metadata(entry.path()).map_or(0, |facts| facts.rdev());
@@ -259,20 +259,20 @@ fn devices() -> String {
     strings(names)
 }
 
-/// Makes a file in a folder (and removes it), or opens a file for writing.
+/// Creates and removes a file in a directory, or opens a file for writing.
 fn try_write(path: &str) -> String {
     if Path::new(path).is_dir() {
         let file = Path::new(path).join("probe-write");
-        let made = fs::File::create(&file);
-        if made.is_ok() {
+        let created = fs::File::create(&file);
+        if created.is_ok() {
             let _ = fs::remove_file(file);
         }
-        return result(made);
+        return result(created);
     }
     result(fs::File::options().write(true).open(path))
 }
 
-/// Opens and reads a few bytes: what is covered is there and empty.
+/// Reads the first bytes of a file. A masked file exists but is empty.
 fn try_read(path: &str) -> String {
     let mut bytes = [0; 16];
     match fs::File::open(path).and_then(|mut file| io::Read::read(&mut file, &mut bytes)) {

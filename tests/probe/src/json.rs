@@ -1,6 +1,6 @@
-//! JSON text, as little of it as is needed.
+//! A minimal JSON writer.
 
-/// A quoted string.
+/// Encodes a string.
 pub fn string(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
@@ -15,7 +15,7 @@ pub fn string(text: &str) -> String {
     out
 }
 
-/// An object of values that are JSON already.
+/// Builds an object from already encoded values.
 pub fn object<K: AsRef<str>>(fields: impl IntoIterator<Item = (K, String)>) -> String {
     let fields: Vec<String> = fields
         .into_iter()
@@ -24,12 +24,12 @@ pub fn object<K: AsRef<str>>(fields: impl IntoIterator<Item = (K, String)>) -> S
     format!("{{{}}}", fields.join(","))
 }
 
-/// An array of values that are JSON already.
+/// Builds an array from already encoded values.
 pub fn array(values: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", values.into_iter().collect::<Vec<_>>().join(","))
 }
 
-/// An array of strings.
+/// Builds an array of strings.
 pub fn strings<T: AsRef<str>>(values: impl IntoIterator<Item = T>) -> String {
     array(values.into_iter().map(|value| string(value.as_ref())))
 }

@@ -1,21 +1,22 @@
-//! Data that should outlive the task that writes it.
+//! Reads and writes data that should outlive the task.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Adds a word to a file in this folder, if there is one, and prints owner and mode of the folder, and its files with what is in them.
-pub fn keep(folder: &Path, word: &str) {
-    if let Err(error) = add(folder, word).and_then(|()| show(folder)) {
+/// Appends `word`, unless it is empty, to a file in `directory`. Then prints the directory's owner and mode, and
+/// its files with their contents.
+pub fn keep(directory: &Path, word: &str) {
+    if let Err(error) = add(directory, word).and_then(|()| show(directory)) {
         println!("{error}");
         std::process::exit(1)
     }
 }
 
-/// A file in a line: rights, owner, whether it can be written, and what is in it.
+/// Describes a file in one line: mode, owner, whether it is writable, and contents.
 pub fn file(path: &Path) -> String {
-    let said = || -> io::Result<String> {
+    let describe = || -> io::Result<String> {
         let facts = fs::metadata(path)?;
         let written = File::options().append(true).open(path);
         let sealed = if written.is_ok() { "open" } else { "sealed" };
@@ -29,27 +30,27 @@ pub fn file(path: &Path) -> String {
     format!(
         "{} {}",
         path.display(),
-        said().unwrap_or_else(|error| error.to_string())
+        describe().unwrap_or_else(|error| error.to_string())
     )
 }
 
-fn add(folder: &Path, word: &str) -> io::Result<()> {
+fn add(directory: &Path, word: &str) -> io::Result<()> {
     if word.is_empty() {
         return Ok(());
     }
     let mut file = File::options()
         .append(true)
         .create(true)
-        .open(folder.join("kept"))?;
+        .open(directory.join("kept"))?;
     writeln!(file, "{word}")?;
     file.sync_all()
 }
 
-fn show(folder: &Path) -> io::Result<()> {
-    let facts = fs::metadata(folder)?;
+fn show(directory: &Path) -> io::Result<()> {
+    let facts = fs::metadata(directory)?;
     println!("{}:{} {:o}", facts.uid(), facts.gid(), facts.mode() & 0o7777);
-    let mut names: Vec<_> = fs::read_dir(folder)?.collect::<io::Result<_>>()?;
-    names.sort_by_key(|it| it.file_name());
+    let mut names: Vec<_> = fs::read_dir(directory)?.collect::<io::Result<_>>()?;
+    names.sort_by_key(|entry| entry.file_name());
     for entry in names {
         let facts = entry.metadata()?;
         let content = match facts.is_file() {
@@ -68,19 +69,19 @@ fn show(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes folders inside each other, more than a path can name.
-pub fn deep(folder: &Path, levels: u64) {
-    std::env::set_current_dir(folder).expect("the folder is there");
+/// Creates nested directories, deeper than a path can express.
+pub fn deep(directory: &Path, levels: u64) {
+    std::env::set_current_dir(directory).expect("the directory exists");
     for _ in 0..levels {
-        fs::create_dir("x").expect("make a folder");
-        std::env::set_current_dir("x").expect("enter it");
+        fs::create_dir("x").expect("create a directory");
+        std::env::set_current_dir("x").expect("enter the directory");
     }
     fs::write("bottom", "").expect("write at the bottom");
 }
 
-/// Writes a file until that fails, and prints how many bytes there were.
+/// Writes to a file until that fails, and prints the number of bytes written.
 pub fn fill(path: &Path) {
-    let mut file = File::create(path).expect("make a file");
+    let mut file = File::create(path).expect("create a file");
     let mut written = 0;
     let error = loop {
         match file.write(&[1; 64 << 10]) {

@@ -1,11 +1,11 @@
-//! `bulkhead-probe`: a task that tells what it sees, and tries what it must not.
+//! `bulkhead-probe`: a test workload that reports what it sees and attempts forbidden operations.
 //!
-//! One static file, so that an image of nothing else runs it. The sandbox tests are made of its
-//! JSON, the demonstration of its web server.
+//! It is one static binary, so it runs in an otherwise empty image. The sandbox tests use its JSON output,
+//! and the demo uses its web server.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "a task of its own: no simulation drives its clock or environment"
+    reason = "a standalone workload: no simulation drives its clock or environment"
 )]
 
 mod call;
@@ -22,11 +22,11 @@ use std::path::Path;
 use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
-       keep FOLDER [WORD] | deep FOLDER LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term |
+       keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH";
 
 fn main() {
-    // Before anything else is opened: what was there at the first instruction.
+    // Record the inherited descriptors before opening anything else.
     let descriptors = inspect::open_descriptors();
     let arguments: Vec<String> = std::env::args().collect();
     let number = |at: usize, default: u64| arguments.get(at).and_then(|n| n.parse().ok()).unwrap_or(default);
@@ -46,23 +46,23 @@ fn main() {
         Some("call") => arguments[2..]
             .iter()
             .for_each(|target| println!("{target} {}", call::call("GET", target))),
-        Some("echo") => pace::answer(),
+        Some("echo") => pace::run_server(),
         Some("inspect") => println!("{}", inspect::inspect(&descriptors)),
-        Some("syscalls") => println!("{}", calls::refused()),
+        Some("syscalls") => println!("{}", calls::attempt_all()),
         Some("env") => {
             for (name, value) in std::env::vars() {
                 println!("{name}={value}");
             }
         }
         Some("copy") => {
-            std::io::copy(&mut std::io::stdin(), &mut std::io::stdout()).expect("somebody reads it");
+            std::io::copy(&mut std::io::stdin(), &mut std::io::stdout()).expect("stdout is writable");
         }
         Some("show") => arguments[2..]
             .iter()
             .for_each(|path| println!("{}", keep::file(Path::new(path)))),
         Some("exit") => std::process::exit(i32::try_from(number(2, 0)).unwrap_or(1)),
         Some("crash") => {
-            // Process 1 of a namespace ignores what it sends itself, but not what the processor raises.
+            // PID 1 of a namespace ignores signals that it sends itself, but not CPU faults.
             // SAFETY: it is not safe; that is the point.
             unsafe { std::ptr::null_mut::<u8>().write_volatile(1) }
         }
@@ -72,7 +72,7 @@ fn main() {
         Some("dial") => println!("{}", call::dial(&text(2))),
         Some("sleep") => std::thread::sleep(Duration::from_secs(number(2, 3_600))),
         Some("ignore-term") => {
-            // As process 1 of its namespace a program without a handler does not notice SIGTERM.
+            // As PID 1 of its namespace, a process without a handler ignores SIGTERM.
             println!("ready");
             std::thread::sleep(Duration::from_secs(3_600));
         }
@@ -127,7 +127,7 @@ fn replace_directory(path: &Path) {
     println!("{} entries", entries.count());
 }
 
-/// Touches ever more memory, until something stops it.
+/// Allocates and touches memory until the process is killed.
 fn hog_memory() {
     println!("taking memory");
     let mut held: Vec<Vec<u8>> = Vec::new();

@@ -1,4 +1,4 @@
-//! How fast calls are, from inside a task.
+//! Measures connection latency and throughput from inside a task.
 
 use crate::call;
 use std::io::{Read, Write};
@@ -6,22 +6,23 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::{Mutex, Once};
 use std::time::{Duration, Instant};
 
-/// What is sent and comes back.
-const WORD: [u8; 64] = [7; 64];
-const ECHO: u16 = 7;
-const DISCARD: u16 = 9;
-/// Every connection to it gets one byte, and stays open.
-const STAY: u16 = 11;
-/// How long as much as possible is sent.
+/// The payload that is echoed.
+const PAYLOAD: [u8; 64] = [7; 64];
+const ECHO_PORT: u16 = 7;
+const DISCARD_PORT: u16 = 9;
+/// The port on which each connection gets one byte and then stays open.
+const IDLE_PORT: u16 = 11;
+/// The duration of the throughput test.
 const STREAMING: Duration = Duration::from_secs(2);
 
-/// Gives back what comes on port 7 (RFC 862), discards what comes on port 9 (RFC 863) and says how much it was, and keeps connections to port 11.
-pub fn answer() {
+/// Serves echo on port 7 (RFC 862), discard with a final byte count on port 9 (RFC 863), and idle connections
+/// on port 11.
+pub fn run_server() {
     serve(listen());
 }
 
 fn listen() -> [TcpListener; 3] {
-    [ECHO, DISCARD, STAY]
+    [ECHO_PORT, DISCARD_PORT, IDLE_PORT]
         .map(|port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).expect("the port is free"))
 }
 
@@ -29,7 +30,7 @@ fn serve([echo, discard, stay]: [TcpListener; 3]) {
     std::thread::spawn(move || {
         let mut kept = Vec::new();
         for mut client in stay.incoming().flatten() {
-            let _ = client.write_all(&WORD[..1]); // who left again is kept, and forgotten with the others
+            let _ = client.write_all(&PAYLOAD[..1]); // a closed connection is kept like the others
             kept.push(client);
         }
     });
@@ -40,7 +41,7 @@ fn serve([echo, discard, stay]: [TcpListener; 3]) {
                 while let Ok(read @ 1..) = client.read(&mut part) {
                     bytes += read as u64;
                 }
-                let _ = client.write_all(&bytes.to_be_bytes()); // a client that left asks for nothing
+                let _ = client.write_all(&bytes.to_be_bytes()); // the client may have disconnected
             });
         }
     });
@@ -52,8 +53,9 @@ fn serve([echo, discard, stay]: [TcpListener; 3]) {
     }
 }
 
-/// Measures calls of a service that answers so: microseconds of a new connection with 64 bytes both ways and of 64 bytes on an open one,
-/// median and 99th percentile each, and bits per second. As `localhost` this program answers itself: so fast is the machine without any proxy.
+/// Measures a service that runs [`run_server`]. Returns the median and p99 microseconds of a 64-byte round
+/// trip on a new connection, the same on an open connection, and the throughput in bits per second. For
+/// `localhost`, this process serves itself, which gives the baseline without a proxy.
 pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
     static HERE: Once = Once::new();
     if name == "localhost" {
@@ -63,13 +65,13 @@ pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
         });
     }
     let connect = || {
-        let stream = call::connect(name, ECHO)?;
+        let stream = call::connect(name, ECHO_PORT)?;
         stream.set_nodelay(true)?;
         Ok::<_, std::io::Error>(stream)
     };
-    let mut word = WORD;
+    let mut word = PAYLOAD;
     let mut both_ways = |stream: &mut TcpStream| {
-        stream.write_all(&WORD)?;
+        stream.write_all(&PAYLOAD)?;
         stream.read_exact(&mut word)
     };
     let (mut new, mut open) = (Vec::new(), Vec::new());
@@ -84,7 +86,7 @@ pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
         both_ways(&mut stream)?;
         open.push(start.elapsed());
     }
-    let mut bulk = call::connect(name, DISCARD)?;
+    let mut bulk = call::connect(name, DISCARD_PORT)?;
     let (part, start) = (vec![7; 1 << 20], Instant::now());
     while start.elapsed() < STREAMING {
         bulk.write_all(&part)?;
@@ -97,19 +99,20 @@ pub fn measure(name: &str, count: usize) -> std::io::Result<String> {
     Ok(format!("{a} {b} {c} {d} {rate:.0}"))
 }
 
-/// Opens so many more connections to a service that answers so and keeps them, each once it carried a byte. How many are kept.
-pub fn stay(name: &str, count: usize) -> std::io::Result<usize> {
+/// Opens `count` more idle connections to a service that runs [`run_server`], and reads one byte on each.
+/// Returns the total number kept open.
+pub fn open_idle_connections(name: &str, count: usize) -> std::io::Result<usize> {
     static KEPT: Mutex<Vec<TcpStream>> = Mutex::new(Vec::new());
-    let mut kept = KEPT.lock().expect("nobody panics with it");
+    let mut kept = KEPT.lock().expect("the lock is not poisoned");
     for _ in 0..count {
-        let mut stream = call::connect(name, STAY)?;
+        let mut stream = call::connect(name, IDLE_PORT)?;
         stream.read_exact(&mut [0])?;
         kept.push(stream);
     }
     Ok(kept.len())
 }
 
-/// Median and 99th percentile, in microseconds.
+/// Returns the median and the 99th percentile, in microseconds.
 fn percentiles(mut times: Vec<Duration>) -> (u128, u128) {
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)].as_micros();

@@ -1,14 +1,14 @@
-//! A web server, for the demonstration and for looking inside a running task.
+//! A web server for the demo and for inspecting a running task.
 
 use crate::{call, inspect, pace};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// A request is one line that matters.
+/// Only the request line matters, so the limit is small.
 const MAX_REQUEST_BYTES: u64 = 8_192;
 
-/// Serves until it is ended.
+/// Serves until the process is terminated.
 pub fn serve(port: u16, descriptors: &[i32]) {
     let listener = match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
         Ok(listener) => listener,
@@ -17,7 +17,7 @@ pub fn serve(port: u16, descriptors: &[i32]) {
             std::process::exit(1)
         }
     };
-    // As process 1 of a namespace, SIGTERM ends only a program that asks for it.
+    // As PID 1 of a namespace, the process gets SIGTERM only if it installs a handler.
     // SAFETY: `end` only calls _exit, which is async-signal-safe.
     unsafe { libc::signal(libc::SIGTERM, end as *const () as libc::sighandler_t) };
     if let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
@@ -27,17 +27,17 @@ pub fn serve(port: u16, descriptors: &[i32]) {
     for connection in listener.incoming().flatten() {
         let descriptors = descriptors.to_vec();
         std::thread::spawn(move || {
-            let _ = answer(connection, &descriptors); // a visitor that left is no concern
+            let _ = handle_connection(connection, &descriptors); // the client may have disconnected
         });
     }
 }
 
-/// Answers each datagram with what it said, and whose it was.
+/// Responds to each datagram with its contents and its source address.
 fn echo(socket: &UdpSocket) {
-    let mut said = [0; 1_024];
-    while let Ok((length, from)) = socket.recv_from(&mut said) {
-        let said = String::from_utf8_lossy(&said[..length]);
-        let _ = socket.send_to(format!("{said} from {}", from.ip()).as_bytes(), from); // who asked may have left
+    let mut payload = [0; 1_024];
+    while let Ok((length, from)) = socket.recv_from(&mut payload) {
+        let payload = String::from_utf8_lossy(&payload[..length]);
+        let _ = socket.send_to(format!("{payload} from {}", from.ip()).as_bytes(), from); // the client may be gone
     }
 }
 
@@ -46,7 +46,7 @@ extern "C" fn end(_: libc::c_int) {
     unsafe { libc::_exit(0) }
 }
 
-fn answer(mut connection: TcpStream, descriptors: &[i32]) -> std::io::Result<()> {
+fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io::Result<()> {
     connection.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut reader = BufReader::new(connection.try_clone()?.take(MAX_REQUEST_BYTES));
     let mut request = String::new();
@@ -71,27 +71,27 @@ fn answer(mut connection: TcpStream, descriptors: &[i32]) -> std::io::Result<()>
         path if path.starts_with("/pace/") || path.starts_with("/stay/") => {
             let (name, count) = path[6..].split_once('/').unwrap_or((&path[6..], ""));
             let count = count.parse().unwrap_or(100);
-            let said = match path.starts_with("/pace/") {
+            let result = match path.starts_with("/pace/") {
                 true => pace::measure(name, count),
-                false => pace::stay(name, count).map(|kept| kept.to_string()),
+                false => pace::open_idle_connections(name, count).map(|kept| kept.to_string()),
             };
             (
                 "200 OK",
                 "text/plain",
-                said.unwrap_or_else(|error| error.to_string()) + "\n",
+                result.unwrap_or_else(|error| error.to_string()) + "\n",
             )
         }
-        // Well only if the service that it calls answers so.
+        // Healthy only if the upstream responds with "ok".
         path if path.starts_with("/relay/") => match call::call(&method, &path[7..]).as_str() {
             "ok" => ("200 OK", "text/plain", "ok\n".to_owned()),
-            heard => ("502 Bad Gateway", "text/plain", format!("{heard}\n")),
+            response => ("502 Bad Gateway", "text/plain", format!("{response}\n")),
         },
-        path if path.starts_with("/ask/") => ("200 OK", "text/plain", call::ask_for_v6(&path[5..]) + "\n"),
-        path if path.starts_with("/say/") => ("200 OK", "text/plain", call::say(&path[5..]) + "\n"),
-        // With the method that it was asked with itself.
+        path if path.starts_with("/ask/") => ("200 OK", "text/plain", call::resolve_ipv6(&path[5..]) + "\n"),
+        path if path.starts_with("/say/") => ("200 OK", "text/plain", call::send_datagram(&path[5..]) + "\n"),
+        // Forward the request with its own method.
         path if path.starts_with("/call/") => {
-            let heard = call::call(&method, &path[6..]);
-            ("200 OK", "text/plain", heard + "\n")
+            let response = call::call(&method, &path[6..]);
+            ("200 OK", "text/plain", response + "\n")
         }
         path => match path
             .strip_prefix("/secret/")

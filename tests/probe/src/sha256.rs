@@ -1,6 +1,6 @@
-//! SHA-256, so that a secret can be compared without being shown. (FIPS 180-4; tested against its examples.)
+//! SHA-256, so that a secret can be compared without being printed (FIPS 180-4; tested against its examples).
 
-/// The digest in hex.
+/// Returns the digest in hex.
 pub fn hex(message: &[u8]) -> String {
     let (mut state, k) = constants();
     let mut padded = message.to_vec();
@@ -19,7 +19,7 @@ pub fn hex(message: &[u8]) -> String {
 fn constants() -> ([u32; 8], [u32; 64]) {
     let primes: Vec<u128> = (2u128..312).filter(|n| (2..*n).all(|d| n % d != 0)).collect();
     let fraction = |power: u32, prime: u128| {
-        // The integer root of prime * 2^(32 * power), by halving; its low 32 bits are the fraction.
+        // Binary search for the integer root of prime * 2^(32 * power). Its low 32 bits are the fraction.
         let target = prime << (32 * power);
         let (mut low, mut high) = (0u128, 1u128 << 40);
         while low + 1 < high {
@@ -69,7 +69,7 @@ fn compress(state: &mut [u32; 8], k: &[u32; 64], block: &[u8]) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn examples_of_the_standard() {
+    fn digest_matches_fips_examples() {
         assert_eq!(
             super::hex(b"abc"),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"

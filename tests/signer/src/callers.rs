@@ -1,4 +1,4 @@
-//! Who may ask: managers of the cluster, by the roots that this signer was told.
+//! Client authentication: accepts only the cluster's managers, verified against the configured roots.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
-/// What it serves with: TLS 1.3 alone, and no connection without a manager's certificate.
+/// Builds the server's TLS configuration: TLS 1.3 only, with a manager's client certificate required.
 pub(crate) fn config(
     bundle: Bundle,
-    refused: Vec<NodeId>,
+    denied: Vec<NodeId>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> anyhow::Result<ServerConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let managers = Managers {
+    let managers = ManagerVerifier {
         bundle,
-        refused,
+        denied: denied,
         provider: provider.clone(),
     };
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -35,17 +35,17 @@ pub(crate) fn config(
     Ok(config)
 }
 
-/// Accepts a manager of the cluster. One whose certificate ended within the last 30 days is accepted, too: a cluster that was
-/// off for so long needs this signer to come back.
+/// Accepts the cluster's managers. A certificate that expired within the last 30 days is also accepted,
+/// because a cluster that was offline for that long needs this signer to recover.
 #[derive(Debug)]
-struct Managers {
+struct ManagerVerifier {
     bundle: Bundle,
-    refused: Vec<NodeId>,
+    denied: Vec<NodeId>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Managers {
-    fn judge(
+impl ManagerVerifier {
+    fn verify_manager(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -53,12 +53,12 @@ impl Managers {
     ) -> Option<Certificate> {
         let certificate = self.bundle.verify_client(leaf, intermediates, now).ok()?;
         let subject = certificate.subject();
-        let may = subject.role == Role::Manager && !self.refused.contains(&subject.node);
-        may.then_some(certificate)
+        let allowed = subject.role == Role::Manager && !self.denied.contains(&subject.node);
+        allowed.then_some(certificate)
     }
 }
 
-impl ClientCertVerifier for Managers {
+impl ClientCertVerifier for ManagerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -69,7 +69,7 @@ impl ClientCertVerifier for Managers {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.judge(leaf, intermediates, now) {
+        match self.verify_manager(leaf, intermediates, now) {
             Some(_) => Ok(ClientCertVerified::assertion()),
             None => Err(CertificateError::ApplicationVerificationFailure.into()),
         }

@@ -1,5 +1,6 @@
-//! An example of a signer outside of a cluster, by `docs/reference/external-signer.md`: it holds a root's key in a file, and
-//! signs what managers of the cluster ask for. The end-to-end tests run it; yours would keep the key in a hardware module.
+//! An example external signer, as specified in `docs/reference/external-signer.md`. It reads a root key from
+//! a file and signs the requests of the cluster's managers. The end-to-end tests use it; a production signer
+//! would keep the key in an HSM.
 //!
 //! ```text
 //! bulkhead cluster ca roots > cluster.pem
@@ -8,7 +9,7 @@
 //! bulkhead cluster ca rotate --ca-cert root.pem --external-signer https://signer.example:8443 --external-signer-ca server-ca.pem
 //! ```
 //!
-//! Each certificate is one line on standard output before it leaves: who asked, and what for.
+//! Each certificate is logged to standard output, with its requester and subject, before it is returned.
 
 mod callers;
 mod policy;
@@ -40,49 +41,49 @@ use tokio_rustls::TlsAcceptor;
 
 use self::policy::Policy;
 
-/// One connection, from the handshake to the answer. A manager waits 5 s.
-const CONNECTION: Duration = Duration::from_secs(10);
-/// Connections at once; more wait.
-const CONNECTIONS: usize = 64;
-/// Bytes of a question; one has about 1 KiB.
-const QUESTION_BYTES: usize = 64 << 10;
-/// Bytes of its headers.
-const HEADER_BYTES: usize = 16 << 10;
+/// The time limit for a connection, from handshake to response. A manager waits 5 s.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Further connections wait until one closes.
+const MAX_CONNECTIONS: usize = 64;
+/// A typical request has about 1 KiB.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 
 /// Signs certificates for the managers of one cluster.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
-    /// Where managers reach it
+    /// Address to listen on
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
-    /// The root, PEM
+    /// Root certificate (PEM)
     #[arg(long, value_name = "FILE")]
     root: PathBuf,
-    /// Its private key, PEM (PKCS#8)
+    /// Private key of the root (PEM, PKCS#8)
     #[arg(long, value_name = "FILE")]
     root_key: PathBuf,
-    /// The certificate that this server shows, PEM, and those up to its authority
+    /// TLS server certificate and its chain (PEM)
     #[arg(long, value_name = "FILE")]
     server_cert: PathBuf,
-    /// Its private key, PEM
+    /// Private key of the server certificate (PEM)
     #[arg(long, value_name = "FILE")]
     server_key: PathBuf,
-    /// Other roots of the cluster, PEM, by which managers are believed: those before the rotation to this root
+    /// Additional cluster roots for authenticating managers (PEM): those in use before the rotation to this
+    /// root
     #[arg(long, value_name = "FILE")]
     trust: Vec<PathBuf>,
-    /// A manager that was removed from the cluster: its certificate opens nothing here
+    /// Reject this manager, for example after its removal from the cluster
     #[arg(long, value_name = "NODE-ID")]
     refuse: Vec<NodeId>,
-    /// Signs the certificate that leads from this root to another one: only while the cluster rotates away from it
+    /// Allow cross-signing another root. Enable only while the cluster rotates away from this root
     #[arg(long)]
     allow_cross: bool,
-    /// Signs for this role and no other; may be given again
+    /// Sign only for this role; can be repeated
     #[arg(long, value_name = "ROLE")]
     only: Vec<Role>,
 }
 
-/// What it works with.
+/// The signing key and policy.
 struct Signer {
     authority: Authority,
     policy: Policy,
@@ -96,29 +97,29 @@ fn main() -> anyhow::Result<()> {
 fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     let read = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     ensure!(
-        read.len() <= limits::PEM_BYTES,
-        "{} has more than {} bytes",
+        read.len() <= limits::MAX_PEM_BYTES,
+        "{} is larger than {} bytes",
         path.display(),
-        limits::PEM_BYTES
+        limits::MAX_PEM_BYTES
     );
     Ok(read)
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let found = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
-    found.with_context(|| format!("{} is no PEM file", path.display()))
+    found.with_context(|| format!("{} is not a valid PEM file", path.display()))
 }
 
 async fn serve(options: Options) -> anyhow::Result<()> {
     let root = pem::certificate(&read(&options.root)?).context("--root")?;
     let key = pem::private_key(&read(&options.root_key)?).context("--root-key")?;
-    let authority = Authority::from_parts(&root, &key).context("the root and its key")?;
+    let authority = Authority::from_parts(&root, &key).context("invalid root certificate or key")?;
     let mut roots = vec![root];
     for path in &options.trust {
         let more = certificates(path)?.into_iter().map(|der| der.to_vec());
         roots.extend(more.filter(|der| *der != roots[0]).collect::<Vec<_>>());
     }
-    let bundle = Bundle::from_ders(roots).context("the roots by which managers are believed")?;
+    let bundle = Bundle::from_ders(roots).context("invalid trusted roots")?;
     let server_key = PrivateKeyDer::from_pem_slice(&read(&options.server_key)?).context("--server-key")?;
     let config = callers::config(
         bundle,
@@ -138,51 +139,51 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         .await
         .with_context(|| format!("cannot listen on {}", options.listen))?;
     println!("listening on {}", listener.local_addr()?);
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let place = places.clone().acquire_owned().await?;
+        let permit = permits.clone().acquire_owned().await?;
         let Ok((stream, address)) = listener.accept().await else {
-            // Out of descriptors: some connection ends soon.
+            // Out of file descriptors. Wait for a connection to close.
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
         let (acceptor, signer) = (acceptor.clone(), signer.clone());
         tokio::spawn(async move {
-            match timeout(CONNECTION, connection(acceptor, signer, stream)).await {
+            match timeout(CONNECTION_TIMEOUT, connection(acceptor, signer, stream)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => eprintln!("{address}: {error:#}"),
-                Err(_) => eprintln!("{address}: it took too long"),
+                Err(_) => eprintln!("{address}: timed out"),
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
 async fn connection(acceptor: TlsAcceptor, signer: Arc<Signer>, stream: TcpStream) -> anyhow::Result<()> {
     let stream = acceptor.accept(stream).await.context("the handshake failed")?;
-    let shown = stream.get_ref().1.peer_certificates();
-    let leaf = shown.and_then(<[_]>::first).context("no certificate")?;
-    // The handshake proved it; this only reads it once more.
+    let presented = stream.get_ref().1.peer_certificates();
+    let leaf = presented.and_then(<[_]>::first).context("no certificate")?;
+    // The handshake has already verified the certificate.
     let caller = Certificate::from_der(leaf)?.subject().node;
-    let service = service_fn(|request| answer(&signer, caller, request));
+    let service = service_fn(|request| handle_request(&signer, caller, request));
     http1::Builder::new()
         .timer(TokioTimer::new())
-        .max_buf_size(HEADER_BYTES)
+        .max_buf_size(MAX_HEADER_BYTES)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
         .await?;
     Ok(())
 }
 
-async fn answer(
+async fn handle_request(
     signer: &Signer,
     caller: NodeId,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, http::Error> {
-    let (status, body) = match certificate(signer, caller, request).await {
+    let (status, body) = match sign_request(signer, caller, request).await {
         Ok(der) => (StatusCode::OK, json!({ "certificate": BASE64.encode(&der) })),
         Err((status, why)) => {
-            eprintln!("refused {caller}: {why}");
+            eprintln!("denied {caller}: {why}");
             (status, json!({ "error": why }))
         }
     };
@@ -192,29 +193,31 @@ async fn answer(
         .body(Full::new(Bytes::from(body.to_string())))
 }
 
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-async fn certificate(
+async fn sign_request(
     signer: &Signer,
     caller: NodeId,
     request: Request<Incoming>,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, HttpError> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, why);
     if request.method() != Method::POST {
-        return Err((StatusCode::METHOD_NOT_ALLOWED, "only POST is answered".into()));
+        return Err((StatusCode::METHOD_NOT_ALLOWED, "only POST is supported".into()));
     }
-    let body = Limited::new(request.into_body(), QUESTION_BYTES).collect().await;
+    let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES)
+        .collect()
+        .await;
     let body = body.map_err(|error| bad(error.to_string()))?.to_bytes();
-    let (root, order) = question::read(&body).map_err(|error| bad(format!("{error:#}")))?;
-    let refused = |why: &str| (StatusCode::FORBIDDEN, why.to_owned());
+    let (root, template) = question::read(&body).map_err(|error| bad(format!("{error:#}")))?;
+    let forbidden = |why: &str| (StatusCode::FORBIDDEN, why.to_owned());
     let now = policy::now_ms().map_err(|error| bad(error.to_string()))?;
     signer
         .policy
-        .judge(&signer.authority, &root, &order, now)
-        .map_err(refused)?;
-    let signed = signer.authority.sign(&order);
+        .authorize(&signer.authority, &root, &template, now)
+        .map_err(forbidden)?;
+    let signed = signer.authority.sign(&template);
     let der = signed.map_err(|error| bad(error.to_string()))?;
-    // On record before it leaves.
-    println!("signed for {caller}: {}", question::line(&order));
+    // Log the certificate before returning it.
+    println!("signed for {caller}: {}", question::line(&template));
     Ok(der)
 }

@@ -1,7 +1,7 @@
-//! Three applications as people have them, with the probe as every image: a vote with its queue and database, sites behind a reverse proxy that
-//! finds them by itself, and monitoring with an agent on each node.
+//! Three typical applications, with the probe as every image: a voting app with a queue and a database, sites
+//! behind a reverse proxy that discovers them, and monitoring with an agent on each node.
 
-use bulkhead_tests::{Lab, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, may_run};
 use serde_json::Value;
 
 const VOTE: &str = r#"
@@ -33,40 +33,40 @@ services:
   agent: {image: "web:1", deploy: {mode: global, update_config: {monitor: 100ms}}}
 "#;
 
-/// What the service at a published port hears when it calls a place.
-fn hears(lab: &Lab, port: u16, place: &str) -> String {
-    let heard = lab.get("worker-1", port, &format!("/call/{place}"));
-    heard.unwrap_or_else(|error| error).trim().to_owned()
+/// Has the service at a published port connect to `target`, and returns the result.
+fn fetch_via(lab: &TestCluster, port: u16, target: &str) -> String {
+    let response = lab.get("worker-1", port, &format!("/call/{target}"));
+    response.unwrap_or_else(|error| error).trim().to_owned()
 }
 
-fn until_hears(lab: &Lab, port: u16, place: &str, expected: &str) {
-    eventually(&format!("port {port} hears '{expected}' from {place}"), || {
-        let heard = hears(lab, port, place);
-        (heard == expected).then_some(()).ok_or(heard)
+fn wait_for_response(lab: &TestCluster, port: u16, target: &str, expected: &str) {
+    eventually(&format!("port {port} gets '{expected}' from {target}"), || {
+        let response = fetch_via(lab, port, target);
+        (response == expected).then_some(()).ok_or(response)
     });
 }
 
-/// A list of Docker's API as the service at a published port sees it.
-fn sees(lab: &Lab, port: u16, list: &str) -> Vec<Value> {
-    let heard = hears(lab, port, &format!("cluster.internal:2375/{list}"));
-    let seen = serde_json::from_str(&heard);
-    seen.unwrap_or_else(|error| panic!("{error}: {heard}"))
+/// Returns a Docker API listing, as seen by the service at a published port.
+fn list_via(lab: &TestCluster, port: u16, list: &str) -> Vec<Value> {
+    let response = fetch_via(lab, port, &format!("cluster.internal:2375/{list}"));
+    let seen = serde_json::from_str(&response);
+    seen.unwrap_or_else(|error| panic!("{error}: {response}"))
 }
 
 #[test]
-fn three_applications_run_as_their_files_say() {
+fn example_stacks_run_as_specified() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
+    let lab = TestCluster::up(1, 2);
     lab.pack("web:1");
     for (name, file) in [("vote", VOTE), ("sites", SITES), ("mon", MONITORING)] {
-        std::fs::write(lab.folder().join("stack.yml"), file).expect("written");
+        std::fs::write(lab.directory().join("stack.yml"), file).expect("written");
         lab.ok(&format!("stack deploy -c stack.yml {name}"));
     }
 
-    // Each part of the vote reaches those of its networks, and no others.
-    for (port, place, expected) in [
+    // Each service of the voting app reaches only the services on its networks.
+    for (port, target, expected) in [
         (5000, "redis:80/health", "ok"),
         (5001, "db:80/health", "ok"),
         (5002, "redis:80/health", "ok"),
@@ -74,43 +74,46 @@ fn three_applications_run_as_their_files_say() {
         (5000, "db:80/health", "no such name"),
         (5001, "redis:80/health", "no such name"),
     ] {
-        until_hears(&lab, port, place, expected);
+        wait_for_response(&lab, port, target, expected);
     }
 
-    // The proxy finds its sites by their labels, and the addresses of their tasks.
-    let services = sees(&lab, 8080, "services");
+    // The proxy discovers the sites by label, along with their tasks' addresses.
+    let services = list_via(&lab, 8080, "services");
     let labelled = services
         .iter()
-        .filter(|it| it["Spec"]["Labels"]["site"].is_string());
+        .filter(|service| service["Spec"]["Labels"]["site"].is_string());
     let sites: Vec<&Value> = labelled.collect();
     assert_eq!(sites.len(), 3, "{services:?}");
-    let tasks = sees(&lab, 8080, "tasks");
+    let tasks = list_via(&lab, 8080, "tasks");
     for site in &sites {
-        let own = tasks.iter().filter(|it| it["ServiceID"] == site["ID"]);
-        let places: Vec<&str> = own
-            .filter_map(|it| it["NetworksAttachments"][0]["Addresses"][0].as_str())
+        let own = tasks.iter().filter(|task| task["ServiceID"] == site["ID"]);
+        let addresses: Vec<&str> = own
+            .filter_map(|task| task["NetworksAttachments"][0]["Addresses"][0].as_str())
             .collect();
         let replicas = site["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64();
-        assert_eq!(u64::try_from(places.len()).ok(), replicas, "{site}");
-        for place in places {
-            until_hears(
+        assert_eq!(u64::try_from(addresses.len()).ok(), replicas, "{site}");
+        for target in addresses {
+            wait_for_response(
                 &lab,
                 8080,
-                &format!("{}:80/health", place.trim_end_matches("/32")),
+                &format!("{}:80/health", target.trim_end_matches("/32")),
                 "ok",
             );
         }
     }
-    // It sees nothing of what programs are told, and a site sees nothing at all.
+    // The proxy sees no environment variables, and a site has no API access at all.
     assert!(!format!("{services:?}{tasks:?}").contains("canary-7a11"));
-    assert!(hears(&lab, 8080, "cluster.internal:2375/secrets").contains("nothing else"));
+    assert!(
+        fetch_via(&lab, 8080, "cluster.internal:2375/secrets")
+            .contains("tasks may only list services, tasks, nodes and networks")
+    );
     assert_eq!(
-        hears(&lab, 8081, "cluster.internal:2375/services"),
+        fetch_via(&lab, 8081, "cluster.internal:2375/services"),
         "no such name"
     );
 
-    // An agent on each node, and each of them is found.
-    let agents = sees(&lab, 9090, "tasks");
-    let agents = agents.iter().filter(|it| it["ServiceName"] == "mon_agent");
+    // There is an agent on each node, and the monitor discovers all of them.
+    let agents = list_via(&lab, 9090, "tasks");
+    let agents = agents.iter().filter(|task| task["ServiceName"] == "mon_agent");
     assert_eq!(agents.count(), 2);
 }

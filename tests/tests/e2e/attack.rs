@@ -1,20 +1,20 @@
-//! Every attack that got through once and is quick, against a cluster of its own.
+//! Runs all quick attacks against a dedicated cluster.
 
 use std::process::Command;
 
-use bulkhead_tests::{Answer, Place, may_run, programs};
+use bulkhead_tests::{CommandOutput, TestSlot, bin_dir, may_run};
 
 #[test]
-fn each_attack_is_refused_by_what_is_meant_to() {
+fn every_attack_is_blocked_by_the_expected_check() {
     if !may_run() {
         return;
     }
-    let place = Place::take();
-    let mut attacker = Command::new(programs().join("bulkhead-chaos"));
+    let place = TestSlot::acquire();
+    let mut attacker = Command::new(bin_dir().join("bulkhead-chaos"));
     attacker.args(["attack", "--quick", "--subnet", place.network()]);
-    attacker.arg("--folder").arg(place.folder());
-    let attacked = Answer::of(&mut attacker, b"");
-    assert_eq!(attacked.code, 0, "{}", attacked.whole());
-    let left: Vec<_> = std::fs::read_dir(place.folder()).expect("ours").collect();
-    assert!(left.is_empty(), "this is left: {left:?}");
+    attacker.arg("--dir").arg(place.directory());
+    let attacked = CommandOutput::run(&mut attacker, b"");
+    assert_eq!(attacked.code, 0, "{}", attacked.describe());
+    let left: Vec<_> = std::fs::read_dir(place.directory()).expect("ours").collect();
+    assert!(left.is_empty(), "leaked files: {left:?}");
 }

@@ -1,4 +1,5 @@
-//! Services call each other by name, on one node and over two; who is not named by the called one is refused.
+//! Services connect to each other by name, on one node and across nodes. A client that the upstream does not
+//! allow is denied.
 
 use std::net::UdpSocket;
 use std::process::{Child, Command};
@@ -7,39 +8,39 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use bulkhead_tests::{Answer, Lab, eventually, may_run, programs, text};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, text};
 
 use crate::openssl::openssl;
 
-/// What a replica of `web` hears when it calls a place.
-fn call(lab: &Lab, place: &str) -> String {
-    have(lab, &format!("/call/{place}"))
+/// Has a replica of `web` send an HTTP request to `target`, and returns the result.
+fn call(lab: &TestCluster, target: &str) -> String {
+    query_web(lab, &format!("/call/{target}"))
 }
 
-/// The same with a datagram.
-fn say(lab: &Lab, place: &str) -> String {
-    have(lab, &format!("/say/{place}"))
+/// Like [`call`], with a UDP datagram.
+fn send_udp(lab: &TestCluster, target: &str) -> String {
+    query_web(lab, &format!("/say/{target}"))
 }
 
-fn have(lab: &Lab, path: &str) -> String {
+fn query_web(lab: &TestCluster, path: &str) -> String {
     let node = text(&lab.list("service ps web")[0], "node");
-    let heard = lab.get(&node, 8080, path);
-    heard.map_or_else(|error| error, |answer| answer.trim().to_owned())
+    let response = lab.get(&node, 8080, path);
+    response.map_or_else(|error| error, |body| body.trim().to_owned())
 }
 
-fn until(lab: &Lab, place: &str, expected: &str) {
-    eventually(&format!("{place} answers '{expected}'"), || {
-        let heard = call(lab, place);
-        (heard == expected).then_some(()).ok_or(heard)
+fn wait_for_response(lab: &TestCluster, target: &str, expected: &str) {
+    eventually(&format!("{target} responds with '{expected}'"), || {
+        let response = call(lab, target);
+        (response == expected).then_some(()).ok_or(response)
     });
 }
 
 #[test]
-fn services_call_those_that_let_them() {
+fn connections_require_upstream_permission() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
+    let lab = TestCluster::up(1, 2);
     lab.pack("web:1");
     let ids: Vec<String> = lab
         .list("node ls")
@@ -47,9 +48,9 @@ fn services_call_those_that_let_them() {
         .filter(|node| text(node, "role") == "worker")
         .map(|node| text(node, "id"))
         .collect();
-    // The caller comes first: names are known before anybody answers.
+    // Create the client first: names must resolve before their services run.
     lab.ok(&format!(
-        "service create -d --name web --publish 8080:80 --calls near,far:80,shut,nobody --constraint node.id=={} web:1",
+        "service create -d --name web --publish 8080:80 --upstream near,far:80,shut,nobody --constraint node.id=={} web:1",
         ids[0]
     ));
     lab.until_running("web", 1);
@@ -61,65 +62,65 @@ fn services_call_those_that_let_them() {
         ));
         lab.until_running(name, 1);
     }
-    until(&lab, "near:80/health", "ok");
-    until(&lab, "far:80/health", "ok");
-    for (place, why) in [
-        ("far:81/health", "another port than it asked for"),
-        ("near:81/health", "a port on which nobody listens"),
-        ("shut:80/health", "a service that does not name it"),
+    wait_for_response(&lab, "near:80/health", "ok");
+    wait_for_response(&lab, "far:80/health", "ok");
+    for (target, why) in [
+        ("far:81/health", "a port that the client did not declare"),
+        ("near:81/health", "a port without a listener"),
+        ("shut:80/health", "a service that does not allow the client"),
         ("nobody:80/health", "a service that does not exist"),
-        ("10.72.9.9:80/health", "an address of nobody"),
+        ("10.72.9.9:80/health", "an unassigned address"),
     ] {
-        let heard = call(&lab, place);
+        let response = call(&lab, target);
         assert!(
-            heard == "connection refused" || heard == "connection reset",
-            "{why}: {heard}"
+            response == "connection refused" || response == "connection reset",
+            "{why}: {response}"
         );
     }
-    // The called program sees who calls, by the caller's own address.
+    // The upstream application sees the client's own address.
     let (near, far) = (call(&lab, "near:80/caller"), call(&lab, "far:80/caller"));
     assert!(near == far && near.starts_with("10."), "{near} and {far}");
-    for place in ["near:80/hi", "far:80/hi"] {
-        assert_eq!(say(&lab, place), format!("hi from {near}"), "{place}");
+    for target in ["near:80/hi", "far:80/hi"] {
+        assert_eq!(send_udp(&lab, target), format!("hi from {near}"), "{target}");
     }
-    // Whoever calls with IPv6 means the same. The address is what DNS tells for `far`.
-    let twin = have(&lab, "/ask/far");
+    // IPv6 behaves the same. The address is the AAAA record of `far`.
+    let twin = query_web(&lab, "/ask/far");
     assert!(twin.starts_with("fd62:756c:6b68::"), "{twin}");
     assert_eq!(call(&lab, &format!("{twin}:80/caller")), near);
-    assert_eq!(say(&lab, &format!("{twin}:80/hi")), format!("hi from {near}"));
-    let other = call(&lab, "2001:db8::1:80/health");
     assert_eq!(
-        other, "connection refused",
-        "a place outside that it did not ask for"
+        send_udp(&lab, &format!("{twin}:80/hi")),
+        format!("hi from {near}")
     );
-    assert_eq!(say(&lab, "shut:80/hi"), "connection refused");
+    let other = call(&lab, "2001:db8::1:80/health");
+    assert_eq!(other, "connection refused", "an undeclared external destination");
+    assert_eq!(send_udp(&lab, "shut:80/hi"), "connection refused");
 
-    // Its word can change while all of them run on.
+    // The policy can change without restarting any task.
     let before = lab.pids("far");
     lab.ok("service update -d --allow-from-rm web far");
-    until(&lab, "far:80/health", "connection refused");
+    wait_for_response(&lab, "far:80/health", "connection refused");
     lab.ok("service update -d --allow-from-add web far");
-    until(&lab, "far:80/health", "ok");
+    wait_for_response(&lab, "far:80/health", "ok");
     assert_eq!(lab.pids("far"), before);
 }
 
 /// `near` runs on the same node as `api`, `far` on another one.
 #[test]
-fn each_request_is_judged_by_the_policy_of_the_called_service() {
+fn each_request_is_authorized_by_upstream_policy() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
+    let lab = TestCluster::up(1, 2);
     lab.pack("web:1");
     lab.ok("service create -d --name api web:1");
     let node = text(&lab.until_running("api", 1)[0], "node");
     let nodes = lab.list("node ls");
     let id = nodes
         .iter()
-        .find(|it| text(it, "name") == node)
-        .map(|it| text(it, "id"));
+        .find(|entry| text(entry, "name") == node)
+        .map(|entry| text(entry, "id"));
     let id = id.expect("its node is listed");
-    let policy = lab.folder().join("policy.json");
+    let policy = lab.directory().join("policy.json");
     let permissions = r#"[
         {"permission": {"method": "GET", "resource": "/health"}, "allow": ["near", "far"]},
         {"permission": {"method": "DELETE", "resource": "/user/.*"}, "allow": ["near"]}
@@ -128,12 +129,12 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
     lab.ok(&format!("policy set api {}", policy.display()));
     for (name, port, same) in [("near", 8080, "=="), ("far", 8081, "!=")] {
         lab.ok(&format!(
-            "service create -d --name {name} --publish {port}:80 --calls api,db --constraint node.id{same}{id} web:1"
+            "service create -d --name {name} --publish {port}:80 --upstream api,db --constraint node.id{same}{id} web:1"
         ));
         lab.until_running(name, 1);
     }
-    let heard = |port, method: &str, place: &str| {
-        let answer = lab.request(method, &node, port, &format!("/call/{place}"));
+    let heard = |port, method: &str, target: &str| {
+        let answer = lab.request(method, &node, port, &format!("/call/{target}"));
         answer.map_or_else(|error| error, |answer| answer.trim().to_owned())
     };
     let until = |port, method: &str, path: &str, expected: &str| {
@@ -142,7 +143,7 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
             heard.starts_with(expected).then_some(()).ok_or(heard)
         });
     };
-    let refused = "refused by Bulkhead: 'api' does not let this request (";
+    let refused = "denied by Bulkhead: the policy of 'api' does not allow this request (";
     for (port, method, path, expected) in [
         (8080, "GET", "/health", "ok"),
         (8081, "GET", "/health", "ok"),
@@ -153,7 +154,7 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
             8080,
             "DELETE",
             "/user/../secret/key",
-            "refused by Bulkhead: its path cannot be judged",
+            "denied by Bulkhead: the request path cannot be authorized",
         ),
     ] {
         until(port, method, path, expected);
@@ -162,16 +163,16 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
     assert_eq!(lab.run("policy why near api DELETE /user/7").code, 0);
     assert!(lab.ok("service explain far").contains("to GET /health only"));
 
-    // What was refused is seen, also what never left the task.
+    // Denials appear in the traffic statistics, including connections that never left the task.
     assert_eq!(heard(8080, "GET", "203.0.113.5:443"), "connection refused");
     let of = |calls: &[serde_json::Value], from: &str, to: &str, request: &str| {
-        let found = calls.iter().find(|it| {
-            (text(it, "from"), text(it, "to"), text(it, "request"))
+        let found = calls.iter().find(|row| {
+            (text(row, "from"), text(row, "to"), text(row, "request"))
                 == (from.into(), to.into(), request.into())
         });
-        found.map(|it| (it["passed"].as_u64(), it["refused"].as_u64()))
+        found.map(|row| (row["passed"].as_u64(), row["refused"].as_u64()))
     };
-    let calls = lab.list("calls");
+    let calls = lab.list("traffic");
     assert_eq!(
         of(&calls, "far", "api", "DELETE /user/*"),
         Some((Some(0), Some(1))),
@@ -183,12 +184,12 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
         "{calls:#?}"
     );
     assert_eq!(
-        of(&calls, "(outside)", "far", "").map(|it| it.1),
+        of(&calls, "(outside)", "far", "").map(|counts| counts.1),
         Some(Some(0)),
         "{calls:#?}"
     );
 
-    // In audit nothing is refused, and what is suggested lets all that was seen.
+    // Audit mode denies nothing, and the suggested policy allows all observed traffic.
     lab.ok("policy set api --audit");
     until(8081, "DELETE", "/user/7", "nothing here");
     let suggested = lab.ok("policy suggest api");
@@ -203,11 +204,11 @@ fn each_request_is_judged_by_the_policy_of_the_called_service() {
 }
 
 #[test]
-fn a_published_port_answers_on_every_worker() {
+fn published_port_responds_on_every_worker() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
+    let lab = TestCluster::up(1, 2);
     lab.pack("web:1");
     lab.ok("service create -d --name web --publish 8080:80 --publish 5300-5301:80-81/udp web:1");
     let node = text(&lab.until_running("web", 1)[0], "node");
@@ -217,17 +218,18 @@ fn a_published_port_answers_on_every_worker() {
         "worker-1"
     };
     let answers = |node: &str, path: &str, expected: &str| {
-        eventually(&format!("{node} answers '{expected}'"), || {
-            let heard = lab.get(node, 8080, path)?;
-            (heard.trim() == expected).then_some(()).ok_or(heard)
+        eventually(&format!("{node} responds with '{expected}'"), || {
+            let response = lab.get(node, 8080, path)?;
+            (response.trim() == expected).then_some(()).ok_or(response)
         });
     };
     answers(&node, "/health", "ok");
     answers(other, "/health", "ok");
-    // No client outside is shown as 127.0.0.1, which programs may trust. That others are shown is tried with a client of another machine.
+    // An ingress client never appears as 127.0.0.1, which applications may trust. Other client addresses are
+    // tested from another machine.
     for node in ["worker-1", "worker-2"] {
-        let shown = lab.get(node, 8080, "/caller").expect("an answer");
-        assert!(shown.starts_with("10."), "{shown}");
+        let client_address = lab.get(node, 8080, "/caller").expect("an answer");
+        assert!(client_address.starts_with("10."), "{client_address}");
     }
 
     for node in ["worker-1", "worker-2"] {
@@ -237,40 +239,42 @@ fn a_published_port_answers_on_every_worker() {
             .expect("a time");
         socket.connect((&*lab.address(node), 5300)).expect("an address");
         socket.send(b"hi").expect("sent");
-        let mut heard = [0; 64];
-        let length = socket.recv(&mut heard).expect("an answer");
-        assert!(heard[..length].starts_with(b"hi from 10."), "{node}");
+        let mut response = [0; 64];
+        let length = socket.recv(&mut response).expect("an answer");
+        assert!(response[..length].starts_with(b"hi from 10."), "{node}");
     }
 
     let taken = lab.run("service create -d --name shop --publish 8080:80 web:1");
     assert!(
-        taken.whole().contains("service web publishes port 8080 already"),
+        taken
+            .describe()
+            .contains("service web already publishes port 8080"),
         "{}",
-        taken.whole()
+        taken.describe()
     );
 
-    // An update loses no request, whichever node it comes to.
+    // A rolling update drops no request, on any node.
     lab.ok("service update --replicas 3 web");
     lab.ok("service update -d --env-add A=1 web");
     let updated = || lab.ok("service inspect web").contains("completed");
-    let mut asked = 0;
-    while !updated() || asked < 100 {
+    let mut sent = 0;
+    while !updated() || sent < 100 {
         for node in ["worker-1", "worker-2"] {
-            let heard = lab.get(node, 8080, "/health");
+            let response = lab.get(node, 8080, "/health");
             assert_eq!(
-                heard.as_deref().map(str::trim),
+                response.as_deref().map(str::trim),
                 Ok("ok"),
-                "{node}, request {asked}"
+                "{node}, request {sent}"
             );
-            asked += 1;
+            sent += 1;
         }
     }
-    // Without the worker's program the proxy goes on, and a proxy that ends is started again.
+    // The proxy keeps running without the worker daemon, and is restarted if it exits.
     let proxy = lab.pid(other, "bulkhead-proxy");
     lab.ok(&format!("dev kill --agent-only {other}"));
     for _ in 0..50 {
-        let heard = lab.get(other, 8080, "/health");
-        assert_eq!(heard.as_deref().map(str::trim), Ok("ok"));
+        let response = lab.get(other, 8080, "/health");
+        assert_eq!(response.as_deref().map(str::trim), Ok("ok"));
     }
     lab.until(other, "ready");
     assert_eq!(lab.pid(other, "bulkhead-proxy"), proxy);
@@ -278,22 +282,23 @@ fn a_published_port_answers_on_every_worker() {
     answers(other, "/health", "ok");
     assert_ne!(lab.pid(other, "bulkhead-proxy"), proxy);
 
-    tls_ends_before_the_program(&lab);
+    proxy_terminates_tls(&lab);
 
     lab.ok("service update --replicas 0 web");
     for node in ["worker-1", "worker-2"] {
         eventually("the port closes with the last replica", || {
-            let heard = lab.get(node, 8080, "/health").err().unwrap_or_default();
-            heard.contains("refused").then_some(()).ok_or(heard)
+            let response = lab.get(node, 8080, "/health").err().unwrap_or_default();
+            response.contains("refused").then_some(()).ok_or(response)
         });
     }
 }
 
-/// A client that knows nothing of the cluster trusts the site's certificate, on whichever node; the program hears plain text.
-fn tls_ends_before_the_program(lab: &Lab) {
-    let path = |name: &str| lab.folder().join(name).display().to_string();
+/// Checks that every node terminates TLS with the site's certificate for an ordinary client, and that the
+/// application receives plaintext.
+fn proxy_terminates_tls(lab: &TestCluster) {
+    let path = |name: &str| lab.directory().join(name).display().to_string();
     let (certificate, key, site) = (path("site.crt"), path("site.key"), path("site.pem"));
-    let made = openssl(&[
+    let generated = openssl(&[
         "req",
         "-x509",
         "-newkey",
@@ -308,13 +313,13 @@ fn tls_ends_before_the_program(lab: &Lab) {
         "-out",
         &certificate,
     ]);
-    assert_eq!(made.code, 0, "{}", made.whole());
-    let read = |path: &str| std::fs::read_to_string(path).expect("openssl made it");
+    assert_eq!(generated.code, 0, "{}", generated.describe());
+    let read = |path: &str| std::fs::read_to_string(path).expect("openssl created the file");
     std::fs::write(&site, read(&certificate) + &read(&key)).expect("a file");
     lab.ok(&format!("secret create site {site}"));
     lab.ok("service update --publish-add 8443:80 --secret-add site,tls=8443 web");
-    let ask = |node: &str| {
-        let place = format!("{}:8443", lab.address(node));
+    let request_over_tls = |node: &str| {
+        let address = format!("{}:8443", lab.address(node));
         let words = [
             "s_client",
             "-quiet",
@@ -326,43 +331,45 @@ fn tls_ends_before_the_program(lab: &Lab) {
             "-verify_hostname",
             "shop.example",
             "-connect",
-            &place,
+            &address,
         ];
-        let heard = Answer::of(
+        let output = CommandOutput::run(
             Command::new("openssl").args(words),
             b"GET /health HTTP/1.0\r\n\r\n",
         );
-        let is_it = heard.code == 0 && heard.out.trim_end().ends_with("ok");
-        is_it.then_some(()).ok_or_else(|| heard.whole())
+        let succeeded = output.code == 0 && output.out.trim_end().ends_with("ok");
+        succeeded.then_some(()).ok_or_else(|| output.describe())
     };
     let nodes = ["worker-1", "worker-2"];
     for node in nodes {
-        eventually(&format!("{node} answers as the site"), || ask(node));
+        eventually(&format!("{node} serves the site over TLS"), || {
+            request_over_tls(node)
+        });
         let plain = lab.get(node, 8443, "/health");
-        assert!(plain.is_err(), "without TLS nobody answers there: {plain:?}");
+        assert!(plain.is_err(), "the TLS port must not serve plaintext: {plain:?}");
     }
-    // A replica that is to stop has its certificate until it has stopped.
+    // A replica that is shutting down keeps its certificate until it has stopped.
     lab.ok("service update -d --env-add B=2 web");
     let updated = || lab.ok("service inspect web").contains("completed");
-    let mut asked = 0;
-    while !updated() || asked < 20 {
+    let mut sent = 0;
+    while !updated() || sent < 20 {
         for node in nodes {
-            assert_eq!(ask(node), Ok(()), "{node}, request {asked}");
-            asked += 1;
+            assert_eq!(request_over_tls(node), Ok(()), "{node}, request {sent}");
+            sent += 1;
         }
     }
 }
 
-/// A machine that is no node: a network namespace with a web server, at the other end of a cable.
-struct Elsewhere {
+/// An external host: a network namespace with a web server, connected by a veth pair.
+struct ExternalHost {
     name: String,
     address: String,
     server: Option<Child>,
 }
 
-impl Elsewhere {
-    fn beside(lab: &Lab) -> Self {
-        // Of 127.N.0, which no other cluster has.
+impl ExternalHost {
+    fn create(lab: &TestCluster) -> Self {
+        // The N of the cluster's network 127.N.0, which is unique to this cluster.
         let number = lab.network().split('.').nth(1).expect("a number").to_owned();
         let ip = |line: &str| {
             let done = Command::new("ip").args(line.split(' ')).status().expect("ip");
@@ -370,12 +377,12 @@ impl Elsewhere {
         };
         let name = format!("elsewhere{number}");
         ip(&format!("netns add {name}"));
-        let mut place = Self {
+        let mut host = Self {
             address: format!("198.18.{number}.2"),
             name,
             server: None,
         };
-        let Self { name, address, .. } = &place;
+        let Self { name, address, .. } = &host;
         ip(&format!(
             "link add near{number} type veth peer name far netns {name}"
         ));
@@ -385,58 +392,58 @@ impl Elsewhere {
         ip(&format!("-n {name} link set far up"));
         let server = Command::new("ip")
             .args(["netns", "exec", name])
-            .arg(programs().join("bulkhead-probe"))
+            .arg(bin_dir().join("bulkhead-probe"))
             .arg("serve")
             .spawn();
-        place.server = Some(server.expect("a server"));
-        place
+        host.server = Some(server.expect("a server"));
+        host
     }
 }
 
-impl Drop for Elsewhere {
+impl Drop for ExternalHost {
     fn drop(&mut self) {
         if let Some(server) = &mut self.server
             && let Err(error) = server.kill().and_then(|()| server.wait())
         {
             eprintln!("{}: {error}", self.name);
         }
-        // The cable goes with one of its ends.
+        // Deleting the namespace also deletes the veth pair.
         let removed = Command::new("ip").args(["netns", "del", &self.name]).status();
-        if !removed.is_ok_and(|it| it.success()) {
-            eprintln!("{}: the network namespace is left", self.name);
+        if !removed.is_ok_and(|status| status.success()) {
+            eprintln!("{}: could not remove the network namespace", self.name);
         }
     }
 }
 
 #[test]
-fn programs_call_places_outside_that_their_service_names() {
+fn egress_is_limited_to_declared_destinations() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 1);
+    let lab = TestCluster::up(1, 1);
     lab.pack("web:1");
-    let place = Elsewhere::beside(&lab);
-    let at = &place.address;
+    let host = ExternalHost::create(&lab);
+    let at = &host.address;
     let own = lab.address("worker-1");
     lab.ok(&format!(
         "service create -d --name web --publish 8080:80 --egress {at}:80,*:81 web:1"
     ));
     lab.until_running("web", 1);
-    until(&lab, &format!("{at}:80/health"), "ok");
-    assert!(say(&lab, &format!("{at}:80/hi")).starts_with("hi from 198.18."));
+    wait_for_response(&lab, &format!("{at}:80/health"), "ok");
+    assert!(send_udp(&lab, &format!("{at}:80/hi")).starts_with("hi from 198.18."));
     for (to, why) in [
-        (format!("{at}:443/"), "another port than it asked for"),
-        (format!("{at}:81/"), "nobody listens there"),
+        (format!("{at}:443/"), "an undeclared port"),
+        (format!("{at}:81/"), "a port without a listener"),
         (format!("{own}:81/"), "a node"),
-        ("169.254.169.254:81/".to_owned(), "credentials of the node"),
+        ("169.254.169.254:81/".to_owned(), "the cloud metadata service"),
         ("localhost:8080/".to_owned(), "the task's own loopback"),
     ] {
-        let heard = call(&lab, &to);
+        let response = call(&lab, &to);
         assert!(
-            heard == "connection refused" || heard == "connection reset",
-            "{why}: {heard}"
+            response == "connection refused" || response == "connection reset",
+            "{why}: {response}"
         );
     }
     lab.ok(&format!("service update --egress-rm {at}:80 web"));
-    until(&lab, &format!("{at}:80/health"), "connection refused");
+    wait_for_response(&lab, &format!("{at}:80/health"), "connection refused");
 }

@@ -1,16 +1,17 @@
-//! A secret is where its tasks are, and nowhere else: on no disk, in no log, in no program that does not need it.
+//! A secret is exposed only to its tasks. It is on no disk, in no log, and in no process that does not need
+//! it.
 
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use bulkhead_tests::{Finding, Lab, Needles, eventually, files_below, may_run, memory_of, text};
+use bulkhead_tests::{Finding, Needles, TestCluster, eventually, may_run, search_files, search_memory, text};
 
 #[test]
-fn a_secret_is_on_no_disk_in_no_log_and_in_no_program_that_did_not_need_it() {
+fn secret_does_not_leak_to_disks_logs_or_other_processes() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 2);
+    let lab = TestCluster::up(3, 2);
     keys_are_never_swapped_out(&lab);
     lab.pack("web:1");
     lab.ok("node update worker-1 --label-add place=here");
@@ -19,21 +20,23 @@ fn a_secret_is_on_no_disk_in_no_log_and_in_no_program_that_did_not_need_it() {
     lab.secret("canary", value.as_bytes());
     lab.ok("service create -d --name web --secret canary --publish 8080:80 --constraint node.labels.place==here web:1");
     lab.until_running("web", 1);
-    let served = eventually("the task has it", || lab.get("worker-1", 8080, "/secret/canary"));
+    let served = eventually("the task has the secret", || {
+        lab.get("worker-1", 8080, "/secret/canary")
+    });
     assert_eq!(served, value);
-    nowhere_else(&lab, &needles);
+    assert_no_leak(&lab, &needles);
 
-    // A new leader, and a manager that reads its log and the key ring anew.
+    // Repeat with a new leader, and with a manager that reloads its log and the key ring.
     let leader = lab.leader();
     lab.ok("dev kill leader");
     lab.secret("another", b"so that the next leader wrote something");
     lab.ok(&format!("dev start {leader}"));
     lab.until_all_ready();
-    nowhere_else(&lab, &needles);
+    assert_no_leak(&lab, &needles);
 }
 
-/// Each program of the network has locked memory, for its keys.
-fn keys_are_never_swapped_out(lab: &Lab) {
+/// Checks that each network-facing daemon has locked memory for its keys.
+fn keys_are_never_swapped_out(lab: &TestCluster) {
     for (node, program) in [("manager-1", "bulkhead-manager"), ("worker-1", "bulkhead-worker")] {
         let status = std::fs::read_to_string(format!("/proc/{}/status", lab.pid(node, program)));
         let status = status.unwrap_or_else(|e| panic!("{program}: {e}"));
@@ -43,7 +46,7 @@ fn keys_are_never_swapped_out(lab: &Lab) {
     }
 }
 
-/// Random letters, from the kernel.
+/// Returns a random base32 string.
 fn random_text() -> String {
     let mut bytes = [0; 40];
     let mut source = std::fs::File::open("/dev/urandom").expect("a device");
@@ -51,28 +54,29 @@ fn random_text() -> String {
     data_encoding::BASE32_NOPAD.encode(&bytes)
 }
 
-fn nowhere_else(lab: &Lab, needles: &Needles) {
-    assert_eq!(files_below(lab.folder(), needles), [], "on a disk");
+fn assert_no_leak(lab: &TestCluster, needles: &Needles) {
+    assert_eq!(search_files(lab.directory(), needles), [], "on a disk");
     for node in lab.nodes() {
-        let path = lab.folder().join("printed");
-        std::fs::write(&path, lab.ok(&format!("dev logs {node}"))).expect("its own folder");
-        assert_eq!(files_below(lab.folder(), needles), [], "in the log of {node}");
+        let path = lab.directory().join("printed");
+        std::fs::write(&path, lab.ok(&format!("dev logs {node}"))).expect("write a scratch file");
+        assert_eq!(search_files(lab.directory(), needles), [], "in the log of {node}");
     }
     let tasks_log = lab.ok("service logs web");
-    std::fs::write(lab.folder().join("printed"), tasks_log).expect("its own folder");
-    assert_eq!(files_below(lab.folder(), needles), [], "in the task's log");
+    std::fs::write(lab.directory().join("printed"), tasks_log).expect("write a scratch file");
+    assert_eq!(search_files(lab.directory(), needles), [], "in the task's log");
 
-    // Whoever handles it may hold it for a moment: an answer that is under way, a buffer of its connection.
-    eventually("no program holds it that does not need it", || {
+    // A process that handles the secret may hold it briefly, in a pending response or a connection buffer.
+    eventually("no unrelated process holds the secret", || {
         let found = in_memory(lab, needles);
         found.is_empty().then_some(()).ok_or(format!("{found:#?}"))
     });
 }
 
-/// Where in the memory of the cluster's programs it is, those left out that hand it to the task or are the task.
-fn in_memory(lab: &Lab, needles: &Needles) -> Vec<Finding> {
-    // The worker with the task, and the manager at the other end of its session, whose buffer of that session may hold
-    // what it last sent: docs/threat-model.md.
+/// Searches the memory of the cluster's processes, except for the task and those that deliver the secret to
+/// it.
+fn in_memory(lab: &TestCluster, needles: &Needles) -> Vec<Finding> {
+    // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
+    // message. See docs/threat-model.md.
     let detail = text(&lab.status("worker-1"), "detail");
     let dispatches = |node: &&String| node.starts_with("manager") && detail.contains(&lab.address(node));
     let nodes = lab.nodes();
@@ -94,7 +98,8 @@ fn in_memory(lab: &Lab, needles: &Needles) -> Vec<Finding> {
     let mut seen: Vec<&str> = programs.values().map(String::as_str).collect();
     seen.sort_unstable();
     let count = |wanted: &str| seen.iter().filter(|name| **name == wanted).count();
-    // Names are cut to 15 characters. The other worker, both launchers, two managers and five units.
+    // Process names are truncated to 15 characters. Expect the other worker, both launchers, two managers and
+    // five units.
     assert_eq!(
         (
             count("bulkhead-worker"),
@@ -106,7 +111,7 @@ fn in_memory(lab: &Lab, needles: &Needles) -> Vec<Finding> {
         "{seen:?}"
     );
     let search = |(pid, name): (&i32, &String)| {
-        let found = memory_of(*pid, needles).unwrap_or_else(|e| panic!("{name}: {e}"));
+        let found = search_memory(*pid, needles).unwrap_or_else(|e| panic!("{name}: {e}"));
         let named = |finding: Finding| Finding {
             place: format!("{name} {}", finding.place),
             ..finding
@@ -117,6 +122,6 @@ fn in_memory(lab: &Lab, needles: &Needles) -> Vec<Finding> {
 }
 
 fn name(pid: i32) -> String {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default(); // it may have ended
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default(); // the process may have exited
     name.trim().to_owned()
 }

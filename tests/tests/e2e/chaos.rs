@@ -1,37 +1,38 @@
-//! `bulkhead-chaos` on clusters of real programs: a short campaign, a driver that is killed, clusters that are not to be broken.
+//! Tests `bulkhead-chaos` against real clusters: a short campaign, a killed driver, and clusters that do not
+//! allow faults.
 
 use std::process::{Child, Command, Stdio};
 
-use bulkhead_tests::{Answer, Lab, Spawned, eventually, may_run, programs};
+use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, may_run};
 
-/// A driver with its own folders.
-fn chaos(folder: &std::path::Path, line: &str) -> Command {
-    let mut command = Command::new(programs().join("bulkhead-chaos"));
+/// Returns a `bulkhead-chaos` command with its own state directory.
+fn chaos(directory: &std::path::Path, line: &str) -> Command {
+    let mut command = Command::new(bin_dir().join("bulkhead-chaos"));
     command.args(line.split_whitespace());
-    command.arg("--state").arg(folder.join("state"));
+    command.arg("--state").arg(directory.join("state"));
     command
 }
 
-fn campaign(folder: &std::path::Path, line: &str) -> Command {
-    let mut command = chaos(folder, line);
+fn campaign(directory: &std::path::Path, line: &str) -> Command {
+    let mut command = chaos(directory, line);
     command
         .arg("--report")
-        .arg(folder.join("report"))
-        .arg("--folder")
-        .arg(folder);
+        .arg(directory.join("report"))
+        .arg("--dir")
+        .arg(directory);
     command
 }
 
 #[test]
-fn a_short_campaign_of_everything_holds_and_leaves_nothing() {
+fn short_mixed_campaign_passes_and_leaks_nothing() {
     if !may_run() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let line = "live --nodes 3+2 --minutes 0.6 --plan mixed --seed 3";
-    let ran = Answer::of(&mut campaign(folder.path(), line), b"");
-    assert_eq!(ran.code, 0, "{}", ran.whole());
-    let text = std::fs::read_to_string(folder.path().join("report/report.json")).expect("a report");
+    let ran = CommandOutput::run(&mut campaign(directory.path(), line), b"");
+    assert_eq!(ran.code, 0, "{}", ran.describe());
+    let text = std::fs::read_to_string(directory.path().join("report/report.json")).expect("a report");
     let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(
         (&report["schema"], &report["verdict"]),
@@ -41,8 +42,8 @@ fn a_short_campaign_of_everything_holds_and_leaves_nothing() {
         let rules = report["rules"].as_array().expect("a list");
         rules
             .iter()
-            .find(|it| it["rule"] == rule)
-            .map(|it| it["held"].clone())
+            .find(|entry| entry["rule"] == rule)
+            .map(|entry| entry["held"].clone())
     };
     for rule in [
         "linearizable",
@@ -53,25 +54,25 @@ fn a_short_campaign_of_everything_holds_and_leaves_nothing() {
     ] {
         assert_eq!(held(rule), Some("pass".into()), "{rule}: {text}");
     }
-    let left: Vec<_> = std::fs::read_dir(folder.path())
+    let left: Vec<_> = std::fs::read_dir(directory.path())
         .expect("ours")
         .flatten()
-        .map(|it| it.file_name())
+        .map(|entry| entry.file_name())
         .collect();
     assert_eq!(
         left.len(),
         2,
-        "the report and the empty folder of the journal: {left:?}"
+        "expected only the report and the empty journal directory: {left:?}"
     );
 }
 
 #[test]
-fn what_a_killed_driver_leaves_is_cleaned_up() {
+fn cleanup_reverts_changes_of_killed_driver() {
     if !may_run() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let scenario = folder.path().join("scenario.yml");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let scenario = directory.path().join("scenario.yml");
     std::fs::write(
         &scenario,
         "name: killed\nlength: 5m\ncluster: {managers: 3, workers: 1}\n\
@@ -79,43 +80,43 @@ fn what_a_killed_driver_leaves_is_cleaned_up() {
          faults: [{at: 1s, fault: pause, target: worker-1, for: 4m}]\n",
     )
     .expect("written");
-    let mut driver = Killed(
-        campaign(folder.path(), &format!("run {}", scenario.display()))
+    let mut driver = KillOnDrop(
+        campaign(directory.path(), &format!("run {}", scenario.display()))
             .stdout(Stdio::null())
             .spawn()
             .expect("it starts"),
     );
-    let text = folder.path().to_string_lossy().into_owned();
+    let text = directory.path().to_string_lossy().into_owned();
     let managers = || {
-        let of_it = |pid: &u32| {
-            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(); // it may have ended
+        let is_manager = |pid: &u32| {
+            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(); // the process may have exited
             let line = String::from_utf8_lossy(&line).into_owned();
             line.contains("bulkhead-manager") && line.contains(&text)
         };
         bulkhead_lab::system::processes()
             .iter()
-            .filter(|pid| of_it(pid))
+            .filter(|pid| is_manager(pid))
             .count()
     };
-    // What stands still hears nobody who asks it to end.
-    let stands = |pid: &u32| {
+    // A stopped process does not handle a request to terminate.
+    let is_stopped = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         status.contains("State:\tT")
     };
     let mut tasks = Vec::new();
-    eventually("two tasks stand still", || {
-        tasks = bulkhead_lab::supervisors(folder.path());
-        match (tasks.len(), tasks.iter().all(stands)) {
+    eventually("two tasks are paused", || {
+        tasks = bulkhead_lab::supervisors(directory.path());
+        match (tasks.len(), tasks.iter().all(is_stopped)) {
             (2, true) => Ok(()),
             _ => Err(format!("{tasks:?}")),
         }
     });
     driver.0.kill().expect("it runs");
     driver.0.wait().expect("it ended");
-    assert_eq!(managers(), 3, "they outlive their driver");
-    let cleaned = Answer::of(&mut chaos(folder.path(), "cleanup"), b"").success();
+    assert_eq!(managers(), 3, "the managers outlive their driver");
+    let cleaned = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
     assert!(
-        cleaned.contains("taken back") && cleaned.contains("1 journals done"),
+        cleaned.contains("reverted") && cleaned.contains("1 journals done"),
         "{cleaned}"
     );
     eventually("nothing runs", || {
@@ -124,49 +125,49 @@ fn what_a_killed_driver_leaves_is_cleaned_up() {
             .filter(|pid| bulkhead_lab::system::started(**pid).is_some());
         match (managers(), tasks.count()) {
             (0, 0) => Ok(()),
-            left => Err(format!("{left:?} do")),
+            left => Err(format!("still running: {left:?}")),
         }
     });
     assert_eq!(
-        bulkhead_lab::claims_of(folder.path()),
+        bulkhead_lab::claims_of(directory.path()),
         Vec::<std::path::PathBuf>::new()
     );
-    let again = Answer::of(&mut chaos(folder.path(), "cleanup"), b"").success();
+    let again = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
     assert!(again.contains("0 journals done"), "{again}");
 }
 
-/// Ends the driver where the test fails before it does.
-struct Killed(Child);
+/// Kills the driver if the test fails before it has done so.
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        let _ = self.0.kill(); // it ended already
+        let _ = self.0.kill(); // it may have exited already
         let _ = self.0.wait();
     }
 }
 
 #[test]
-fn a_cluster_is_broken_only_if_it_was_made_to_be() {
+fn scenario_runs_against_existing_test_cluster() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 1);
+    let lab = TestCluster::up(1, 1);
     let at = |line: &str| {
-        let mut command = lab.program("bulkhead-chaos");
+        let mut command = lab.binary("bulkhead-chaos");
         command.args(line.split_whitespace());
-        for (name, folder) in [("--state", "state"), ("--report", "report")] {
-            command.arg(name).arg(lab.folder().join(folder));
+        for (name, directory) in [("--state", "state"), ("--report", "report")] {
+            command.arg(name).arg(lab.directory().join(directory));
         }
-        Answer::of(&mut command, b"")
+        CommandOutput::run(&mut command, b"")
     };
     let unknown = at("live --target nobody --minutes 0.3");
     assert_eq!(unknown.code, 3);
     assert!(
-        unknown.whole().contains("there is no context 'nobody'"),
+        unknown.describe().contains("context 'nobody' not found"),
         "{}",
-        unknown.whole()
+        unknown.describe()
     );
-    let scenario = lab.folder().join("scenario.yml");
+    let scenario = lab.directory().join("scenario.yml");
     std::fs::write(
         &scenario,
         "name: own\nlength: 4s\nservices: [{name: web, image: probe, replicas: 2, publish: 8080}]\n\
@@ -176,12 +177,12 @@ fn a_cluster_is_broken_only_if_it_was_made_to_be() {
     .expect("written");
     let context = lab.ok("context ls -q");
     let held = at(&format!("run {} --target {}", scenario.display(), context.trim()));
-    assert_eq!(held.code, 0, "{}", held.whole());
-    eventually("the run took its services away", || {
+    assert_eq!(held.code, 0, "{}", held.describe());
+    eventually("the run removed its services", || {
         let left = lab.ok("service ls -q");
         left.trim().is_empty().then_some(()).ok_or(left)
     });
-    assert_eq!(lab.ok("secret ls -q").trim(), "", "and its secrets");
+    assert_eq!(lab.ok("secret ls -q").trim(), "", "the run removed its secrets");
     let network = at(&format!(
         "live --target {} --plan partition --minutes 0.3",
         context.trim()
@@ -189,25 +190,25 @@ fn a_cluster_is_broken_only_if_it_was_made_to_be() {
     assert_ne!(
         network.code,
         1,
-        "no rule is broken where nothing can be done: {}",
-        network.whole()
+        "unsupported faults must not cause a violation: {}",
+        network.describe()
     );
 }
 
 #[test]
-fn a_cluster_that_was_not_made_for_it_is_refused() {
+fn cluster_without_fault_injection_is_rejected() {
     if !may_run() {
         return;
     }
-    let lab = Lab::nothing_yet();
-    let manager = Spawned::manager(&lab, "own");
+    let lab = TestCluster::empty();
+    let manager = SpawnedManager::manager(&lab, "own");
     let address = format!("{}.9:7443", lab.network());
     lab.ok(&format!(
         "cluster init --socket {} --listen {address} --advertise {address} --name own",
         manager.socket().display()
     ));
     let context = lab.ok("context ls -q");
-    let mut command = lab.program("bulkhead-chaos");
+    let mut command = lab.binary("bulkhead-chaos");
     command.args([
         "live",
         "--plan",
@@ -217,28 +218,30 @@ fn a_cluster_that_was_not_made_for_it_is_refused() {
         "--target",
         context.trim(),
     ]);
-    command.arg("--state").arg(lab.folder().join("state"));
-    let refused = Answer::of(&mut command, b"");
+    command.arg("--state").arg(lab.directory().join("state"));
+    let refused = CommandOutput::run(&mut command, b"");
     assert_eq!(refused.code, 3);
     assert!(
-        refused.whole().contains("was not made with --lab"),
+        refused
+            .describe()
+            .contains("was not created with --allow-fault-injection"),
         "{}",
-        refused.whole()
+        refused.describe()
     );
     let audit = lab.ok("audit");
     assert!(
         !audit.contains("rotate") && lab.ok("service ls -q").trim().is_empty(),
-        "nothing was done: {audit}"
+        "the cluster must be unchanged: {audit}"
     );
 }
 
 #[test]
-fn an_interrupted_run_leaves_a_cluster_that_stays_as_it_was() {
+fn interrupted_run_reverts_its_faults() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
-    let scenario = lab.folder().join("scenario.yml");
+    let lab = TestCluster::up(1, 2);
+    let scenario = lab.directory().join("scenario.yml");
     std::fs::write(
         &scenario,
         "name: long\nlength: 5m\nservices: [{name: web, image: probe, replicas: 2}]\n\
@@ -246,14 +249,14 @@ fn an_interrupted_run_leaves_a_cluster_that_stays_as_it_was() {
     )
     .expect("written");
     let context = lab.ok("context ls -q");
-    let mut command = lab.program("bulkhead-chaos");
+    let mut command = lab.binary("bulkhead-chaos");
     command
         .arg("run")
         .arg(&scenario)
         .arg("--target")
         .arg(context.trim());
-    command.arg("--state").arg(lab.folder().join("state"));
-    let mut driver = Killed(
+    command.arg("--state").arg(lab.directory().join("state"));
+    let mut driver = KillOnDrop(
         command
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -265,12 +268,12 @@ fn an_interrupted_run_leaves_a_cluster_that_stays_as_it_was() {
         let is = availability();
         is.contains("drain").then_some(()).ok_or(is)
     });
-    bulkhead_lab::send(driver.0.id(), nix::sys::signal::Signal::SIGINT);
+    bulkhead_lab::send_signal(driver.0.id(), nix::sys::signal::Signal::SIGINT);
     let ended = driver.0.wait().expect("it ends");
-    assert_eq!(ended.code(), Some(3), "an interrupted run proves nothing");
+    assert_eq!(ended.code(), Some(3), "an interrupted run has no verdict");
     assert!(availability().contains("active"), "{}", availability());
     assert_eq!(lab.ok("secret ls -q").trim(), "");
-    eventually("its services are gone and both workers are there", || {
+    eventually("the services are removed and both workers are ready", || {
         let (services, ready) = (
             lab.ok("service ls -q"),
             lab.ok("node ls -q --filter role=worker --filter state=ready"),
@@ -282,45 +285,62 @@ fn an_interrupted_run_leaves_a_cluster_that_stays_as_it_was() {
 }
 
 #[test]
-fn a_scenario_that_is_none_is_refused_with_all_that_is_wrong() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("wrong.yml");
+fn invalid_scenario_reports_all_errors() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("wrong.yml");
     let cases: [(&str, &[&str]); 3] = [
         (
             "faults: [{at: 9s, fault: kill}]",
-            &["after the end", "it lasts `for`", "it has a target", "wrong.yml"],
+            &[
+                "after the end",
+                "requires `for`",
+                "requires a target",
+                "wrong.yml",
+            ],
         ),
         (
             "services: [{name: a, image: {archive: none.tar}}, {name: b, image: {program: nothing}}]",
-            &["the image of a: no ", "none.tar", "the image of b: no "],
+            &[
+                "the image of a was not found",
+                "none.tar",
+                "the image of b was not found",
+            ],
         ),
         (
             "faults: [{at: 1s, fault: kill, target: worker-7, for: 1s}, {at: 2s, fault: kill, target: me, for: 1s}]",
-            &["there is no me, and no worker-7", "the nodes are manager-1"],
+            &["unknown target me, worker-7", "the nodes are manager-1"],
         ),
     ];
     for (text, parts) in cases {
         std::fs::write(&path, format!("name: x\nlength: 5s\n{text}\n")).expect("written");
         let line = format!("run {}", path.display());
-        let refused = Answer::of(&mut campaign(folder.path(), &line), b"");
-        assert_eq!(refused.code, 3, "this is none of the cluster's faults");
+        let refused = CommandOutput::run(&mut campaign(directory.path(), &line), b"");
+        assert_eq!(refused.code, 3, "an invalid scenario is a harness error");
         for part in parts {
-            assert!(refused.whole().contains(part), "{part}: {}", refused.whole());
+            assert!(
+                refused.describe().contains(part),
+                "{part}: {}",
+                refused.describe()
+            );
         }
-        assert!(!refused.whole().contains("comes up"), "{}", refused.whole());
+        assert!(
+            !refused.describe().contains("starting the cluster"),
+            "{}",
+            refused.describe()
+        );
     }
 }
 
 #[test]
-fn a_simulation_is_run_again_with_what_its_programs_log() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn simulation_replay_prints_daemon_logs() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     for level in ["core", "wire"] {
-        let mut command = Command::new(programs().join("bulkhead-chaos"));
+        let mut command = Command::new(bin_dir().join("bulkhead-chaos"));
         let line = format!("sim --level {level} --replay 0 --log info");
         command.args(line.split_whitespace());
-        command.arg("--report").arg(folder.path().join(level));
-        let ran = Answer::of(&mut command, b"");
-        assert_eq!(ran.code, 0, "{level}: {}", ran.whole());
-        assert!(ran.whole().contains(" INFO "), "{level}: {}", ran.whole());
+        command.arg("--report").arg(directory.path().join(level));
+        let ran = CommandOutput::run(&mut command, b"");
+        assert_eq!(ran.code, 0, "{level}: {}", ran.describe());
+        assert!(ran.describe().contains(" INFO "), "{level}: {}", ran.describe());
     }
 }

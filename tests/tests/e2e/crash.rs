@@ -1,32 +1,32 @@
-//! Programs die and come back: nothing acknowledged is lost, and tasks do not notice.
+//! Daemons crash and restart without losing acknowledged writes or disturbing tasks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bulkhead_tests::{Lab, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const MANAGERS: &str = "manager-1 manager-2 manager-3";
 
 #[test]
-fn all_programs_die_and_nothing_acknowledged_is_lost() {
+fn daemon_crashes_lose_no_acknowledged_write() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 2);
+    let lab = TestCluster::up(3, 2);
     lab.pack("web:1");
     lab.secret("password", b"correct horse");
     lab.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
     lab.until_running("web", 2);
     until_served(&lab);
 
-    all_managers_at_once(&lab);
-    a_worker_program(&lab);
-    a_launcher(&lab);
+    kill_all_managers(&lab);
+    kill_worker_daemon(&lab);
+    kill_launcher(&lab);
 }
 
 /// `kill -9` of all managers while secrets are written.
-fn all_managers_at_once(lab: &Lab) {
+fn kill_all_managers(lab: &TestCluster) {
     let cluster = lab.json("cluster status")["cluster_id"].clone();
     let tasks = lab.pids("web");
     let over = AtomicBool::new(false);
@@ -39,7 +39,7 @@ fn all_managers_at_once(lab: &Lab) {
                 })
             })
             .collect();
-        eventually("writes are under way", || {
+        eventually("writes are in progress", || {
             let count = lab.list("secret ls").len();
             (count > 6).then_some(()).ok_or(format!("{count} secrets"))
         });
@@ -67,15 +67,15 @@ fn all_managers_at_once(lab: &Lab) {
     assert_eq!(lab.pids("web"), tasks, "no task was replaced");
 }
 
-/// Writes one secret after the other; the ids of those that were acknowledged.
-fn write_secrets(lab: &Lab, writer: usize, over: &AtomicBool) -> Vec<String> {
+/// Writes secrets in a loop, and returns the IDs of the acknowledged ones.
+fn write_secrets(lab: &TestCluster, writer: usize, over: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
-        let answer = lab.feed(&format!("secret create s-{writer}-{number} -"), b"value");
-        match answer.code {
-            0 => acknowledged.push(answer.out.trim().to_owned()),
-            9 => {} // said to be unknown, or that nobody answers
-            _ => panic!("{}", answer.whole()),
+        let output = lab.run_with_input(&format!("secret create s-{writer}-{number} -"), b"value");
+        match output.code {
+            0 => acknowledged.push(output.out.trim().to_owned()),
+            9 => {} // the outcome is unknown, or no manager responded
+            _ => panic!("{}", output.describe()),
         }
         if over.load(Ordering::Relaxed) {
             break;
@@ -84,20 +84,20 @@ fn write_secrets(lab: &Lab, writer: usize, over: &AtomicBool) -> Vec<String> {
     acknowledged
 }
 
-/// The worker program crashes: its unit starts it again, and the task runs on.
-fn a_worker_program(lab: &Lab) {
+/// Kills the worker daemon. Its unit restarts it, and the task keeps running.
+fn kill_worker_daemon(lab: &TestCluster) {
     let tasks = lab.pids("web");
     let before = lab.pid("worker-1", "bulkhead-worker");
     lab.ok("dev kill --agent-only worker-1");
-    eventually("another worker program runs", || {
+    eventually("a new worker process runs", || {
         let now = lab.pid("worker-1", "bulkhead-worker");
         (now != before).then_some(()).ok_or("the old one".into())
     });
-    same_tasks(lab, &tasks);
+    assert_same_tasks(lab, &tasks);
 }
 
-/// The launcher is killed, and takes its worker program with it: the next ones adopt the task.
-fn a_launcher(lab: &Lab) {
+/// Kills the launcher, which also stops its worker daemon. Their successors adopt the task.
+fn kill_launcher(lab: &TestCluster) {
     let tasks = lab.pids("web");
     let before = lab.pid("worker-1", "bulkhead-launcher");
     kill(Pid::from_raw(before), Signal::SIGKILL).expect("the launcher of this test");
@@ -105,20 +105,20 @@ fn a_launcher(lab: &Lab) {
         let now = lab.pid("worker-1", "bulkhead-launcher");
         (now != before).then_some(()).ok_or("the old one".into())
     });
-    same_tasks(lab, &tasks);
+    assert_same_tasks(lab, &tasks);
 }
 
-fn same_tasks(lab: &Lab, tasks: &std::collections::BTreeMap<String, u64>) {
+fn assert_same_tasks(lab: &TestCluster, tasks: &std::collections::BTreeMap<String, u64>) {
     lab.until("worker-1", "ready");
     lab.until_running("web", 2);
     until_served(lab);
     assert_eq!(&lab.pids("web"), tasks, "the tasks were adopted");
 }
 
-/// Waits until both workers answer, with the secret in its place.
-fn until_served(lab: &Lab) {
+/// Waits until both workers serve the secret.
+fn until_served(lab: &TestCluster) {
     for worker in ["worker-1", "worker-2"] {
-        eventually(&format!("{worker} answers"), || {
+        eventually(&format!("{worker} responds"), || {
             let value = lab.get(worker, 8080, "/secret/password")?;
             (value == "correct horse").then_some(()).ok_or(value)
         });

@@ -1,58 +1,59 @@
-//! Whoever crowds the door of a manager takes nobody else's room.
+//! Unauthenticated clients cannot exhaust a manager's connection capacity for others.
 
 use bulkhead_identity::{Bundle, tls};
 use bulkhead_proto::wire::GetRootRequest;
-use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
-use bulkhead_tests::{Lab, may_run};
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_tests::{TestCluster, may_run};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::openssl::key_file;
 
-/// More than most systems let a program open unless it asks.
-const STRANGERS: usize = 1_200;
+/// More than the default open file limit on most systems.
+const ANONYMOUS_CLIENTS: usize = 1_200;
 
 #[test]
-fn operators_and_who_joins_come_in_while_strangers_hold_all_they_can() {
+fn operators_and_joins_succeed_during_connection_flood() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 0);
+    let lab = TestCluster::up(1, 0);
     let address = format!("{}:7443", lab.address("manager-1"));
     let keys = key_file(&lab, &lab.data("manager-1").join("keys"));
     let most = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit").1;
     setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("up to the hard limit");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let strangers = runtime.block_on(crowd(&address, &keys.credentials.bundle));
+    let connections = runtime.block_on(open_anonymous_connections(&address, &keys.credentials.bundle));
 
     lab.ok("node ls");
-    let ticket = lab.json("cluster ticket create --role operator");
-    let file = lab.folder().join("ticket");
-    std::fs::write(&file, ticket["ticket"].as_str().expect("a ticket")).expect("its own folder");
+    let join_token = lab.json("cluster join-token create --role operator");
+    let file = lab.directory().join("token");
+    std::fs::write(&file, join_token["token"].as_str().expect("a join token")).expect("write the token file");
     let file = file.display();
     lab.ok(&format!(
-        "operator join --context crowd --name eve --ticket-file {file} {address}"
+        "operator join --context crowd --name eve --token-file {file} {address}"
     ));
-    drop(strangers);
+    drop(connections);
 }
 
-/// Connections without a certificate that asked a question, and stay as long as they may.
-async fn crowd(address: &str, bundle: &Bundle) -> Vec<Channel> {
+/// Opens connections without a client certificate, sends one request on each, and keeps them open.
+async fn open_anonymous_connections(address: &str, bundle: &Bundle) -> Vec<Channel> {
     let mut held = Vec::new();
-    // Fewer at once than handshakes may be under way.
-    for _ in 0..STRANGERS / 50 {
-        let mut asking = JoinSet::new();
+    // Keep each batch below the limit on concurrent handshakes.
+    for _ in 0..ANONYMOUS_CLIENTS / 50 {
+        let mut requests = JoinSet::new();
         for _ in 0..50 {
-            let channel = tls::bundle_channel(bundle, address, tls::Expect::AnyManager).expect("an address");
-            asking.spawn(async move {
-                let asked = EnrolmentClient::new(channel.clone())
+            let channel =
+                tls::bundle_channel(bundle, address, tls::ExpectedServer::AnyManager).expect("an address");
+            requests.spawn(async move {
+                let response = EnrollmentClient::new(channel.clone())
                     .get_root(GetRootRequest {})
                     .await;
-                asked.is_ok().then_some(channel)
+                response.is_ok().then_some(channel)
             });
         }
-        held.extend(asking.join_all().await.into_iter().flatten());
+        held.extend(requests.join_all().await.into_iter().flatten());
     }
     held
 }

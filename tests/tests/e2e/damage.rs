@@ -1,5 +1,6 @@
-//! What was acknowledged and is no longer there as it was written: its manager never counts as the same member again. It comes
-//! back by itself as a new one where the others have a quorum, and stops where they have none; a damaged key file stops it for good.
+//! A manager whose acknowledged data is lost or corrupt never acts as the same member again. It rejoins
+//! automatically as a new member if the others have a quorum, and stops if they do not. A corrupt key file
+//! stops it permanently.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -7,74 +8,80 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bulkhead_tests::{Answer, Lab, eventually, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
 
-/// Where frames of the log may begin.
+/// The alignment of frames in the Raft log.
 const BLOCK_BYTES: u64 = 4096;
 
 #[test]
-fn what_was_lost_is_never_acknowledged_again_and_two_programs_share_no_folder() {
+fn corrupt_or_shared_data_directory_is_never_used() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     lab.secret("kept", b"value");
-    second_programs_are_refused(&lab);
-    a_flipped_bit_in_the_log(&lab);
-    a_store_that_is_gone(&lab);
-    without_a_quorum_of_others(&lab);
-    a_folder_that_was_put_back_from_a_copy(&lab);
-    a_flipped_bit_in_the_key_file(&lab);
-    every_manager_is_damaged(&lab);
+    second_process_is_rejected(&lab);
+    corrupt_log_causes_rejoin(&lab);
+    missing_store_causes_rejoin(&lab);
+    missing_store_without_quorum_stops_manager(&lab);
+    restored_data_directory_is_detected(&lab);
+    corrupt_key_file_stops_manager(&lab);
+    all_logs_corrupt_stops_cluster(&lab);
 }
 
-fn second_programs_are_refused(lab: &Lab) {
+fn second_process_is_rejected(lab: &TestCluster) {
     let of = |program: &str, node: &str| {
-        let mut command: Command = lab.program(program);
+        let mut command: Command = lab.binary(program);
         command.arg("--data").arg(lab.data(node));
         if program == "bulkhead-manager" {
-            let owner = fs::metadata(lab.data(node)).expect("its folder").uid();
+            let owner = fs::metadata(lab.data(node))
+                .expect("stat the data directory")
+                .uid();
             command.uid(owner).gid(owner);
         }
-        Answer::of(&mut command, b"")
+        CommandOutput::run(&mut command, b"")
     };
-    let manager = of("bulkhead-manager", "manager-2").says("another program");
-    assert_eq!(manager.code, 75, "{}", manager.whole());
-    let launcher = of("bulkhead-launcher", "worker-1").says("another launcher");
-    assert_ne!(launcher.code, 0, "{}", launcher.whole());
-    let mut command = lab.program("bulkhead-launcher");
+    let manager = of("bulkhead-manager", "manager-2").assert_contains("is in use by another process");
+    assert_eq!(manager.code, 75, "{}", manager.describe());
+    let launcher = of("bulkhead-launcher", "worker-1").assert_contains("another launcher");
+    assert_ne!(launcher.code, 0, "{}", launcher.describe());
+    let mut command = lab.binary("bulkhead-launcher");
     command.arg("--data").arg(lab.data("worker-1")).arg("--forget");
-    let forget = Answer::of(&mut command, b"");
-    assert_ne!(forget.code, 0, "{}", forget.whole());
+    let forget = CommandOutput::run(&mut command, b"");
+    assert_ne!(forget.code, 0, "{}", forget.describe());
     lab.until_all_ready();
 }
 
-fn a_flipped_bit_in_the_log(lab: &Lab) {
+fn corrupt_log_causes_rejoin(lab: &TestCluster) {
     let victim = follower(lab, &[]);
     let before = member(lab, &victim);
     lab.ok(&format!("dev kill {victim}"));
-    // A frame begins with each block. The second one was acknowledged long ago, and others follow: it is no torn tail.
+    // Each block starts a frame. The second frame was acknowledged long ago and is followed by others, so
+    // this is not a torn tail.
     flip_a_bit(&segment(&lab.data(&victim).join("raft")), BLOCK_BYTES + 60);
     lab.ok(&format!("dev start {victim}"));
-    let after = back(lab, &victim, before);
-    assert!(lab.data(&victim).join("raft-damaged").exists(), "put aside");
+    let after = wait_for_rejoin(lab, &victim, before);
+    assert!(
+        lab.data(&victim).join("raft-damaged").exists(),
+        "the corrupt store is moved aside"
+    );
     let audit = lab.ok("audit --format json");
-    let said = format!("its store was lost: member {before} is {after} now");
-    assert!(audit.contains(&said), "{audit}");
-    serves(lab, "after-log");
+    let expected = format!("its store was lost: member {before} is {after} now");
+    assert!(audit.contains(&expected), "{audit}");
+    assert_serves(lab, "after-log");
 }
 
-fn a_store_that_is_gone(lab: &Lab) {
+fn missing_store_causes_rejoin(lab: &TestCluster) {
     let victim = follower(lab, &[]);
     let before = member(lab, &victim);
     lab.ok(&format!("dev kill {victim}"));
     fs::remove_dir_all(lab.data(&victim).join("raft")).expect("its store");
     lab.ok(&format!("dev start {victim}"));
-    back(lab, &victim, before);
-    serves(lab, "after-wipe");
+    wait_for_rejoin(lab, &victim, before);
+    assert_serves(lab, "after-wipe");
 }
 
-fn without_a_quorum_of_others(lab: &Lab) {
+fn missing_store_without_quorum_stops_manager(lab: &TestCluster) {
     let leader = lab.leader();
     let victim = follower(lab, &[]);
     let other = follower(lab, &[&victim]);
@@ -83,103 +90,110 @@ fn without_a_quorum_of_others(lab: &Lab) {
         lab.ok(&format!("dev kill {node}"));
     }
     fs::remove_dir_all(lab.data(&victim).join("raft")).expect("its store");
-    start_in_vain(
+    assert_start_fails(
         lab,
         &victim,
-        &["is gone", "bring a majority of the managers up without it"],
+        &["is missing", "bring a majority of the managers up without it"],
     );
     assert!(
         !lab.data(&victim).join("raft/store").exists(),
-        "nothing took its place"
+        "no new store was created"
     );
     lab.ok(&format!("dev start {other}"));
-    eventually("the others decide again", || {
-        let answer = lab.run("secret ls");
-        (answer.code == 0).then_some(()).ok_or(answer.whole())
+    eventually("the other managers regain a quorum", || {
+        let output = lab.run("secret ls");
+        (output.code == 0).then_some(()).ok_or(output.describe())
     });
     lab.ok(&format!("dev start {victim}"));
-    back(lab, &victim, before);
+    wait_for_rejoin(lab, &victim, before);
     assert!(lab.nodes().contains(&leader));
-    serves(lab, "after-all");
+    assert_serves(lab, "after-all");
 }
 
-/// The whole data folder, as it was before: the manager would vote, and lead, without what it acknowledged since.
-fn a_folder_that_was_put_back_from_a_copy(lab: &Lab) {
+/// Restores the whole data directory from an older copy. Undetected, the manager would vote and lead without
+/// the writes it has acknowledged since.
+fn restored_data_directory_is_detected(lab: &TestCluster) {
     let leader = lab.leader();
     let victim = follower(lab, &[]);
     let before = member(lab, &victim);
-    let (data, copy) = (lab.data(&victim), lab.folder().join("copy"));
+    let (data, copy) = (lab.data(&victim), lab.directory().join("copy"));
     lab.ok(&format!("dev kill {victim}"));
-    copied(&data, &copy);
+    copy_dir(&data, &copy);
     lab.ok(&format!("dev start {victim}"));
     lab.until_all_ready();
-    serves(lab, "after-the-copy");
-    // Both followers hold it, and what the leader knows of each has reached the other.
-    eventually("both followers have heard of each other", || {
+    assert_serves(lab, "after-the-copy");
+    // Wait until both followers have the write, and the leader has passed each one's watermark to the other.
+    eventually("both followers know each other's watermarks", || {
         let status = lab.json("cluster status");
         let last = status["index"].as_u64();
-        let matched = |it: &serde_json::Value| it["leader"] == true || it["matched"].as_u64() >= last;
+        let matched =
+            |member: &serde_json::Value| member["leader"] == true || member["matched"].as_u64() >= last;
         let all = status["members"]
             .as_array()
             .is_some_and(|them| them.iter().all(matched));
         all.then_some(()).ok_or(status.to_string())
     });
-    // Each second the leader writes down what it remembers of the others. Once it is back, it has to know that the copy is older.
-    let now = lab.folder().join("now");
+    // The leader persists the others' watermarks every second. After its restart, it must know that the copy
+    // is older.
+    let now = lab.directory().join("now");
     fs::write(&now, "").expect("a file");
-    serves(lab, "after-that");
-    let time = |file: &Path| fs::metadata(file).and_then(|it| it.modified()).expect("its time");
-    eventually("the leader wrote down what it remembers", || {
+    assert_serves(lab, "after-that");
+    let time = |file: &Path| {
+        fs::metadata(file)
+            .and_then(|metadata| metadata.modified())
+            .expect("its time")
+    };
+    eventually("the leader has persisted the watermarks", || {
         let written = time(&lab.data(&leader).join("members"));
         (written > time(&now)).then_some(()).ok_or(format!("{written:?}"))
     });
     for node in [&leader, &victim] {
         lab.ok(&format!("dev kill {node}"));
     }
-    fs::remove_dir_all(&data).expect("its folder");
-    copied(&copy, &data);
-    // With the other follower it would be a majority.
-    start_in_vain(
+    fs::remove_dir_all(&data).expect("remove the data directory");
+    copy_dir(&copy, &data);
+    // Together with the other follower, it would form a majority.
+    assert_start_fails(
         lab,
         &victim,
         &[
-            "put back from a copy",
+            "restored from a copy",
             "bring a majority of the managers up without it",
         ],
     );
     lab.ok(&format!("dev start {leader}"));
-    eventually("the others decide again", || {
-        let answer = lab.run("secret ls");
-        (answer.code == 0).then_some(()).ok_or(answer.whole())
+    eventually("the other managers regain a quorum", || {
+        let output = lab.run("secret ls");
+        (output.code == 0).then_some(()).ok_or(output.describe())
     });
     lab.ok(&format!("dev start {victim}"));
-    back(lab, &victim, before);
+    wait_for_rejoin(lab, &victim, before);
     for name in ["after-the-copy", "after-that"] {
         assert!(lab.ok("secret ls").contains(name), "{name}");
     }
 }
 
-fn copied(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.is_ok_and(|it| it.success()), "{}", from.display());
+    assert!(copied.is_ok_and(|status| status.success()), "{}", from.display());
 }
 
-/// The Raft member id of a manager.
-fn member(lab: &Lab, manager: &str) -> u64 {
-    find_member(lab, manager).unwrap_or_else(|| panic!("{manager} is no member"))
+/// Returns a manager's Raft member ID.
+fn member(lab: &TestCluster, manager: &str) -> u64 {
+    find_member(lab, manager).unwrap_or_else(|| panic!("{manager} is not a member"))
 }
 
-fn find_member(lab: &Lab, manager: &str) -> Option<u64> {
+fn find_member(lab: &TestCluster, manager: &str) -> Option<u64> {
     let status = lab.json("cluster status");
     let managers = status["members"].as_array().cloned().unwrap_or_default();
     let found = managers
         .into_iter()
-        .find(|it| it["name"] == manager && it["voter"] == true);
-    found.and_then(|it| it["member_id"].as_u64())
+        .find(|member| member["name"] == manager && member["voter"] == true);
+    found.and_then(|member| member["member_id"].as_u64())
 }
 
-/// Waits until a manager votes under another id than before, and everything is ready.
-fn back(lab: &Lab, manager: &str, before: u64) -> u64 {
+/// Waits until a manager is a voter with a new member ID and all nodes are ready. Returns that ID.
+fn wait_for_rejoin(lab: &TestCluster, manager: &str, before: u64) -> u64 {
     let after = eventually(&format!("{manager} votes as a new member"), || {
         let now = find_member(lab, manager);
         now.filter(|now| *now > before)
@@ -189,21 +203,22 @@ fn back(lab: &Lab, manager: &str, before: u64) -> u64 {
     after
 }
 
-fn a_flipped_bit_in_the_key_file(lab: &Lab) {
+fn corrupt_key_file_stops_manager(lab: &TestCluster) {
     let victim = follower(lab, &[]);
     lab.ok(&format!("dev kill {victim}"));
     flip_a_bit(&lab.data(&victim).join("keys"), 120);
-    start_in_vain(
+    assert_start_fails(
         lab,
         &victim,
-        &["damaged", "restore it from a copy, or join again"],
+        &["corrupt", "restore it from a copy, or join again"],
     );
 }
 
-/// The two that are left, each in another place. Nobody can vouch for what is missing, so nobody serves.
-fn every_manager_is_damaged(lab: &Lab) {
+/// Corrupts the two remaining managers' logs at different offsets. Neither can confirm what is missing, so
+/// neither serves.
+fn all_logs_corrupt_stops_cluster(lab: &TestCluster) {
     for number in 1..=3 {
-        serves(lab, &format!("before-the-damage-{number}"));
+        assert_serves(lab, &format!("before-the-damage-{number}"));
     }
     let managers = lab.nodes().into_iter().filter(|node| node.starts_with("manager"));
     let left: Vec<String> = managers
@@ -215,22 +230,22 @@ fn every_manager_is_damaged(lab: &Lab) {
     }
     for (node, frame) in left.iter().zip(1..) {
         flip_a_bit(&segment(&lab.data(node).join("raft")), frame * BLOCK_BYTES + 60);
-        start_in_vain(
+        assert_start_fails(
             lab,
             node,
-            &["is damaged", "bring a majority of the managers up without it"],
+            &["is corrupt", "bring a majority of the managers up without it"],
         );
     }
-    let answer = lab.run("secret ls");
-    assert_ne!(answer.code, 0, "{}", answer.whole());
+    let output = lab.run("secret ls");
+    assert_ne!(output.code, 0, "{}", output.describe());
 }
 
-/// Starts a damaged manager: it ends with 65, says what to do, and is not started again.
-fn start_in_vain(lab: &Lab, victim: &str, words: &[&str]) {
+/// Starts a corrupt manager, and checks that it exits with 65, logs what to do, and is not restarted.
+fn assert_start_fails(lab: &TestCluster, victim: &str, words: &[&str]) {
     let seen = lab.log(victim).len();
-    // Whether the command still saw it answer or not is of no interest.
+    // The command may or may not see the manager respond before it exits.
     lab.run(&format!("dev start {victim}"));
-    eventually(&format!("{victim} ends for good"), || {
+    eventually(&format!("{victim} stops permanently"), || {
         let status = lab.status(victim);
         (status["state"] == "killed")
             .then_some(())
@@ -241,34 +256,34 @@ fn start_in_vain(lab: &Lab, victim: &str, words: &[&str]) {
     for words in words {
         assert!(
             log.contains(words),
-            "it says what happened, and what to do: {log}"
+            "the log must explain the problem and the fix: {log}"
         );
     }
 }
 
-fn serves(lab: &Lab, name: &str) {
+fn assert_serves(lab: &TestCluster, name: &str) {
     lab.secret(name, b"value");
     assert!(lab.ok("secret ls").contains("kept"));
 }
 
-/// A manager that does not lead.
-fn follower(lab: &Lab, but: &[&str]) -> String {
+/// Returns a follower that is not in `but`.
+fn follower(lab: &TestCluster, but: &[&str]) -> String {
     let leader = lab.leader();
     let managers = lab.nodes().into_iter().filter(|node| node.starts_with("manager"));
     let mut others = managers.filter(|node| *node != leader && !but.contains(&node.as_str()));
     others.next().expect("another manager")
 }
 
-/// The oldest segment of a log.
-fn segment(folder: &Path) -> PathBuf {
-    let names = fs::read_dir(folder).expect("a folder").flatten();
+/// Returns the oldest segment of a log.
+fn segment(directory: &Path) -> PathBuf {
+    let names = fs::read_dir(directory).expect("list the log directory").flatten();
     let segments = names.map(|entry| entry.path()).filter(|path| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("log-"))
     });
     segments
         .min()
-        .unwrap_or_else(|| panic!("no segment in {}", folder.display()))
+        .unwrap_or_else(|| panic!("no segment in {}", directory.display()))
 }
 
 fn flip_a_bit(path: &Path, at: u64) {

@@ -1,23 +1,23 @@
-//! `make demo` as a test: the tour itself with the programs of this build, and what it leaves behind.
+//! Runs `make demo` with the binaries of this build, and checks that it leaks nothing.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bulkhead_tests::{Lab, may_run, programs};
+use bulkhead_tests::{TestCluster, bin_dir, may_run};
 
 #[test]
-fn the_tour_ends_well_and_leaves_nothing() {
+fn demo_succeeds_and_leaks_nothing() {
     if !may_run() {
         return;
     }
-    // It is checked for what is left when it is dropped.
-    let lab = Lab::nothing_yet();
+    // Dropping this checks for leaks.
+    let lab = TestCluster::empty();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/demo.sh");
     let output = Command::new("bash")
         .arg(script)
-        .env("BULKHEAD_BIN", programs())
+        .env("BULKHEAD_BIN", bin_dir())
         .env("DEMO_SUBNET", lab.network())
-        .env("TMPDIR", lab.folder())
+        .env("TMPDIR", lab.directory())
         .env_remove("KEEP")
         .output()
         .expect("bash starts");
@@ -25,7 +25,9 @@ fn the_tour_ends_well_and_leaves_nothing() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}\n{errors}");
     assert!(text.contains("The tour is over."), "{text}");
-    let left = std::fs::read_dir(lab.folder()).expect("the folder").flatten();
+    let left = std::fs::read_dir(lab.directory())
+        .expect("list the directory")
+        .flatten();
     let left: Vec<PathBuf> = left.map(|entry| entry.path()).collect();
-    assert_eq!(left, Vec::<PathBuf>::new(), "files are left");
+    assert_eq!(left, Vec::<PathBuf>::new(), "leaked files");
 }

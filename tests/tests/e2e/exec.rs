@@ -1,22 +1,21 @@
-//! Programs beside tasks, through the command line and whichever manager is asked, and tasks that are asked whether they do their
-//! work.
+//! Tests `exec` and `cp` through any manager, and health checks.
 
-use bulkhead_tests::{Lab, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, may_run};
 
 #[test]
-fn a_program_runs_in_a_task_as_if_it_ran_here() {
+fn exec_and_cp_work_through_any_manager() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(2, 1);
+    let lab = TestCluster::up(2, 1);
     lab.pack("web:1");
     lab.ok("service create --name web --env COLOR=blue --entrypoint /bin/bulkhead-probe web:1 -- sleep");
-    // The worker has its session with one of them; the other one passes everything on.
+    // The worker has its session with one manager, and the other manager forwards to that one.
     for manager in ["manager-1", "manager-2"] {
         let socket = lab.data(manager).join("manager.sock");
         let exec = format!("--socket {} exec", socket.display());
         let input: Vec<u8> = (0..3_000_000_u32).map(|n| b'a' + (n % 23) as u8).collect();
-        let copied = lab.feed(&format!("{exec} web -- /bin/bulkhead-probe copy"), &input);
+        let copied = lab.run_with_input(&format!("{exec} web -- /bin/bulkhead-probe copy"), &input);
         assert_eq!(copied.success().as_bytes(), input);
         let variables = lab.ok(&format!("{exec} -e SIZE=7 web.1 /bin/bulkhead-probe env"));
         assert!(
@@ -25,45 +24,51 @@ fn a_program_runs_in_a_task_as_if_it_ran_here() {
         );
         assert_eq!(lab.run(&format!("{exec} web /bin/bulkhead-probe exit 7")).code, 7);
     }
-    lab.run("exec web nothing").refused(1, "BH-E0107").says("nothing");
+    lab.run("exec web nothing")
+        .assert_error(1, "BH-E0107")
+        .assert_contains("nothing");
     lab.run("exec web.2 /bin/bulkhead-probe env")
-        .refused(1, "BH-E0106");
+        .assert_error(1, "BH-E0106");
     lab.run("exec -t web /bin/bulkhead-probe env")
-        .refused(2, "BH-E0002")
-        .says("no terminal");
+        .assert_error(2, "BH-E0002")
+        .assert_contains("is not a terminal");
 
-    // Files go in, as the task's user's, and come out again.
-    let (there, back) = (lab.folder().join("there"), lab.folder().join("back"));
-    std::fs::create_dir(&there).expect("its own");
-    std::fs::write(there.join("file"), "content").expect("its own");
+    // Files are copied in, owned by the task's user, and copied out again.
+    let (there, back) = (lab.directory().join("there"), lab.directory().join("back"));
+    std::fs::create_dir(&there).expect("create the source directory");
+    std::fs::write(there.join("file"), "content").expect("write the source file");
     lab.ok(&format!("cp {} web:/tmp/new", there.display()));
     lab.ok(&format!("cp web:/tmp/new {}", back.display()));
-    assert_eq!(std::fs::read(back.join("file")).expect("it came"), b"content");
+    assert_eq!(
+        std::fs::read(back.join("file")).expect("read the copied file"),
+        b"content"
+    );
     lab.run(&format!("cp {} web:/etc/new", there.display()))
-        .refused(1, "BH-E0010");
+        .assert_error(1, "BH-E0010");
     lab.run(&format!("cp web:/nothing {}", there.display()))
-        .refused(1, "BH-E0010");
+        .assert_error(1, "BH-E0010");
 
-    eventually("who ran what is on record", || {
+    eventually("the exec is in the audit log", || {
         let log = lab.ok("audit");
-        let told = log.contains("exec") && log.contains("/bin/bulkhead-probe in task web.1 on node worker-1");
-        told.then_some(()).ok_or(log)
+        let recorded =
+            log.contains("exec") && log.contains("/bin/bulkhead-probe in task web.1 on node worker-1");
+        recorded.then_some(()).ok_or(log)
     });
 }
 
 #[test]
-fn a_service_runs_once_its_health_check_passes() {
+fn service_runs_once_health_check_passes() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 1);
+    let lab = TestCluster::up(1, 1);
     lab.pack("web:1");
     let check = |port: u16| format!("--health-http {port}/ --health-interval 500ms --health-retries 2");
     lab.ok(&format!("service create --name well {} web:1", check(80)));
-    // Nobody listens there.
+    // Nothing listens on port 81.
     lab.run(&format!("service create --name ill {} web:1", check(81)))
-        .refused(4, "BH-E0105")
-        .says("its health check failed");
+        .assert_error(4, "BH-E0105")
+        .assert_contains("its health check failed");
     lab.ok("service update --no-healthcheck ill");
     lab.until_running("ill", 1);
 }

@@ -1,24 +1,27 @@
-//! A root whose key is in no manager: the example signer holds it, and the cluster rotates to it, works with it, and away.
+//! A root whose key no manager has. The example signer holds the key, and the cluster rotates to that root,
+//! uses it, and rotates away.
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-use bulkhead_tests::{Lab, Spawned, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 use crate::openssl::{key_file_of, openssl};
-use crate::rotation::{GOOD, held, issuer, make_root, managers, until_lagging, until_presented};
+use crate::rotation::{
+    VALID_ROOT, block_key_writes, issuer, make_root, managers, until_lagging, until_presented,
+};
 
-/// The example signer, until dropped.
+/// The running example signer. Dropping it kills the process.
 struct Signer(Child);
 
 impl Signer {
-    /// Starts it with the key of this root, and waits until it listens.
-    fn start(lab: &Lab, address: &str, root: &str, more: &[&str]) -> Self {
-        let log = lab.folder().join("signer.log");
-        let file = File::create(&log).expect("its own folder");
-        let mut command = lab.program("bulkhead-example-signer");
+    /// Starts the signer with the key of `root`, and waits until it listens.
+    fn start(lab: &TestCluster, address: &str, root: &str, more: &[&str]) -> Self {
+        let log = lab.directory().join("signer.log");
+        let file = File::create(&log).expect("create the log file");
+        let mut command = lab.binary("bulkhead-example-signer");
         command
             .args(["--listen", address, "--trust", "cluster.pem"])
             .args([
@@ -34,8 +37,8 @@ impl Signer {
             .stderr(file);
         let signer = Self(command.spawn().expect("run: cargo build --workspace --bins"));
         eventually("the signer listens", || {
-            let said = std::fs::read_to_string(&log).expect("its log");
-            said.contains("listening").then_some(()).ok_or(said)
+            let output = std::fs::read_to_string(&log).expect("its log");
+            output.contains("listening").then_some(()).ok_or(output)
         });
         signer
     }
@@ -43,15 +46,15 @@ impl Signer {
 
 impl Drop for Signer {
     fn drop(&mut self) {
-        // It may have ended by itself; it is waited for in any case.
+        // The process may have exited already. Reap it in any case.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The authority of the signer's own certificate, and that certificate, as docs/reference/external-signer.md makes them.
-fn make_server(lab: &Lab, ip: &str) {
-    let path = |name: &str| format!("{}/{name}", lab.folder().display());
+/// Creates the signer's TLS certificate and its CA, as described in docs/reference/external-signer.md.
+fn create_server_cert(lab: &TestCluster, ip: &str) {
+    let path = |name: &str| format!("{}/{name}", lab.directory().display());
     let key = [
         "-newkey",
         "ec",
@@ -88,12 +91,12 @@ fn make_server(lab: &Lab, ip: &str) {
     openssl(&[&["req", "-x509", "-days", "30"][..], &key, &server].concat()).success();
 }
 
-fn status(lab: &Lab) -> Value {
+fn status(lab: &TestCluster) -> Value {
     lab.json("cluster ca status")
 }
 
-/// Waits until the manager that answers says of the signer that it fails, or that it works.
-fn until_signer(lab: &Lab, fails: bool) {
+/// Waits until the responding manager reports the signer as failing or as working, according to `fails`.
+fn until_signer(lab: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
         let status = status(lab);
         let signer = &status["signers"][0];
@@ -106,34 +109,38 @@ fn until_signer(lab: &Lab, fails: bool) {
 }
 
 #[test]
-fn a_root_outside_signs_for_the_cluster_and_its_signer_may_fail() {
+fn external_root_signs_and_signer_outage_is_tolerated() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     let ip = format!("{}.251", lab.network());
     let address = format!("{ip}:8443");
-    make_server(&lab, &ip);
-    make_root(&lab, "outside", GOOD);
-    make_root(&lab, "other", GOOD);
+    create_server_cert(&lab, &ip);
+    make_root(&lab, "outside", VALID_ROOT);
+    make_root(&lab, "other", VALID_ROOT);
     let kept_roots = || {
         let roots = lab.ok("cluster ca roots");
-        std::fs::write(lab.folder().join("cluster.pem"), roots + "\n").expect("its own folder");
+        std::fs::write(lab.directory().join("cluster.pem"), roots + "\n").expect("write the roots file");
     };
     kept_roots();
     let there = format!("--external-signer https://{address}/sign --external-signer-ca server-ca.pem");
     let rotate = |more: &str| lab.run(&format!("cluster ca rotate --ca-cert outside.pem {there} {more}"));
     let first = issuer(&lab);
 
-    // Nothing begins before it proved that it holds the key.
-    rotate("").refused(1, "BH-E0096").says("not reached");
+    // The rotation does not start until the signer has proved that it holds the key.
+    rotate("")
+        .assert_error(1, "BH-E0096")
+        .assert_contains("cannot connect to the signer");
     {
         let _other = Signer::start(&lab, &address, "other", &[]);
-        rotate("").refused(1, "BH-E0096").says("another root");
+        rotate("")
+            .assert_error(1, "BH-E0096")
+            .assert_contains("another root");
     }
     let http = "--external-signer http://signer.example:1 --external-signer-ca server-ca.pem";
     let plain = lab.run(&format!("cluster ca rotate --ca-cert outside.pem {http}"));
-    assert_eq!(plain.code, 2, "{}", plain.whole());
+    assert_eq!(plain.code, 2, "{}", plain.describe());
     assert!(status(&lab)["phase"].is_null() && issuer(&lab) == first);
 
     let signer = Signer::start(&lab, &address, "outside", &[]);
@@ -144,13 +151,14 @@ fn a_root_outside_signs_for_the_cluster_and_its_signer_may_fail() {
     until_signer(&lab, false);
     nodes_join(&lab);
 
-    // Without it nobody gets a certificate, and it is said; everything else goes on.
+    // Without the signer, no certificate is issued and the status reports the failure. Everything else keeps
+    // working.
     drop(signer);
     lab.run("operator issue late -o late.pem")
-        .refused(1, "BH-E0096")
-        .says("not reached");
+        .assert_error(1, "BH-E0096")
+        .assert_contains("cannot connect to the signer");
     until_signer(&lab, true);
-    assert!(lab.ok("cluster status").contains("fails, first"));
+    assert!(lab.ok("cluster status").contains("is failing (first failure"));
     lab.secret("meanwhile", b"value");
     kept_roots();
     let signer = Signer::start(&lab, &address, "outside", &[]);
@@ -158,10 +166,10 @@ fn a_root_outside_signs_for_the_cluster_and_its_signer_may_fail() {
     lab.ok("operator issue late -o late.pem");
     lab.ok(&format!("cluster ca move-signer {}", there.replace("/sign", "/")));
 
-    // Back to a root of the cluster: the signer certifies it only where it was told to.
+    // Rotate back to an internal root. The signer cross-signs it only with --allow-cross.
     lab.run("cluster ca rotate")
-        .refused(1, "BH-E0096")
-        .says("--compromised");
+        .assert_error(1, "BH-E0096")
+        .assert_contains("--compromised");
     drop(signer);
     let signer = Signer::start(&lab, &address, "outside", &["--allow-cross"]);
     lab.ok("cluster ca rotate");
@@ -174,26 +182,27 @@ fn a_root_outside_signs_for_the_cluster_and_its_signer_may_fail() {
     drop(lab);
 }
 
-/// A signer that signs for workers alone: the rotation would never end, and is taken back while the new root signs.
+/// With a signer that signs only for workers, the rotation can never complete. It is canceled in the issue
+/// phase.
 #[test]
-fn a_rotation_that_its_signer_lets_down_half_way_is_taken_back() {
+fn rotation_stuck_on_signer_can_be_canceled() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     let (ip, first) = (format!("{}.251", lab.network()), issuer(&lab));
     let address = format!("{ip}:8443");
-    make_server(&lab, &ip);
-    make_root(&lab, "half", GOOD);
+    create_server_cert(&lab, &ip);
+    make_root(&lab, "half", VALID_ROOT);
     std::fs::write(
-        lab.folder().join("cluster.pem"),
+        lab.directory().join("cluster.pem"),
         lab.ok("cluster ca roots") + "\n",
     )
-    .expect("its own folder");
+    .expect("write the roots file");
     let _signer = Signer::start(&lab, &address, "half", &["--only", "worker"]);
     let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     lab.ok(&format!("cluster ca rotate -d --ca-cert half.pem {there}"));
-    eventually("the worker renewed, and no manager", || {
+    eventually("only the worker has renewed", || {
         let status = status(&lab);
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let renewed: Vec<String> = nodes
@@ -207,25 +216,26 @@ fn a_rotation_that_its_signer_lets_down_half_way_is_taken_back() {
     });
     lab.ok("cluster ca cancel");
     assert_eq!(issuer(&lab), first);
-    let worker = |lab: &Lab| key_file_of(lab, "worker-1").credentials;
+    let worker = |lab: &TestCluster| key_file_of(lab, "worker-1").credentials;
     eventually("the worker has a certificate of the old root again", || {
-        let held = worker(&lab);
-        let root = &held.bundle.roots()[0];
-        let back = held.bundle.roots().len() == 1 && root.is_issuer_of(&held.certificate);
+        let credentials = worker(&lab);
+        let root = &credentials.bundle.roots()[0];
+        let back = credentials.bundle.roots().len() == 1 && root.is_issuer_of(&credentials.certificate);
         back.then_some(()).ok_or_else(String::new)
     });
     lab.until_all_ready();
     lab.secret("after", b"value");
 }
 
-/// A worker and a manager, with certificates that the signer signed.
-fn nodes_join(lab: &Lab) {
-    let joiner = Spawned::manager(lab, "joiner");
-    let ticket: PathBuf = lab.folder().join("ticket");
-    std::fs::write(&ticket, lab.ok("cluster ticket create -q --role manager")).expect("its own folder");
+/// Joins and removes a manager, whose certificate the signer issues.
+fn nodes_join(lab: &TestCluster) {
+    let joiner = SpawnedManager::manager(lab, "joiner");
+    let join_token: PathBuf = lab.directory().join("token");
+    std::fs::write(&join_token, lab.ok("cluster join-token create -q --role manager"))
+        .expect("write the token file");
     let own = format!("{}.202:7443", lab.network());
     lab.ok(&format!(
-        "cluster join --socket {} --ticket-file ticket --listen {own} --advertise {own} {}:7443",
+        "cluster join --socket {} --token-file token --listen {own} --advertise {own} {}:7443",
         joiner.socket().display(),
         lab.address("manager-1")
     ));
@@ -235,30 +245,31 @@ fn nodes_join(lab: &Lab) {
     ));
 }
 
-/// A rotation whose signer is gone before it is to sign waits, says so, can be taken back, and goes on.
-fn waits_for_its_signer(lab: &Lab, address: &str) {
+/// Checks that a rotation pauses and reports why if its signer is down before the issue phase, and resumes
+/// when the signer is back.
+fn waits_for_its_signer(lab: &TestCluster, address: &str) {
     let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
     let signer = Signer::start(lab, address, "other", &[]);
-    held(lab, "worker-1", true);
+    block_key_writes(lab, "worker-1", true);
     lab.ok(&format!("cluster ca rotate -d --ca-cert other.pem {there}"));
     until_lagging(lab, "bundle", &["worker-1"]);
     drop(signer);
-    // Each knows by itself, whichever leads.
+    // Each manager detects the failure on its own, whichever is the leader.
     let managers = managers(lab);
     let failures = |manager: &String| {
         lab.log(manager)
-            .matches("the external signer does not sign")
+            .matches("the external signer failed to sign")
             .count()
     };
     let before: Vec<usize> = managers.iter().map(failures).collect();
     for (manager, before) in managers.iter().zip(before) {
-        eventually(&format!("{manager} knows that the signer is gone"), || {
+        eventually(&format!("{manager} has detected that the signer is down"), || {
             let now = failures(manager);
             (now > before).then_some(()).ok_or(format!("{now} failures"))
         });
     }
-    held(lab, "worker-1", false);
-    eventually("the rotation waits for the signer alone", || {
+    block_key_writes(lab, "worker-1", false);
+    eventually("the rotation waits only for the signer", || {
         let status = status(lab);
         let nodes = status["nodes"].as_array().expect("a list");
         let ready = nodes
@@ -266,13 +277,13 @@ fn waits_for_its_signer(lab: &Lab, address: &str) {
             .all(|node| node["waited_for"] != true || node["lags"] == "");
         let paused = status["paused"]
             .as_str()
-            .is_some_and(|why| why.contains("signer fails"));
+            .is_some_and(|why| why.contains("signer is failing"));
         (ready && paused && text(&status, "phase") == "bundle")
             .then_some(())
             .ok_or(status.to_string())
     });
     let _signer = Signer::start(lab, address, "other", &[]);
-    eventually("the rotation ends once it signs", || {
+    eventually("the rotation completes once the signer is back", || {
         let status = status(lab);
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });

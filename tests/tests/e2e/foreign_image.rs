@@ -1,35 +1,37 @@
-//! Images of other tools run: umoci makes one of Debian's static busybox, skopeo copies it.
+//! Images built by other tools run. umoci builds one from Debian's static busybox, and skopeo copies it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_tests::{Answer, Lab, eventually, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
 
 const PROGRAMS: [&str; 2] = ["umoci", "busybox"];
 
 #[test]
-fn an_image_of_another_tool_runs() {
+fn image_from_another_tool_runs() {
     if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
         return;
     }
-    let lab = Lab::up(1, 1);
-    let layout = lab.folder().join("layout");
-    build(lab.folder(), &layout);
+    let lab = TestCluster::up(1, 1);
+    let layout = lab.directory().join("layout");
+    build(lab.directory(), &layout);
     lab.ok(&format!("image load {} -t busybox:1", layout.display()));
-    // The entry point and the environment that umoci wrote.
+    // Uses the entrypoint and environment that umoci wrote.
     lab.ok("service create -d --name web --publish 8080:8000 busybox:1");
-    let page = eventually("it answers", || lab.get("worker-1", 8080, "/index.html"));
+    let page = eventually("the service responds", || {
+        lab.get("worker-1", 8080, "/index.html")
+    });
     assert_eq!(page, "made by another tool\n");
 
     lab.ok("service create -d --name says --restart-condition none --entrypoint /say busybox:1");
-    eventually("its log says that it ran", || {
+    eventually("the log shows that the task ran", || {
         let log = lab.ok("service logs says");
         log.contains("hello from sh as 65532").then_some(()).ok_or(log)
     });
 
     if installed("skopeo") {
-        let tar = lab.folder().join("copied.tar");
+        let tar = lab.directory().join("copied.tar");
         let copy = [
             "copy",
             "--insecure-policy",
@@ -39,7 +41,7 @@ fn an_image_of_another_tool_runs() {
         run(Command::new("skopeo")
             .args(copy)
             .arg(to)
-            .env("TMPDIR", lab.folder()));
+            .env("TMPDIR", lab.directory()));
         lab.ok(&format!("image load {}", tar.display()));
         lab.ok("service update --image busybox:2 web");
         assert_eq!(
@@ -49,26 +51,26 @@ fn an_image_of_another_tool_runs() {
     }
 }
 
-pub(crate) fn build(folder: &Path, layout: &Path) {
+pub(crate) fn build(directory: &Path, layout: &Path) {
     let umoci = |arguments: &[&str]| run(Command::new("umoci").args(arguments));
-    let (layout, bundle) = (layout.display().to_string(), folder.join("bundle"));
+    let (layout, bundle) = (layout.display().to_string(), directory.join("bundle"));
     let image = format!("{layout}:busybox");
     umoci(&["init", "--layout", &layout]);
     umoci(&["new", "--image", &image]);
     umoci(&["unpack", "--image", &image, &bundle.display().to_string()]);
     let root = bundle.join("rootfs");
-    std::fs::create_dir_all(root.join("bin")).expect("its own folder");
-    std::fs::create_dir_all(root.join("www")).expect("its own folder");
+    std::fs::create_dir_all(root.join("bin")).expect("create a directory");
+    std::fs::create_dir_all(root.join("www")).expect("create a directory");
     let path = std::env::var_os("PATH").unwrap_or_default();
     let busybox = std::env::split_paths(&path)
-        .map(|folder| folder.join("busybox"))
+        .map(|directory| directory.join("busybox"))
         .find(|path| path.is_file());
     std::fs::copy(busybox.expect("installed"), root.join("bin/busybox")).expect("copied");
     std::os::unix::fs::symlink("busybox", root.join("bin/sh")).expect("a link");
     std::fs::write(root.join("www/index.html"), "made by another tool\n").expect("written");
     let script = "#!/bin/sh\necho \"hello from sh as $(/bin/busybox id -u)\"\n";
     std::fs::write(root.join("say"), script).expect("written");
-    std::fs::set_permissions(root.join("say"), std::fs::Permissions::from_mode(0o755)).expect("its own");
+    std::fs::set_permissions(root.join("say"), std::fs::Permissions::from_mode(0o755)).expect("set the mode");
     umoci(&["repack", "--image", &image, &bundle.display().to_string()]);
     umoci(&[
         "config",
@@ -94,5 +96,5 @@ pub(crate) fn build(folder: &Path, layout: &Path) {
 }
 
 pub(crate) fn run(command: &mut Command) {
-    Answer::of(command, b"").success();
+    CommandOutput::run(command, b"").success();
 }

@@ -1,10 +1,10 @@
-//! An image comes from a registry with a login and an authority of its own: Debian's docker-registry, filled by skopeo.
+//! Pulls from a registry with authentication and a private CA: Debian's docker-registry, populated by skopeo.
 
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use bulkhead_tests::{Lab, eventually, get, installed, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, get, installed, may_run, text};
 
 use crate::foreign_image::{build, run};
 
@@ -12,22 +12,26 @@ const PROGRAMS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "o
 /// `me` with the password `secret`, as `htpasswd -B` writes it.
 const USERS: &str = "me:$2y$05$BYabf6rc6OMFOQQoCXdc5.GALaa4V0CSVHEc3Jl2OvOXB3kva/Z5K\n";
 
-struct Ended(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _gone = self.0.kill();
         let _gone = self.0.wait();
     }
 }
 
-/// A registry at this address, whose files are in the folder.
-fn registry(folder: &Path, address: &str) -> Ended {
-    let at = |name: &str| folder.join(name).display().to_string();
+/// Starts a registry at `address`, with its files in `directory`.
+fn registry(directory: &Path, address: &str) -> KillOnDrop {
+    let at = |name: &str| directory.join(name).display().to_string();
     let host = address.rsplit_once(':').expect("with a port").0;
-    fs::write(at("names"), format!("subjectAltName=IP:{host}\n")).expect("its own folder");
-    fs::write(at("users"), USERS).expect("its own folder");
-    let openssl = |line: &str| run(Command::new("openssl").current_dir(folder).args(line.split(' ')));
+    fs::write(at("names"), format!("subjectAltName=IP:{host}\n")).expect("write the extensions file");
+    fs::write(at("users"), USERS).expect("write the htpasswd file");
+    let openssl = |line: &str| {
+        run(Command::new("openssl")
+            .current_dir(directory)
+            .args(line.split(' ')))
+    };
     for name in ["ca", "own"] {
         openssl(&format!(
             "ecparam -name prime256v1 -genkey -noout -out {name}.key"
@@ -44,11 +48,11 @@ fn registry(folder: &Path, address: &str) -> Ended {
         "auth": { "htpasswd": { "realm": "test", "path": at("users") } },
         "http": { "addr": address, "tls": { "certificate": at("own.pem"), "key": at("own.key") } },
     });
-    fs::write(at("config.yml"), config.to_string()).expect("its own folder");
+    fs::write(at("config.yml"), config.to_string()).expect("write the registry config");
     let mut command = Command::new("docker-registry");
     command.args(["serve", &at("config.yml")]).stdin(Stdio::null());
-    let log = fs::File::create(at("log")).expect("its own folder");
-    Ended(
+    let log = fs::File::create(at("log")).expect("create the log file");
+    KillOnDrop(
         command
             .stdout(Stdio::null())
             .stderr(log)
@@ -58,22 +62,22 @@ fn registry(folder: &Path, address: &str) -> Ended {
 }
 
 #[test]
-fn an_image_comes_from_a_registry_of_others() {
+fn image_is_pulled_from_private_registry() {
     if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     let address = format!("{}.200:5000", lab.network());
-    let folder = lab.folder().join("registry");
-    fs::create_dir(&folder).expect("its own folder");
-    let _registry = registry(&folder, &address);
-    let layout = lab.folder().join("layout");
-    build(lab.folder(), &layout);
-    // It speaks TLS: without that it has nothing to say but that.
-    eventually("the registry answers", || {
-        get(&address, "/v2/").or_else(|said| match said.contains("400") {
-            true => Ok(said),
-            false => Err(said),
+    let directory = lab.directory().join("registry");
+    fs::create_dir(&directory).expect("create the registry directory");
+    let _registry = registry(&directory, &address);
+    let layout = lab.directory().join("layout");
+    build(lab.directory(), &layout);
+    // The registry uses TLS, so a plaintext request gets status 400.
+    eventually("the registry responds", || {
+        get(&address, "/v2/").or_else(|response| match response.contains("400") {
+            true => Ok(response),
+            false => Err(response),
         })
     });
     let from = format!("oci:{}:busybox", layout.display());
@@ -86,22 +90,24 @@ fn an_image_comes_from_a_registry_of_others() {
         &from,
         &to,
     ];
-    run(Command::new("skopeo").args(push).env("TMPDIR", lab.folder()));
+    run(Command::new("skopeo").args(push).env("TMPDIR", lab.directory()));
 
     let image = format!("{address}/shop/web:1");
-    let ca = folder.join("ca.pem");
+    let ca = directory.join("ca.pem");
     let login = format!("registry login {address} -u me --ca {}", ca.display());
     lab.run(&format!("image pull {image}"))
-        .refused(1, "BH-E0070")
-        .says("--ca FILE");
-    lab.feed(&login, b"wrong\n").refused(8, "BH-E0071");
-    lab.feed(&login, b"secret\n").success();
+        .assert_error(1, "BH-E0070")
+        .assert_contains("--ca FILE");
+    lab.run_with_input(&login, b"wrong\n").assert_error(8, "BH-E0071");
+    lab.run_with_input(&login, b"secret\n").success();
     lab.ok(&format!(
         "service create -d --name web --publish 8080:8000 {image}"
     ));
-    let page = eventually("it answers", || lab.get("worker-1", 8080, "/index.html"));
+    let page = eventually("the service responds", || {
+        lab.get("worker-1", 8080, "/index.html")
+    });
     assert_eq!(page, "made by another tool\n");
-    // It goes back under another name, and is the same to everybody.
+    // Push the image under another name. Its digest must not change.
     let copy = format!("{address}/shop/copy:2");
     let pushed = lab.ok(&format!("image push {image} {copy}"));
     let digest = |name: &str| text(&lab.json(&format!("image inspect {name}"))[0], "digest");
@@ -109,17 +115,17 @@ fn an_image_comes_from_a_registry_of_others() {
     lab.ok(&format!("image pull {copy}"));
     assert_eq!(digest(&copy), digest(&image));
     lab.ok("image prune -y");
-    assert_eq!(lab.list("image ls").len(), 1, "the one that runs");
-    let shown = lab.ok("registry ls --format json") + &lab.ok("secret ls --format json");
+    assert_eq!(lab.list("image ls").len(), 1, "only the image in use remains");
+    let listing = lab.ok("registry ls --format json") + &lab.ok("secret ls --format json");
     assert!(
-        shown.contains("registry-login-") && !shown.contains("secret\\n"),
-        "{shown}"
+        listing.contains("registry-login-") && !listing.contains("secret\\n"),
+        "{listing}"
     );
     let secret = &lab.list("secret ls")[0];
     let named = bulkhead_tests::text(secret, "name");
     lab.run(&format!("secret rm {named}"))
-        .refused(1, "BH-E0064")
-        .says("the login at registry");
+        .assert_error(1, "BH-E0064")
+        .assert_contains("the login for registry");
     lab.ok(&format!("registry logout {address}"));
-    assert!(lab.list("secret ls").is_empty(), "the password goes with it");
+    assert!(lab.list("secret ls").is_empty(), "logout removes the password");
 }

@@ -1,4 +1,4 @@
-//! What the command says to a program of its own machine, with the programs of this build.
+//! Tests CLI commands that talk to a daemon over its local socket.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -7,29 +7,30 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use bulkhead_tests::programs;
+use bulkhead_tests::bin_dir;
 
-/// A manager program without a cluster, in a folder of its own.
+/// An uninitialized manager with its own directory.
 struct Manager {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     process: Child,
 }
 
 impl Manager {
     fn start(uid: Option<u32>) -> Manager {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("its owner may");
-        let data = folder.path().join("data");
-        fs::create_dir(&data).expect("a new folder");
-        fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).expect("its owner may");
-        let mut command = Command::new(programs().join("bulkhead-manager"));
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))
+            .expect("the owner can change the mode");
+        let data = directory.path().join("data");
+        fs::create_dir(&data).expect("create the data directory");
+        fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).expect("the owner can change the mode");
+        let mut command = Command::new(bin_dir().join("bulkhead-manager"));
         command.arg("--data").arg(&data).stderr(Stdio::null());
         if let Some(uid) = uid {
-            std::os::unix::fs::chown(&data, Some(uid), Some(uid)).expect("root may");
+            std::os::unix::fs::chown(&data, Some(uid), Some(uid)).expect("root can change the owner");
             command.uid(uid).gid(uid);
         }
         let process = command.spawn().expect("the manager starts");
-        let manager = Manager { folder, process };
+        let manager = Manager { directory, process };
         let end = Instant::now() + Duration::from_secs(30);
         while !manager.socket().exists() {
             assert!(Instant::now() < end, "the manager opens its socket");
@@ -39,12 +40,12 @@ impl Manager {
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("data/manager.sock")
+        self.directory.path().join("data/manager.sock")
     }
 
-    /// `bulkhead --socket …` through another program, with contexts in this manager's folder.
+    /// Runs `bulkhead --socket …` through `wrapper`, with contexts in this manager's directory.
     fn command(&self, wrapper: &[&str], words: &[&str]) -> Output {
-        let bulkhead = programs().join("bulkhead").into_os_string();
+        let bulkhead = bin_dir().join("bulkhead").into_os_string();
         let line: Vec<_> = wrapper
             .iter()
             .map(|word| (*word).into())
@@ -55,7 +56,7 @@ impl Manager {
             .args(words)
             .arg("--socket")
             .arg(self.socket())
-            .env("XDG_CONFIG_HOME", self.folder.path().join("config"))
+            .env("XDG_CONFIG_HOME", self.directory.path().join("config"))
             .output()
             .expect("the command starts")
     }
@@ -63,7 +64,7 @@ impl Manager {
 
 impl Drop for Manager {
     fn drop(&mut self) {
-        let _ = self.process.kill(); // it may have ended, which the test noticed
+        let _ = self.process.kill(); // it may have exited already
         let _ = self.process.wait();
     }
 }
@@ -73,63 +74,63 @@ fn errors(output: &Output) -> String {
 }
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).expect("it is there").mode() & 0o777
+    fs::metadata(path).expect("the path exists").mode() & 0o777
 }
 
 #[test]
-fn init_writes_the_tickets_that_others_join_with() {
+fn init_writes_join_tokens() {
     let manager = Manager::start(None);
-    let tickets = manager.folder.path().join("tickets");
-    fs::create_dir(&tickets).expect("a new folder");
-    let to = tickets.to_string_lossy().into_owned();
+    let join_tokens = manager.directory.path().join("tokens");
+    fs::create_dir(&join_tokens).expect("create the token directory");
+    let to = join_tokens.to_string_lossy().into_owned();
     let init = [
         "cluster",
         "init",
         "--listen",
         "127.82.0.1:7443",
-        "--tickets-to",
+        "--token-dir",
         &to,
     ];
-    let made = manager.command(&[], &init);
-    assert!(made.status.success(), "{}", errors(&made));
-    let files = ["manager", "worker"].map(|role| tickets.join(role).join("ticket"));
+    let created = manager.command(&[], &init);
+    assert!(created.status.success(), "{}", errors(&created));
+    let files = ["manager", "worker"].map(|role| join_tokens.join(role).join("token"));
     for file in &files {
-        let text = fs::read_to_string(file).expect("a ticket");
+        let text = fs::read_to_string(file).expect("read the join token");
         assert!(text.starts_with("BULKHEAD-1-") && text.ends_with('\n'));
         assert_eq!(mode(file), 0o600);
-        assert_eq!(mode(file.parent().expect("a folder")), 0o700);
+        assert_eq!(mode(file.parent().expect("the file has a parent")), 0o700);
     }
     let again = manager.command(&[], &init);
     assert!(!again.status.success() && errors(&again).contains("BH-E0051"));
 }
 
 #[test]
-fn init_if_needed_makes_up_for_tickets_that_are_missing() {
+fn init_if_needed_writes_missing_join_tokens() {
     let manager = Manager::start(None);
-    let tickets = manager.folder.path().join("tickets");
-    let to = tickets.to_string_lossy().into_owned();
+    let join_tokens = manager.directory.path().join("tokens");
+    let to = join_tokens.to_string_lossy().into_owned();
     let init = [
         "cluster",
         "init",
         "--if-needed",
         "--listen",
         "127.82.0.2:7443",
-        "--tickets-to",
+        "--token-dir",
         &to,
     ];
-    // There is no place for the tickets, but a cluster is made.
-    let made = manager.command(&[], &init);
-    assert!(errors(&made).contains("BH-E0011"), "{}", errors(&made));
-    fs::create_dir(&tickets).expect("a new folder");
+    // The token directory is missing, but the cluster is still created.
+    let created = manager.command(&[], &init);
+    assert!(errors(&created).contains("BH-E0011"), "{}", errors(&created));
+    fs::create_dir(&join_tokens).expect("create the token directory");
     let again = manager.command(&[], &init);
     assert!(again.status.success(), "{}", errors(&again));
-    assert!(tickets.join("worker/ticket").exists() && tickets.join("manager/ticket").exists());
+    assert!(join_tokens.join("worker/token").exists() && join_tokens.join("manager/token").exists());
 }
 
 #[test]
-fn a_root_that_may_not_open_other_users_files_can_check_their_programs() {
+fn root_without_dac_override_can_check_health_as_user() {
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: it needs root");
+        eprintln!("skipped: requires root");
         return;
     }
     let manager = Manager::start(Some(77_082));
@@ -142,7 +143,7 @@ fn a_root_that_may_not_open_other_users_files_can_check_their_programs() {
     assert!(errors(&closed).contains("BH-E0042"), "{}", errors(&closed));
     let open = manager.command(&root, &["health", "--user", "77082"]);
     assert!(
-        errors(&open).contains("not ready (manager uninitialised)"),
+        errors(&open).contains("not ready (manager uninitialized)"),
         "{}",
         errors(&open)
     );

@@ -1,21 +1,21 @@
 //! A machine that is both a manager and a worker is one node.
 
-use bulkhead_tests::{Lab, Spawned, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::json;
 
 /// Adds a manager to a worker's node.
-fn add_manager(lab: &Lab, node: &str) -> Spawned {
-    let manager = Spawned::manager(lab, "second-role");
+fn add_manager(lab: &TestCluster, node: &str) -> SpawnedManager {
+    let manager = SpawnedManager::manager(lab, "second-role");
     let token = lab.ok(&format!(
-        "cluster ticket create --role manager --add-to-node {node} -q"
+        "cluster join-token create --role manager --add-to-node {node} -q"
     ));
     // The command names no manager: the addresses are in the token.
     let join = format!(
-        "cluster join --socket {} --ticket-file - --listen {}.201:7443",
+        "cluster join --socket {} --token-file - --listen {}.201:7443",
         manager.socket().display(),
         lab.network()
     );
-    lab.feed(&join, token.as_bytes()).success();
+    lab.run_with_input(&join, token.as_bytes()).success();
     manager
 }
 
@@ -24,13 +24,13 @@ fn worker_only_removal_keeps_the_manager_with_its_name_and_labels() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(2, 1);
+    let lab = TestCluster::up(2, 1);
     lab.ok("node update --label-add disk=ssd worker-1");
     let _manager = add_manager(&lab, "worker-1");
     // The node has both roles, so no token can attach another machine to it.
     for role in ["manager", "worker"] {
-        let command = format!("cluster ticket create --role {role} --add-to-node worker-1 -q");
-        lab.run(&command).refused(2, "BH-E0002");
+        let command = format!("cluster join-token create --role {role} --add-to-node worker-1 -q");
+        lab.run(&command).assert_error(2, "BH-E0002");
     }
 
     lab.ok("node quarantine -y --worker-only worker-1");
@@ -46,7 +46,7 @@ fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(2, 2);
+    let lab = TestCluster::up(2, 2);
     let _manager = add_manager(&lab, "worker-1");
     let roles = || lab.json("node inspect worker-1")[0]["roles"].clone();
     assert_eq!(roles(), json!(["manager", "worker"]));
@@ -73,7 +73,7 @@ fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
             .then_some(())
             .ok_or(node.to_string())
     });
-    lab.run("node rm -y --clean worker-1").refused(1, "BH-E0064");
+    lab.run("node rm -y --clean worker-1").assert_error(1, "BH-E0064");
     lab.ok("node drain worker-1");
     lab.ok("node rm -y --clean worker-1");
     assert_eq!(lab.list("node ls").len(), 3);

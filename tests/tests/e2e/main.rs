@@ -1,10 +1,10 @@
-//! End-to-end tests: each sees a thing happen with the real programs, in a cluster of `bulkhead dev`.
+//! End-to-end tests that run the real binaries in `bulkhead dev` clusters.
 //!
-//! One program, so that it links once and its clusters take turns.
+//! All tests are in one binary, so that it links once and their clusters share the available slots.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests drive real programs: no simulation reads their clock or environment"
+    reason = "these tests drive real processes: no simulation controls their clock or environment"
 )]
 
 mod applications;
@@ -24,6 +24,7 @@ mod external_signer;
 mod foreign_image;
 mod foreign_registry;
 mod hosts;
+mod join_tokens;
 mod local_socket;
 mod lock;
 mod loss;
@@ -37,7 +38,6 @@ mod roles;
 mod rotation;
 mod rotations;
 mod stacks;
-mod tickets;
 mod timeouts;
 mod volumes;
 mod wire;

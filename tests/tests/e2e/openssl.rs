@@ -1,4 +1,4 @@
-//! What another implementation of TLS and X.509 thinks of ours.
+//! Helpers that check our TLS and X.509 output with OpenSSL.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -6,28 +6,28 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use bulkhead_identity::store::KeyFile;
-use bulkhead_identity::tls::{self, Expect};
+use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::wire::GetRootRequest;
-use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
-use bulkhead_tests::{Answer, Lab};
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_tests::{CommandOutput, TestCluster};
 
-/// `openssl` with these words.
-pub(crate) fn openssl(words: &[&str]) -> Answer {
-    Answer::of(Command::new("openssl").args(words), b"")
+/// Runs `openssl` with these arguments.
+pub(crate) fn openssl(words: &[&str]) -> CommandOutput {
+    CommandOutput::run(Command::new("openssl").args(words), b"")
 }
 
-/// A program's key file, read as its owner would.
-pub(crate) fn key_file(lab: &Lab, path: &Path) -> KeyFile {
-    let copy = lab.folder().join("copied.key");
-    std::fs::copy(path, &copy).expect("root may");
+/// Loads a daemon's key file, through a copy that the test owns.
+pub(crate) fn key_file(lab: &TestCluster, path: &Path) -> KeyFile {
+    let copy = lab.directory().join("copied.key");
+    std::fs::copy(path, &copy).expect("root can read the key file");
     let file = KeyFile::load(&copy).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    std::fs::remove_file(&copy).expect("its own");
+    std::fs::remove_file(&copy).expect("remove the copy");
     file
 }
 
-/// The key file of a node's program.
-pub(crate) fn key_file_of(lab: &Lab, node: &str) -> KeyFile {
+/// Loads a node's key file.
+pub(crate) fn key_file_of(lab: &TestCluster, node: &str) -> KeyFile {
     let file = match node.starts_with("manager") {
         true => "keys",
         false => "worker/node.key",
@@ -35,9 +35,9 @@ pub(crate) fn key_file_of(lab: &Lab, node: &str) -> KeyFile {
     key_file(lab, &lab.data(node).join(file))
 }
 
-/// Writes something as PEM; gives the path.
-pub(crate) fn pem(lab: &Lab, name: &str, label: &str, der: &[u8]) -> String {
-    let path: PathBuf = lab.folder().join(name);
+/// Writes DER data to a PEM file and returns its path.
+pub(crate) fn pem(lab: &TestCluster, name: &str, label: &str, der: &[u8]) -> String {
+    let path: PathBuf = lab.directory().join(name);
     let body = data_encoding::BASE64.encode(der);
     let lines: Vec<&str> = body
         .as_bytes()
@@ -48,56 +48,57 @@ pub(crate) fn pem(lab: &Lab, name: &str, label: &str, der: &[u8]) -> String {
         "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
         lines.join("\n")
     );
-    std::fs::write(&path, text).expect("its own folder");
+    std::fs::write(&path, text).expect("write the PEM file");
     path.display().to_string()
 }
 
-/// What openssl reads in a certificate.
-pub(crate) fn x509(path: &str) -> Answer {
-    let answer = openssl(&["x509", "-noout", "-text", "-in", path]);
-    assert_eq!(answer.code, 0, "{}", answer.whole());
-    answer
+/// Returns OpenSSL's text dump of a certificate.
+pub(crate) fn x509(path: &str) -> CommandOutput {
+    let output = openssl(&["x509", "-noout", "-text", "-in", path]);
+    assert_eq!(output.code, 0, "{}", output.describe());
+    output
 }
 
-/// What a manager presents to a caller of this protocol: paths of the leaf and of what comes with it.
-pub(crate) fn presented(lab: &Lab, manager: &str, protocol: &str) -> (String, Option<String>) {
+/// Saves the certificates that a manager presents for an ALPN protocol. Returns the paths of the leaf and of
+/// the intermediate, if any.
+pub(crate) fn presented(lab: &TestCluster, manager: &str, protocol: &str) -> (String, Option<String>) {
     let address = format!("{}:7443", lab.address(manager));
-    let shown = openssl(&["s_client", "-connect", &address, "-alpn", protocol, "-showcerts"]);
+    let output = openssl(&["s_client", "-connect", &address, "-alpn", protocol, "-showcerts"]);
     let (begin, end) = ("-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----");
-    let mut paths = shown.out.split(begin).skip(1).enumerate().map(|(at, rest)| {
+    let mut paths = output.out.split(begin).skip(1).enumerate().map(|(at, rest)| {
         let body = rest.split(end).next().expect("a whole certificate");
-        let path = lab.folder().join(format!("{manager}-{protocol}-{at}.pem"));
-        std::fs::write(&path, format!("{begin}{body}{end}\n")).expect("its own folder");
+        let path = lab.directory().join(format!("{manager}-{protocol}-{at}.pem"));
+        std::fs::write(&path, format!("{begin}{body}{end}\n")).expect("write the PEM file");
         path.display().to_string()
     });
     let leaf = paths
         .next()
-        .unwrap_or_else(|| panic!("no certificate in {}", shown.whole()));
-    let between = paths.next();
-    assert_eq!(paths.next(), None, "{}", shown.whole());
-    (leaf, between)
+        .unwrap_or_else(|| panic!("no certificate in {}", output.describe()));
+    let intermediate = paths.next();
+    assert_eq!(paths.next(), None, "{}", output.describe());
+    (leaf, intermediate)
 }
 
-/// Whether openssl believes a leaf by this root, with what is presented beside it.
-pub(crate) fn verifies(root: &str, between: Option<&str>, leaf: &str) -> bool {
+/// Returns whether OpenSSL verifies `leaf` against `root`, with an optional intermediate.
+pub(crate) fn verifies(root: &str, intermediate: Option<&str>, leaf: &str) -> bool {
     let mut words = vec!["verify", "-CAfile", root];
-    if let Some(between) = between {
-        words.extend(["-untrusted", between]);
+    if let Some(intermediate) = intermediate {
+        words.extend(["-untrusted", intermediate]);
     }
     words.push(leaf);
-    let answer = openssl(&words);
-    let good = answer.code == 0;
+    let output = openssl(&words);
+    let good = output.code == 0;
     assert!(
-        good || answer.err.contains("verification failed"),
+        good || output.err.contains("verification failed"),
         "{}",
-        answer.whole()
+        output.describe()
     );
     good
 }
 
-/// Whether a server of openssl's that demands a client certificate of `root` lets these credentials in, as our own client
-/// presents them. It serves with `certificate` and `key`, which the client must believe.
-pub(crate) fn lets_in(
+/// Returns whether an OpenSSL server that requires client certificates from `root` accepts our client with
+/// these credentials. The server uses `certificate` and `key`, which the client must trust.
+pub(crate) fn accepts_client(
     address: &str,
     root: &str,
     (certificate, key): (&str, &str),
@@ -114,18 +115,20 @@ pub(crate) fn lets_in(
         .expect("openssl runs");
     let mut lines = BufReader::new(server.stdout.take().expect("piped")).lines();
     let mut until = |words: &str| lines.any(|line| line.expect("a pipe").contains(words));
-    assert!(until("ACCEPT"), "it listens");
-    let identity = Identity::new(client).expect("they belong together");
+    assert!(until("ACCEPT"), "the server listens");
+    let identity = Identity::new(client).expect("the key matches the certificate");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let entered = runtime.enter();
-    let channel = tls::channel(&identity, address, Expect::AnyManager).expect("an address");
-    // Nobody answers: what matters is said in the handshake.
-    runtime.spawn(async move { EnrolmentClient::new(channel).get_root(GetRootRequest {}).await });
-    let let_in = until("CIPHER is");
+    let channel = tls::channel(&identity, address, ExpectedServer::AnyManager).expect("an address");
+    // The server never responds. Only the handshake matters.
+    runtime.spawn(async move { EnrollmentClient::new(channel).get_root(GetRootRequest {}).await });
+    let accepted = until("CIPHER is");
     drop(entered);
     runtime.shutdown_background();
-    let ended = server.wait_with_output().expect("it ends with its connection");
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(let_in || said.contains("verify error"), "{said}");
-    let_in
+    let ended = server
+        .wait_with_output()
+        .expect("the server exits after one connection");
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert!(accepted || stderr.contains("verify error"), "{stderr}");
+    accepted
 }

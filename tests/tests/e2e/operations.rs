@@ -1,45 +1,45 @@
-//! What an operator does with a running cluster, each through the command line.
+//! Day-to-day operations on a running cluster, through the CLI.
 
 use std::fs;
 
-use bulkhead_tests::{Follow, Lab, eventually, may_run, text};
+use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
 #[test]
-fn a_cluster_is_operated() {
+fn routine_operations_succeed() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 3);
+    let lab = TestCluster::up(3, 3);
     lab.pack("web:1");
     lab.ok("service create -d --name web --replicas 2 --publish 8080:80 web:1");
     lab.until_running("web", 2);
-    an_update_replaces_one_after_the_other(&lab);
-    what_changes_is_seen(&lab);
+    rolling_update_replaces_tasks_in_sequence(&lab);
+    events_report_changes(&lab);
     logs_are_read(&lab);
-    labels_and_constraints_decide_where(&lab);
-    a_node_is_drained(&lab);
-    a_worker_leaves(&lab);
-    a_manager_leaves_and_joins_again(&lab);
-    operators_come_and_go(&lab);
-    a_worker_is_cut_off(&lab);
+    constraints_control_placement(&lab);
+    drain_moves_tasks(&lab);
+    worker_leaves(&lab);
+    manager_leaves_and_rejoins(&lab);
+    operators_are_issued_and_revoked(&lab);
+    worker_is_quarantined(&lab);
     images_are_shown_and_removed(&lab);
 }
 
-fn an_update_replaces_one_after_the_other(lab: &Lab) {
+fn rolling_update_replaces_tasks_in_sequence(lab: &TestCluster) {
     let before = lab.pids("web");
     let update = lab
-        .program("bulkhead")
+        .binary("bulkhead")
         .args(["service", "update", "web", "--env-add", "COLOUR=blue"])
         .spawn();
     let mut update = update.expect("it starts");
-    let ended = eventually("the update ends", || {
+    let ended = eventually("the update completes", || {
         let running = lab.list("service ps web --filter state=running").len();
-        assert!(running > 0, "one of two runs at any time");
+        assert!(running > 0, "at least one task runs at all times");
         update
             .try_wait()
             .expect("its own child")
-            .ok_or("it goes on".into())
+            .ok_or("still running".into())
     });
     assert!(ended.success());
     let mut tasks = lab.until_running("web", 2);
@@ -56,7 +56,7 @@ fn an_update_replaces_one_after_the_other(lab: &Lab) {
     tasks.sort_by_key(|task| text(task, "created_at"));
     assert!(
         text(&tasks[0], "since") < text(&tasks[1], "created_at"),
-        "the second was not made before the first ran: {tasks:?}"
+        "the second task must be created after the first is running: {tasks:?}"
     );
 
     lab.ok("service scale -d web=3");
@@ -67,9 +67,9 @@ fn an_update_replaces_one_after_the_other(lab: &Lab) {
     lab.until_running("web", 2);
 }
 
-fn what_changes_is_seen(lab: &Lab) {
-    let mut events = Follow::start(&mut lab.command("events --kind secret --kind node"));
-    // It is connected once something that happens is seen.
+fn events_report_changes(lab: &TestCluster) {
+    let mut events = OutputFollower::start(&mut lab.command("events --kind secret --kind node"));
+    // The stream is connected once it shows an event.
     let mut changes = 0;
     eventually("the stream begins", || {
         changes += 1;
@@ -80,7 +80,7 @@ fn what_changes_is_seen(lab: &Lab) {
             .ok_or(format!("not after {changes} changes"))
     });
     lab.secret("fresh", b"value");
-    let line = events.until("fresh");
+    let line = events.wait_for_line("fresh");
     assert!(line.contains("created") && line.contains("operator"), "{line}");
     let past = lab.ok("events --no-follow --kind image");
     assert!(past.contains("web:1"), "{past}");
@@ -93,44 +93,46 @@ fn what_changes_is_seen(lab: &Lab) {
         (&task["id"], &Value::from("running"))
     );
     assert_eq!(whole["node"], task["node"]);
-    lab.run(&format!("task explain {id}")).says(&text(task, "node"));
+    lab.run(&format!("task explain {id}"))
+        .assert_contains(&text(task, "node"));
     assert!(lab.ok("task ls --service web").contains(&id[..12]));
 }
 
-fn logs_are_read(lab: &Lab) {
-    // A worker whose session is being made anew is named as not shown.
+fn logs_are_read(lab: &TestCluster) {
+    // A worker that is reconnecting is reported as "not shown".
     eventually("both tasks' logs are shown", || {
         let all = lab.run("service logs web");
         let shown = all.out.contains("listening on port 80") && !all.err.contains("not shown");
-        shown.then_some(()).ok_or_else(|| all.whole())
+        shown.then_some(()).ok_or_else(|| all.describe())
     });
     let one = lab.ok("service logs --tail 1 web");
     assert!(one.lines().count() <= lab.list("service ps web").len(), "{one}");
     assert_eq!(lab.ok("service logs --since 2100-01-01T00:00:00Z web"), "");
-    let mut follow = Follow::start(&mut lab.command("service logs -f --since 1h web"));
-    follow.until("listening on port 80");
+    let mut follow = OutputFollower::start(&mut lab.command("service logs -f --since 1h web"));
+    follow.wait_for_line("listening on port 80");
     let node = text(&lab.running("web")[0], "node");
-    lab.get(&node, 8080, "/marker").expect_err("it is not there");
-    follow.until("GET /marker");
+    lab.get(&node, 8080, "/marker")
+        .expect_err("the path does not exist");
+    follow.wait_for_line("GET /marker");
 }
 
-fn labels_and_constraints_decide_where(lab: &Lab) {
+fn constraints_control_placement(lab: &TestCluster) {
     lab.ok("node update worker-1 --label-add zone=a");
     lab.ok("service create -d --name zoned --replicas 2 --constraint node.labels.zone==a web:1");
     let tasks = lab.until_running("zoned", 2);
     assert!(tasks.iter().all(|task| task["node"] == "worker-1"), "{tasks:?}");
 
     lab.ok("service create -d --name waits --constraint node.labels.zone==b web:1");
-    eventually("it says why it waits", || {
+    eventually("the pending task shows its reason", || {
         let tasks = lab.ok("service ps waits");
         (tasks.contains("pending") && tasks.contains("zone"))
             .then_some(())
             .ok_or(tasks)
     });
     lab.run("service explain waits")
-        .says("no node can")
-        .says("zone")
-        .says("worker-2");
+        .assert_contains("no current node can")
+        .assert_contains("zone")
+        .assert_contains("worker-2");
     lab.ok("node update worker-2 --label-add zone=b");
     let tasks = lab.until_running("waits", 1);
     assert_eq!(tasks[0]["node"], "worker-2");
@@ -139,7 +141,7 @@ fn labels_and_constraints_decide_where(lab: &Lab) {
     assert!(lab.json("node inspect worker-1")[0]["labels"]["zone"].is_null());
 }
 
-fn a_node_is_drained(lab: &Lab) {
+fn drain_moves_tasks(lab: &TestCluster) {
     let node = text(&lab.running("web")[0], "node");
     lab.ok(&format!("node drain {node}"));
     let tasks = lab.until_running("web", 2);
@@ -151,23 +153,24 @@ fn a_node_is_drained(lab: &Lab) {
     lab.ok(&format!("node activate {node}"));
 }
 
-fn a_worker_leaves(lab: &Lab) {
+fn worker_leaves(lab: &TestCluster) {
     let node = text(&lab.running("web")[0], "node");
     let leave = format!("cluster leave -y --socket {}", lab.socket(&node).display());
     lab.run(&leave)
-        .refused(1, "BH-E0064")
-        .says(&format!("node drain {node}"));
+        .assert_error(1, "BH-E0064")
+        .assert_contains(&format!("node drain {node}"));
     lab.ok(&format!("node drain {node}"));
-    lab.run(&leave).says(&format!("{node} has left the cluster"));
-    assert!(!lab.ok("node ls").contains(&node), "the cluster lists it no more");
+    lab.run(&leave)
+        .assert_contains(&format!("{node} has left the cluster"));
+    assert!(!lab.ok("node ls").contains(&node), "the node is no longer listed");
     assert!(
         !lab.data(&node).join("worker/node.key").exists(),
-        "its key is gone"
+        "the worker's key is deleted"
     );
     lab.until_running("web", 2);
 }
 
-fn a_manager_leaves_and_joins_again(lab: &Lab) {
+fn manager_leaves_and_rejoins(lab: &TestCluster) {
     let leader = lab.leader();
     let node = lab
         .nodes()
@@ -176,19 +179,19 @@ fn a_manager_leaves_and_joins_again(lab: &Lab) {
         .expect("a follower");
     let socket = lab.socket(&node);
     let address = text(&lab.json(&format!("node inspect {node}"))[0], "address");
-    let root = |lab: &Lab| {
+    let root = |lab: &TestCluster| {
         let status = lab.json("cluster ca status");
         (status["phase"].clone(), text(&status, "issuer"))
     };
     let (_, before) = root(lab);
     lab.run(&format!("cluster leave -y --socket {}", socket.display()))
-        .says(&format!("{node} has left the cluster"));
-    assert!(!lab.ok("node ls").contains(&node), "the cluster lists it no more");
-    eventually("nothing of the cluster is kept", || {
+        .assert_contains(&format!("{node} has left the cluster"));
+    assert!(!lab.ok("node ls").contains(&node), "the node is no longer listed");
+    eventually("the manager has deleted its cluster data", || {
         let kept = ["keys", "raft", "images"].map(|name| lab.data(&node).join(name).exists());
         (kept == [false; 3]).then_some(()).ok_or(format!("{kept:?}"))
     });
-    eventually("what it could open is sealed anew, and the root rolls", || {
+    eventually("secrets are re-encrypted and the root is rotated", || {
         let (phase, issuer) = root(lab);
         let renewed = phase.is_null() && issuer != before;
         let status = lab.ok("cluster status --format json");
@@ -196,56 +199,65 @@ fn a_manager_leaves_and_joins_again(lab: &Lab) {
             .then_some(())
             .ok_or(format!("{phase} {issuer}\n{status}"))
     });
-    let ticket = lab.folder().join("manager.ticket");
-    fs::write(&ticket, lab.ok("cluster ticket create --role manager")).expect("a file");
+    let join_token = lab.directory().join("manager.token");
+    fs::write(&join_token, lab.ok("cluster join-token create --role manager")).expect("a file");
     let leader = text(&lab.json(&format!("node inspect {leader}"))[0], "address");
     let join = format!(
-        "cluster join --socket {} --ticket-file {} --listen {address} --advertise {address} --name {node} {leader}",
+        "cluster join --socket {} --token-file {} --listen {address} --advertise {address} --name {node} {leader}",
         socket.display(),
-        ticket.display()
+        join_token.display()
     );
-    eventually("it joins again", || {
-        let answer = lab.run(&join);
-        (answer.code == 0).then_some(()).ok_or_else(|| answer.whole())
+    eventually("the manager rejoins", || {
+        let output = lab.run(&join);
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
     });
     lab.until(&node, "ready");
 }
 
-fn operators_come_and_go(lab: &Lab) {
-    let file = lab.folder().join("bob.key");
+fn operators_are_issued_and_revoked(lab: &TestCluster) {
+    let file = lab.directory().join("bob.key");
     let file = file.display();
     let refused = lab.run("operator issue bob -o /nonexistent/bob.key");
-    refused.refused(1, "BH-E0011");
-    assert!(!lab.ok("operator ls").contains("bob"), "nobody without a key");
+    refused.assert_error(1, "BH-E0011");
+    assert!(
+        !lab.ok("operator ls").contains("bob"),
+        "no operator is created without a key file"
+    );
     lab.ok(&format!("operator issue bob -o {file}"));
     lab.run(&format!("operator issue bill -o {file}"))
-        .refused(1, "BH-E0011");
+        .assert_error(1, "BH-E0011");
     lab.ok(&format!("context import bob {file}"));
     assert!(lab.ok("context ls").contains("bob"));
     assert!(lab.ok("--context bob node ls").contains("manager-1"));
     assert!(lab.ok("operator ls").contains("bob"));
     lab.ok("operator revoke -y bob");
     let refused = lab.run("--context bob node ls");
-    assert_eq!(refused.code, 8, "{}", refused.whole());
-    assert!(!refused.out.contains("worker"), "{}", refused.whole());
+    assert_eq!(refused.code, 8, "{}", refused.describe());
+    assert!(!refused.out.contains("worker"), "{}", refused.describe());
     lab.ok("context rm -y bob");
-    assert!(lab.ok("node ls").contains("manager-1"), "the others go on");
+    assert!(
+        lab.ok("node ls").contains("manager-1"),
+        "other operators still have access"
+    );
 }
 
-fn a_worker_is_cut_off(lab: &Lab) {
+fn worker_is_quarantined(lab: &TestCluster) {
     lab.secret("db", b"value");
     lab.ok("service create -d --name db --replicas 2 --secret db web:1");
     let tasks = lab.until_running("db", 2);
     let node = text(&tasks[0], "node");
-    let held = lab.list("secret trace db");
-    assert_eq!(held.len(), 2, "{held:?}");
+    let holders = lab.list("secret trace db");
+    assert_eq!(holders.len(), 2, "{holders:?}");
     assert!(
-        held.iter().all(|it| it["now"] == true && it["service"] == "db"),
-        "{held:?}"
+        holders
+            .iter()
+            .all(|holder| holder["now"] == true && holder["service"] == "db"),
+        "{holders:?}"
     );
     let log = lab.log(&node).len();
-    lab.run(&format!("node quarantine -y {node}")).says("it held: db");
-    eventually("its stream is closed and it is refused", || {
+    lab.run(&format!("node quarantine -y {node}"))
+        .assert_contains("it held: db");
+    eventually("the worker's stream is closed and its key is denied", || {
         let log = &lab.log(&node)[log..];
         log.contains("does not list this worker's key")
             .then_some(())
@@ -258,26 +270,28 @@ fn a_worker_is_cut_off(lab: &Lab) {
     );
     assert_eq!(lab.list("node ls --filter availability=quarantine").len(), 1);
     lab.run(&format!("node activate {node}"))
-        .refused(2, "BH-E0066")
-        .says("in quarantine");
+        .assert_error(2, "BH-E0066")
+        .assert_contains("in quarantine");
     let exposure = &lab.json(&format!("node inspect --exposure {node}"))[0]["exposure"];
     let exposure = exposure.as_array().expect("a list");
     assert!(
-        !exposure.is_empty() && exposure.iter().all(|it| it["now"] == false),
+        !exposure.is_empty() && exposure.iter().all(|entry| entry["now"] == false),
         "{exposure:?}"
     );
     lab.ok("service rm db");
 }
 
-fn images_are_shown_and_removed(lab: &Lab) {
+fn images_are_shown_and_removed(lab: &TestCluster) {
     let image = &lab.json("image inspect web:1")[0];
     assert_eq!(image["name"], "web:1");
     assert!(image.to_string().contains("sha256:"), "{image}");
-    lab.run("image rm web:1").refused(1, "BH-E0064").says("web");
+    lab.run("image rm web:1")
+        .assert_error(1, "BH-E0064")
+        .assert_contains("web");
     lab.ok("service rm web");
-    eventually("the image is in use no more", || {
-        let answer = lab.run("image rm web:1");
-        (answer.code == 0).then_some(()).ok_or_else(|| answer.whole())
+    eventually("the image is no longer in use", || {
+        let output = lab.run("image rm web:1");
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
     });
-    lab.run("image inspect web:1").refused(3, "BH-E0060");
+    lab.run("image inspect web:1").assert_error(3, "BH-E0060");
 }

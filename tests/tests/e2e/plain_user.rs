@@ -1,16 +1,16 @@
-//! A cluster of somebody who is not root.
+//! A rootless cluster.
 
-use bulkhead_tests::{Lab, eventually, installed, may_run};
+use bulkhead_tests::{TestCluster, eventually, installed, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 #[test]
-fn without_root_a_cluster_does_the_same_and_says_what_it_cannot() {
-    // Root makes the user.
+fn rootless_cluster_works_and_reports_its_limits() {
+    // Root is needed to create the non-root user.
     if !may_run() || !installed("newuidmap") {
         return;
     }
-    let lab = Lab::of_plain_user(1, 2);
+    let lab = TestCluster::up_rootless(1, 2);
     lab.pack("web:1");
     lab.secret("password", b"correct horse");
     lab.ok("service create --name web --secret password --volume data:/data --publish 8080:80 web:1");
@@ -21,37 +21,37 @@ fn without_root_a_cluster_does_the_same_and_says_what_it_cannot() {
     );
     lab.ok("exec web -- /bin/bulkhead-probe keep /data one");
 
-    // Its launcher dies, and the next one finds the task, and its way into it.
+    // After the launcher is killed, its successor adopts the task and can exec into it.
     let before = lab.pids("web");
     let launcher = lab.pid(&node, "bulkhead-launcher");
-    kill(Pid::from_raw(launcher), Signal::SIGKILL).expect("root may");
+    kill(Pid::from_raw(launcher), Signal::SIGKILL).expect("root can kill the launcher");
     eventually("the task is adopted", || {
-        let beside = lab.run("exec web -- /bin/bulkhead-probe keep /data two");
-        let kept = beside.out.contains("one two");
-        kept.then_some(()).ok_or_else(|| beside.whole())
+        let output = lab.run("exec web -- /bin/bulkhead-probe keep /data two");
+        let kept = output.out.contains("one two");
+        kept.then_some(()).ok_or_else(|| output.describe())
     });
     assert_eq!(lab.pids("web"), before);
 
-    // Its machine dies with all that ran on it.
+    // Kill the node with all its tasks.
     lab.ok(&format!("dev kill {node}"));
     let pid = before.values().next().expect("one task");
     assert!(!std::path::Path::new(&format!("/proc/{pid}/root/bin")).exists());
     lab.ok(&format!("dev start {node}"));
-    eventually("what was written is there", || {
-        let beside = lab.run("exec web -- /bin/bulkhead-probe keep /data three");
-        let kept = beside.out.contains("one two three");
-        kept.then_some(()).ok_or_else(|| beside.whole())
+    eventually("the volume's data survives", || {
+        let output = lab.run("exec web -- /bin/bulkhead-probe keep /data three");
+        let kept = output.out.contains("one two three");
+        kept.then_some(()).ok_or_else(|| output.describe())
     });
 
-    for (asked, why) in [
+    for (flags, why) in [
         (
             "--publish 80:80",
-            "without root it can publish ports from 1024 only",
+            "a rootless node can only publish ports 1024 and above",
         ),
-        ("--limit-memory 64m", "nothing enforces a limit of memory there"),
+        ("--limit-memory 64m", "the node cannot enforce a memory limit"),
     ] {
-        let refused = lab.run(&format!("service create --name asks {asked} web:1"));
-        refused.refused(7, "BH-E0102").says(why);
+        let refused = lab.run(&format!("service create --name asks {flags} web:1"));
+        refused.assert_error(7, "BH-E0102").assert_contains(why);
         lab.ok("service rm asks");
     }
 }

@@ -1,27 +1,27 @@
-//! The root rolls while the cluster works, and who was away comes back.
+//! Root rotation under load, and re-enrollment of nodes that were offline.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 
-use bulkhead_tests::{Follow, Lab, eventually, may_run, text};
+use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
-use crate::openssl::{key_file_of, lets_in, openssl, pem, presented, verifies};
+use crate::openssl::{accepts_client, key_file_of, openssl, pem, presented, verifies};
 
 #[test]
-fn the_root_rolls_under_load_and_who_was_away_comes_back() {
+fn root_rotates_under_load_and_offline_nodes_rejoin() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 3);
+    let lab = TestCluster::up(3, 3);
     lab.pack("web:1");
     lab.ok("service create -d --name web --replicas 2 --publish 8080:80 web:1");
     lab.until_running("web", 2);
     lab.ok("operator issue idle");
-    certificates_last_as_long_as_the_cluster_says(&lab);
+    cert_expiry_is_configurable(&lab);
 
-    // One worker without a task is off meanwhile.
+    // A worker without tasks is offline during the rotation.
     let used: Vec<String> = lab.running("web").iter().map(|task| text(task, "node")).collect();
     let away = lab
         .nodes()
@@ -29,13 +29,13 @@ fn the_root_rolls_under_load_and_who_was_away_comes_back() {
         .find(|node| node.starts_with("worker") && !used.contains(node))
         .expect("a worker without a task");
     lab.ok(&format!("dev kill {away}"));
-    eventually("it counts as down", || {
+    eventually("the worker is marked down", || {
         let down = lab.list("node ls --filter state=down");
         (down.len() == 1).then_some(()).ok_or_else(|| lab.ok("node ls"))
     });
     let (pids, before) = (lab.pids("web"), issuer(&lab));
-    let mut log = Follow::start(&mut lab.command("service logs -f web"));
-    log.until("listening on port 80");
+    let mut log = OutputFollower::start(&mut lab.command("service logs -f web"));
+    log.wait_for_line("listening on port 80");
 
     let (over, writes) = (AtomicBool::new(false), AtomicU32::new(0));
     thread::scope(|scope| {
@@ -47,42 +47,42 @@ fn the_root_rolls_under_load_and_who_was_away_comes_back() {
         });
         let rotated = lab.run("cluster ca rotate");
         over.store(true, Ordering::Relaxed);
-        assert_eq!(rotated.code, 0, "{}", rotated.whole());
-        rotated.says("no rotation is under way");
+        assert_eq!(rotated.code, 0, "{}", rotated.describe());
+        rotated.assert_contains("no rotation is in progress");
     });
     assert!(writes.load(Ordering::Relaxed) > 3, "{writes:?} writes");
     let after = issuer(&lab);
     assert_ne!(before, after);
-    assert_eq!(lab.pids("web"), pids, "no task was started again");
-    eventually("the log goes on in the workers' new sessions", || {
-        // The probe knows no such path, and writes that it was asked.
+    assert_eq!(lab.pids("web"), pids, "no task was restarted");
+    eventually("the log stream continues in the workers' new sessions", || {
+        // The path does not exist, but the probe logs the request.
         let _ = lab.get(&used[0], 8080, "/after-the-rotation");
         log.saw("GET /after-the-rotation")
             .then_some(())
             .ok_or_else(String::new)
     });
     drop(log);
-    // The away worker alone still has a certificate of the long kind.
+    // Only the offline worker still has a long-lived certificate.
     let nodes = lab.ok("node ls");
     assert_eq!(nodes.matches("in 47h").count(), 5, "{nodes}");
     presents_the_new_root_only(&lab, &after);
 
-    // It misses another one.
+    // The offline worker misses a second rotation.
     lab.ok("cluster ca rotate");
     let after = issuer(&lab);
     presents_the_new_root_only(&lab, &after);
 
-    // An operator who said nothing meanwhile, and the worker that was off.
+    // Both an idle operator and the offline worker regain access.
     assert!(lab.ok("--context idle node ls").contains("worker-1"));
     lab.ok(&format!("dev start {away}"));
     lab.until(&away, "ready");
     lab.ok("service scale web=4");
-    // The next one finds everyone at work, and every leader goes on with it.
+    // The next rotation has all nodes online, and continues under a new leader.
     lab.ok("cluster ca rotate -d");
-    lab.run("cluster ca rotate").refused(10, "BH-E0063");
+    lab.run("cluster ca rotate").assert_error(10, "BH-E0063");
     let leader = lab.leader();
     lab.ok(&format!("dev kill {leader}"));
-    eventually("the rotation ends under another leader", || {
+    eventually("the rotation completes under a new leader", || {
         let status = lab.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
@@ -91,12 +91,13 @@ fn the_root_rolls_under_load_and_who_was_away_comes_back() {
     lab.until_all_ready();
 }
 
-pub(crate) fn issuer(lab: &Lab) -> String {
+pub(crate) fn issuer(lab: &TestCluster) -> String {
     text(&lab.json("cluster ca status"), "issuer")
 }
 
-fn certificates_last_as_long_as_the_cluster_says(lab: &Lab) {
-    lab.run("cluster update --cert-expiry 4m").says("from 5m to 365d");
+fn cert_expiry_is_configurable(lab: &TestCluster) {
+    lab.run("cluster update --cert-expiry 4m")
+        .assert_contains("between 5m and 365d");
     lab.ok("cluster update --cert-expiry 48h");
     assert_eq!(
         lab.json("cluster status")["node_certificate_validity_ms"],
@@ -104,31 +105,32 @@ fn certificates_last_as_long_as_the_cluster_says(lab: &Lab) {
     );
 }
 
-/// What each manager presents, as openssl sees it, is of this root in the end.
-fn presents_the_new_root_only(lab: &Lab, root: &str) {
+/// Waits until OpenSSL sees each manager present only a certificate from `root`.
+fn presents_the_new_root_only(lab: &TestCluster, root: &str) {
     for node in managers(lab) {
         eventually(&format!("{node} presents a certificate of the new root"), || {
-            let (leaf, between) = presented(lab, &node, "h2");
+            let (leaf, intermediate) = presented(lab, &node, "h2");
             let issuer = openssl(&["x509", "-noout", "-issuer", "-in", &leaf]).success();
-            (issuer.contains(&format!("root {root}")) && between.is_none())
+            (issuer.contains(&format!("root {root}")) && intermediate.is_none())
                 .then_some(())
                 .ok_or(issuer)
         });
     }
 }
 
-pub(crate) fn managers(lab: &Lab) -> Vec<String> {
+pub(crate) fn managers(lab: &TestCluster) -> Vec<String> {
     let nodes = lab.nodes().into_iter();
     nodes.filter(|node| node.starts_with("manager")).collect()
 }
 
-/// Each phase is held by a worker that cannot write its key file, while openssl looks at what the others present.
+/// A worker that cannot write its key file stalls each phase, while OpenSSL checks the other nodes'
+/// certificates.
 #[test]
-fn openssl_agrees_at_each_phase_and_after_the_end_believes_nothing_by_the_old_root() {
+fn openssl_verifies_each_rotation_phase() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 2);
+    let lab = TestCluster::up(3, 2);
     let roots = |node: &str| key_file_of(&lab, node).credentials.bundle.ders();
     let leaf = |node: &str, name: &str| {
         let credentials = key_file_of(&lab, node).credentials.clone();
@@ -136,28 +138,32 @@ fn openssl_agrees_at_each_phase_and_after_the_end_believes_nothing_by_the_old_ro
     };
     let old = pem(&lab, "old-root.pem", "CERTIFICATE", &roots("manager-1")[0]);
 
-    held(&lab, "worker-1", true);
+    block_key_writes(&lab, "worker-1", true);
     lab.ok("cluster ca rotate -d");
     until_lagging(&lab, "bundle", &["worker-1"]);
     let new = pem(&lab, "new-root.pem", "CERTIFICATE", &roots("manager-1")[1]);
     assert!(verifies(&new, None, &new) && !verifies(&old, None, &new));
     for node in managers(&lab) {
-        let (leaf, between) = presented(&lab, &node, "h2");
-        assert_eq!(between, None, "{node}");
+        let (leaf, intermediate) = presented(&lab, &node, "h2");
+        assert_eq!(intermediate, None, "{node}");
         assert!(
             verifies(&old, None, &leaf) && !verifies(&new, None, &leaf),
             "{node}"
         );
     }
-    assert_eq!(roots("worker-1").len(), 1, "it could not be written");
+    assert_eq!(
+        roots("worker-1").len(),
+        1,
+        "the worker could not save the new root"
+    );
     assert_eq!(roots("worker-2").len(), 2);
 
-    held(&lab, "worker-2", true);
-    held(&lab, "worker-1", false);
+    block_key_writes(&lab, "worker-2", true);
+    block_key_writes(&lab, "worker-1", false);
     until_lagging(&lab, "issue", &["worker-2"]);
     for node in managers(&lab) {
-        let (leaf, between) = presented(&lab, &node, "h2");
-        let cross = between.expect("the cross-certificate");
+        let (leaf, intermediate) = presented(&lab, &node, "h2");
+        let cross = intermediate.expect("the cross-certificate");
         assert!(
             verifies(&old, Some(&cross), &leaf),
             "{node} by the cross-certificate"
@@ -171,26 +177,27 @@ fn openssl_agrees_at_each_phase_and_after_the_end_believes_nothing_by_the_old_ro
     assert!(verifies(&old, Some(&cross), &renewed) && verifies(&new, None, &renewed));
     assert!(verifies(&old, None, &late) && !verifies(&new, None, &late));
 
-    held(&lab, "worker-2", false);
-    eventually("the rotation ends", || {
+    block_key_writes(&lab, "worker-2", false);
+    eventually("the rotation completes", || {
         let status = lab.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
-    // Everyone has heard of the end.
-    eventually("every node trusts the new root alone", || {
+    // Wait until every node has learned that the rotation is complete.
+    eventually("every node trusts only the new root", || {
         let late = lab.nodes().into_iter().find(|node| roots(node).len() != 1);
         late.map_or(Ok(()), Err)
     });
     for node in managers(&lab) {
-        let (leaf, between) = presented(&lab, &node, "h2");
-        assert_eq!(between, None, "{node}");
+        let (leaf, intermediate) = presented(&lab, &node, "h2");
+        assert_eq!(intermediate, None, "{node}");
         assert!(
             verifies(&new, None, &leaf) && !verifies(&old, None, &leaf),
             "{node}"
         );
-        // Who was away asks to be taken back by another protocol, and finds the way from the old root there.
-        let (leaf, between) = presented(&lab, &node, "bulkhead-enrol");
-        assert!(verifies(&old, between.as_deref(), &leaf), "{node}");
+        // Re-enrollment uses another ALPN protocol, which still presents the cross-certificate from the old
+        // root.
+        let (leaf, intermediate) = presented(&lab, &node, "bulkhead-enroll");
+        assert!(verifies(&old, intermediate.as_deref(), &leaf), "{node}");
     }
     let manager = key_file_of(&lab, "manager-1").credentials;
     let server = (
@@ -200,25 +207,25 @@ fn openssl_agrees_at_each_phase_and_after_the_end_believes_nothing_by_the_old_ro
     let address = format!("{}.250:7443", lab.network());
     for node in ["worker-1", "worker-2"] {
         let credentials = key_file_of(&lab, node).credentials;
-        for (root, believed) in [(&new, true), (&old, false)] {
-            let let_in = lets_in(&address, root, (&server.0, &server.1), credentials.clone());
-            assert_eq!(let_in, believed, "{node} by {root}");
+        for (root, trusted) in [(&new, true), (&old, false)] {
+            let accepted = accepts_client(&address, root, (&server.0, &server.1), credentials.clone());
+            assert_eq!(accepted, trusted, "{node} by {root}");
         }
     }
 }
 
-/// A folder in which its owner, who is not root, can write nothing; or no longer.
-pub(crate) fn held(lab: &Lab, node: &str, held: bool) {
-    let folder = lab.data(node).join("worker");
-    let key = std::fs::metadata(folder.join("node.key")).expect("a key file");
-    let owner = if held { 0 } else { key.uid() };
-    std::os::unix::fs::chown(&folder, Some(owner), None).expect("root may");
+/// Makes a worker's key directory unwritable for its non-root user, or writable again.
+pub(crate) fn block_key_writes(lab: &TestCluster, node: &str, held: bool) {
+    let directory = lab.data(node).join("worker");
+    let key = std::fs::metadata(directory.join("node.key")).expect("a key file");
+    let owner_uid = if held { 0 } else { key.uid() };
+    std::os::unix::fs::chown(&directory, Some(owner_uid), None).expect("root can change the owner");
     let mode = std::fs::Permissions::from_mode(0o755);
-    std::fs::set_permissions(&folder, mode).expect("root may");
+    std::fs::set_permissions(&directory, mode).expect("root can change the mode");
 }
 
-/// Waits until the rotation is in this phase, and waits for these nodes alone.
-pub(crate) fn until_lagging(lab: &Lab, phase: &str, nodes: &[&str]) {
+/// Waits until the rotation is in `phase` and is waiting for exactly these nodes.
+pub(crate) fn until_lagging(lab: &TestCluster, phase: &str, nodes: &[&str]) {
     eventually(&format!("phase {phase} waits for {nodes:?}"), || {
         let status = lab.json("cluster ca status");
         let all = status["nodes"].as_array().expect("a list");
@@ -231,51 +238,51 @@ pub(crate) fn until_lagging(lab: &Lab, phase: &str, nodes: &[&str]) {
 }
 
 #[test]
-fn a_rotation_is_cancelled_and_leads_to_a_root_of_ones_own_and_back() {
+fn rotation_can_be_canceled_and_can_use_a_custom_root() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     let first = issuer(&lab);
     lab.run("cluster ca cancel")
-        .refused(10, "BH-E0063")
-        .says("no rotation");
+        .assert_error(10, "BH-E0063")
+        .assert_contains("no root rotation");
 
-    held(&lab, "worker-1", true);
+    block_key_writes(&lab, "worker-1", true);
     lab.ok("cluster ca rotate -d");
     until_lagging(&lab, "bundle", &["worker-1"]);
     lab.run("cluster ca rotate")
-        .refused(10, "BH-E0063")
-        .says("cluster ca cancel");
+        .assert_error(10, "BH-E0063")
+        .assert_contains("cluster ca cancel");
     lab.ok("cluster ca cancel");
     let status = lab.json("cluster ca status");
     assert!(status["phase"].is_null() && issuer(&lab) == first, "{status}");
-    eventually("every node trusts the old root alone again", || {
+    eventually("every node trusts only the old root again", || {
         let late = lab
             .nodes()
             .into_iter()
             .find(|node| key_file_of(&lab, node).credentials.bundle.roots().len() != 1);
         late.map_or(Ok(()), Err)
     });
-    held(&lab, "worker-1", false);
+    block_key_writes(&lab, "worker-1", false);
 
-    bad_roots_are_refused(&lab);
-    make_root(&lab, "own", GOOD);
-    let own = rotated(&lab, "own");
+    invalid_roots_are_rejected(&lab);
+    make_root(&lab, "own", VALID_ROOT);
+    let own = rotate_to(&lab, "own");
     assert_ne!(own, first);
-    // And away from it, and back: its key was kept.
+    // Rotate away from the custom root and back to it, with the same key.
     lab.ok("cluster ca rotate");
     assert_ne!(issuer(&lab), own);
-    assert_eq!(rotated(&lab, "own"), own);
+    assert_eq!(rotate_to(&lab, "own"), own);
     lab.run("cluster ca rotate --ca-cert own.pem --ca-key own-key.pem")
-        .refused(1, "BH-E0092")
-        .says("already");
+        .assert_error(1, "BH-E0092")
+        .assert_contains("already");
     lab.until_all_ready();
     lab.secret("after", b"value");
 }
 
-/// Rotates to a root of one's own; gives its id.
-fn rotated(lab: &Lab, name: &str) -> String {
+/// Rotates to a custom root and returns its ID.
+fn rotate_to(lab: &TestCluster, name: &str) -> String {
     lab.ok(&format!(
         "cluster ca rotate --ca-cert {name}.pem --ca-key {name}-key.pem"
     ));
@@ -284,21 +291,21 @@ fn rotated(lab: &Lab, name: &str) -> String {
 }
 
 /// Waits until each manager presents a certificate of this root, and of no other.
-pub(crate) fn until_presented(lab: &Lab, name: &str) {
-    let root = format!("{}/{name}.pem", lab.folder().display());
+pub(crate) fn until_presented(lab: &TestCluster, name: &str) {
+    let root = format!("{}/{name}.pem", lab.directory().display());
     for node in managers(lab) {
         eventually(&format!("{node} presents a certificate of {name} alone"), || {
-            let (leaf, between) = presented(lab, &node, "h2");
-            (between.is_none() && verifies(&root, None, &leaf))
+            let (leaf, intermediate) = presented(lab, &node, "h2");
+            (intermediate.is_none() && verifies(&root, None, &leaf))
                 .then_some(())
                 .ok_or_else(String::new)
         });
     }
 }
 
-/// How a root is made; as docs/operations/rotate-the-root.md says unless told otherwise.
+/// The parameters of a root certificate. [`VALID_ROOT`] follows docs/operations/rotate-the-root.md.
 #[derive(Clone, Copy)]
-pub(crate) struct Recipe {
+pub(crate) struct RootParams {
     key: &'static str,
     kind: &'static str,
     digest: &'static str,
@@ -308,7 +315,7 @@ pub(crate) struct Recipe {
     organisation: Option<&'static str>,
 }
 
-pub(crate) const GOOD: Recipe = Recipe {
+pub(crate) const VALID_ROOT: RootParams = RootParams {
     key: "ec",
     kind: "ec_paramgen_curve:P-256",
     digest: "-sha256",
@@ -319,10 +326,10 @@ pub(crate) const GOOD: Recipe = Recipe {
 };
 
 /// Writes NAME.pem and NAME-key.pem.
-pub(crate) fn make_root(lab: &Lab, name: &str, recipe: Recipe) {
+pub(crate) fn make_root(lab: &TestCluster, name: &str, recipe: RootParams) {
     let cluster = text(&lab.json("cluster status"), "cluster_id");
     let subject = format!("/O={}/CN=our {name}", recipe.organisation.unwrap_or(&cluster));
-    let path = |name: &str| format!("{}/{name}.pem", lab.folder().display());
+    let path = |name: &str| format!("{}/{name}.pem", lab.directory().display());
     let (root, key) = (path(name), path(&format!("{name}-key")));
     openssl(&[
         "req",
@@ -349,103 +356,114 @@ pub(crate) fn make_root(lab: &Lab, name: &str, recipe: Recipe) {
     .success();
 }
 
-fn bad_roots_are_refused(lab: &Lab) {
+fn invalid_roots_are_rejected(lab: &TestCluster) {
     let rotate = |name: &str, key: &str| {
         lab.run(&format!(
             "cluster ca rotate --ca-cert {name}.pem --ca-key {key}.pem"
         ))
     };
-    let refused = |name: &str, says: &str| {
+    let refused = |name: &str, expected: &str| {
         rotate(name, &format!("{name}-key"))
-            .refused(1, "BH-E0092")
-            .says(says);
+            .assert_error(1, "BH-E0092")
+            .assert_contains(expected);
     };
     let bad = [
         (
             "sha1",
-            Recipe {
+            RootParams {
                 digest: "-sha1",
-                ..GOOD
+                ..VALID_ROOT
             },
             "SHA-256",
         ),
         (
             "p384",
-            Recipe {
+            RootParams {
                 kind: "ec_paramgen_curve:P-384",
-                ..GOOD
+                ..VALID_ROOT
             },
             "P-256",
         ),
         (
             "rsa",
-            Recipe {
+            RootParams {
                 key: "rsa",
                 kind: "rsa_keygen_bits:2048",
-                ..GOOD
+                ..VALID_ROOT
             },
             "P-256",
         ),
-        ("soon", Recipe { days: "30", ..GOOD }, "more days"),
+        (
+            "soon",
+            RootParams {
+                days: "30",
+                ..VALID_ROOT
+            },
+            "more days",
+        ),
         (
             "no-authority",
-            Recipe {
+            RootParams {
                 basic: "basicConstraints=critical,CA:FALSE",
-                ..GOOD
+                ..VALID_ROOT
             },
-            "authority",
+            "must be a CA certificate",
         ),
         (
             "short",
-            Recipe {
+            RootParams {
                 basic: "basicConstraints=critical,CA:TRUE,pathlen:0",
-                ..GOOD
+                ..VALID_ROOT
             },
             "path length",
         ),
         (
             "more",
-            Recipe {
+            RootParams {
                 usage: "keyUsage=critical,keyCertSign,digitalSignature",
-                ..GOOD
+                ..VALID_ROOT
             },
             "key usage",
         ),
         (
             "foreign",
-            Recipe {
+            RootParams {
                 organisation: Some("somebody"),
-                ..GOOD
+                ..VALID_ROOT
             },
             "O=<cluster id>",
         ),
     ];
-    for (name, recipe, says) in bad {
+    for (name, recipe, expected) in bad {
         make_root(lab, name, recipe);
-        refused(name, says);
+        refused(name, expected);
     }
-    make_root(lab, "good", GOOD);
-    make_root(lab, "another", GOOD);
+    make_root(lab, "good", VALID_ROOT);
+    make_root(lab, "another", VALID_ROOT);
     rotate("good", "another-key")
-        .refused(1, "BH-E0092")
-        .says("not the certificate's");
-    let write =
-        |name: &str, content: &[u8]| std::fs::write(lab.folder().join(name), content).expect("its own");
-    let read = |name: &str| std::fs::read(lab.folder().join(name)).expect("its own");
+        .assert_error(1, "BH-E0092")
+        .assert_contains("does not match the certificate");
+    let write = |name: &str, content: &[u8]| {
+        std::fs::write(lab.directory().join(name), content).expect("write a scratch file")
+    };
+    let read = |name: &str| std::fs::read(lab.directory().join(name)).expect("read a scratch file");
     write("two.pem", &[read("good.pem"), read("another.pem")].concat());
     rotate("two", "good-key")
-        .refused(1, "BH-E0092")
-        .says("more than one");
+        .assert_error(1, "BH-E0092")
+        .assert_contains("more than one");
     write("large.pem", &vec![b'x'; 1 << 20]);
     rotate("large", "good-key")
-        .refused(2, "BH-E0003")
-        .says("65536 bytes");
+        .assert_error(2, "BH-E0003")
+        .assert_contains("65536 bytes");
     write("none.pem", b"");
     rotate("none", "good-key")
-        .refused(1, "BH-E0092")
-        .says("no 'CERTIFICATE'");
-    rotate("absent", "good-key").refused(1, "BH-E0010");
+        .assert_error(1, "BH-E0092")
+        .assert_contains("no 'CERTIFICATE'");
+    rotate("absent", "good-key").assert_error(1, "BH-E0010");
     let alone = lab.run("cluster ca rotate --ca-cert good.pem");
-    assert_eq!(alone.code, 2, "{}", alone.whole());
-    assert!(lab.json("cluster ca status")["phase"].is_null(), "nothing began");
+    assert_eq!(alone.code, 2, "{}", alone.describe());
+    assert!(
+        lab.json("cluster ca status")["phase"].is_null(),
+        "no rotation started"
+    );
 }

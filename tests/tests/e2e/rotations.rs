@@ -1,9 +1,9 @@
-//! Ten rotations of the root in a row under load, each under a leader that is killed: `make test-rotation`.
+//! Ten consecutive root rotations under load, with the leader killed during each: `make test-rotation`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
-use bulkhead_tests::{Lab, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, may_run, text};
 
 const ROTATIONS: usize = 10;
 const PORT: u16 = 8080;
@@ -11,8 +11,8 @@ const PORT: u16 = 8080;
 #[test]
 #[ignore = "takes minutes: make test-rotation"]
 fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
-    assert!(may_run(), "it needs root");
-    let lab = Lab::up(3, 2);
+    assert!(may_run(), "this test requires root");
+    let lab = TestCluster::up(3, 2);
     lab.pack("web:1");
     lab.ok(&format!(
         "service create -d --name web --replicas 4 --publish {PORT}:80 web:1"
@@ -21,25 +21,25 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
     let pids = lab.pids("web");
     let load = Load::default();
     thread::scope(|scope| {
-        let over = Over(&load.over);
+        let over = StopOnDrop(&load.over);
         for node in ["worker-1", "worker-2"] {
             let (lab, load) = (&lab, &load);
             scope.spawn(move || load.until_over(&load.requests, || lab.get(node, PORT, "/").map(drop)));
         }
         scope.spawn(|| {
             load.until_over(&load.commands, || {
-                let stored = lab.feed(
+                let stored = lab.run_with_input(
                     &format!("secret create s{} -", load.commands.load(Relaxed)),
                     b"value",
                 );
-                (stored.code == 0).then_some(()).ok_or_else(|| stored.whole())
+                (stored.code == 0).then_some(()).ok_or_else(|| stored.describe())
             });
         });
         for turn in 0..ROTATIONS {
             rotate(&lab, turn);
-            assert_eq!(lab.pids("web"), pids, "a task was started again");
+            assert_eq!(lab.pids("web"), pids, "a task was restarted");
             println!(
-                "rotation {}: {} requests and {} commands, {} failed; no task started again",
+                "rotation {}: {} requests and {} commands, {} failed; no task restarted",
                 turn + 1,
                 load.requests.load(Relaxed),
                 load.commands.load(Relaxed),
@@ -48,7 +48,7 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
         }
         drop(over);
     });
-    assert_eq!(load.failed.load(Relaxed), 0, "calls failed");
+    assert_eq!(load.failed.load(Relaxed), 0, "requests or commands failed");
     let (requests, commands) = (load.requests.load(Relaxed), load.commands.load(Relaxed));
     assert!(
         requests > 100 && commands > 10,
@@ -56,17 +56,17 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
     );
 }
 
-/// One rotation, whose leader is killed in one phase or the other.
-fn rotate(lab: &Lab, turn: usize) {
+/// Runs one rotation and kills the leader, alternating between the phases.
+fn rotate(lab: &TestCluster, turn: usize) {
     let before = issuer(lab);
-    // Refused while the manager that was killed last is not back with a certificate of the present root.
+    // The command fails until the previously killed manager is back with a certificate from the current root.
     eventually("a rotation begins", || {
         let begun = lab.run("cluster ca rotate -d");
-        (begun.code == 0).then_some(()).ok_or_else(|| begun.whole())
+        (begun.code == 0).then_some(()).ok_or_else(|| begun.describe())
     });
     let wanted = ["bundle", "issue"][turn % 2];
-    // A phase may be over before anyone looks: then the leader dies in what follows.
-    eventually("the rotation is under way", || {
+    // A phase may finish between polls, in which case the leader is killed in a later phase.
+    eventually("the rotation is in progress", || {
         let phase = &lab.json("cluster ca status")["phase"];
         (phase == wanted || phase != "bundle")
             .then_some(())
@@ -74,7 +74,7 @@ fn rotate(lab: &Lab, turn: usize) {
     });
     let leader = lab.leader();
     lab.ok(&format!("dev kill {leader}"));
-    eventually("the rotation ends under another leader", || {
+    eventually("the rotation completes under a new leader", || {
         let status = lab.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
@@ -83,7 +83,7 @@ fn rotate(lab: &Lab, turn: usize) {
     lab.until_all_ready();
 }
 
-fn issuer(lab: &Lab) -> String {
+fn issuer(lab: &TestCluster) -> String {
     text(&lab.json("cluster ca status"), "issuer")
 }
 
@@ -96,7 +96,7 @@ struct Load {
 }
 
 impl Load {
-    /// One call after the other, each once.
+    /// Runs `call` repeatedly, without retries, until the load is stopped.
     fn until_over(&self, count: &AtomicU64, call: impl Fn() -> Result<(), String>) {
         while !self.over.load(Relaxed) {
             if let Err(why) = call() {
@@ -108,10 +108,10 @@ impl Load {
     }
 }
 
-/// Ends the load, also where an assertion fails: the threads would keep the test for ever.
-struct Over<'a>(&'a AtomicBool);
+/// Stops the load when dropped, so that a failed assertion does not leave the test waiting for its threads.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Relaxed);
     }

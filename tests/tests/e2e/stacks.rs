@@ -1,6 +1,6 @@
-//! Applications from stack files: they come up whole or not at all, find each other, and go back when the new version fails.
+//! Stacks deploy completely or not at all, discover each other, and roll back when a new version fails.
 
-use bulkhead_tests::{Lab, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, may_run};
 
 const SHOP: &str = r#"
 services:
@@ -32,43 +32,43 @@ networks:
   meeting: {external: true}
 "#;
 
-/// What the shop's front hears when it calls a place.
-fn hears(lab: &Lab, place: &str, expected: &str) {
-    eventually(&format!("{place} answers '{expected}'"), || {
-        let heard = lab.get("worker-1", 8080, &format!("/call/{place}"));
-        let heard = heard.unwrap_or_else(|error| error);
-        (heard.trim() == expected).then_some(()).ok_or(heard)
+/// Waits until the shop's `front` service gets the expected response from `target`.
+fn wait_for_response(lab: &TestCluster, target: &str, expected: &str) {
+    eventually(&format!("{target} responds with '{expected}'"), || {
+        let response = lab.get("worker-1", 8080, &format!("/call/{target}"));
+        let response = response.unwrap_or_else(|error| error);
+        (response.trim() == expected).then_some(()).ok_or(response)
     });
 }
 
 #[test]
-fn stacks_come_up_whole_find_each_other_and_go_back() {
+fn stacks_deploy_atomically_connect_and_roll_back() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 2);
+    let lab = TestCluster::up(1, 2);
     lab.pack("web:1");
     let write =
-        |name: &str, content: &str| std::fs::write(lab.folder().join(name), content).expect("written");
+        |name: &str, content: &str| std::fs::write(lab.directory().join(name), content).expect("written");
     write("shop.yml", SHOP);
     write("late.yml", LATE);
     write("key.txt", "one");
 
-    // The network is missing, so nothing comes up.
+    // The network is missing, so nothing is deployed.
     lab.run("stack deploy -c shop.yml shop")
-        .refused(3, "BH-E0065")
-        .says("meeting");
+        .assert_error(3, "BH-E0065")
+        .assert_contains("meeting");
     assert_eq!(lab.ok("service ls -q"), "");
     lab.ok("network create meeting");
     lab.ok("stack deploy -c shop.yml shop");
-    lab.ok("stack plan -c shop.yml shop"); // another exit code would say that something is left to do
-    hears(&lab, "api:80/health", "ok");
-    hears(&lab, "late_stock:80/health", "no such name");
+    lab.ok("stack plan -c shop.yml shop"); // a nonzero exit code would mean pending changes
+    wait_for_response(&lab, "api:80/health", "ok");
+    wait_for_response(&lab, "late_stock:80/health", "no such name");
     lab.ok("stack deploy -c late.yml late");
-    hears(&lab, "late_stock:80/health", "ok");
-    hears(&lab, "stock.late:80/health", "ok");
+    wait_for_response(&lab, "late_stock:80/health", "ok");
+    wait_for_response(&lab, "stock.late:80/health", "ok");
 
-    // Another value replaces the tasks that have the old one, and then nobody has that any more.
+    // A new secret value replaces the tasks that use the old one, which is then removed.
     let has = |value: &str| {
         eventually(&format!("the secret is '{value}'"), || {
             let key = lab.get("worker-1", 8080, "/secret/key");
@@ -95,8 +95,8 @@ fn stacks_come_up_whole_find_each_other_and_go_back() {
         &SHOP.replace(r#", "serve"]"#, r#", "no-such-command"]"#),
     );
     let answer = lab.run("stack deploy -c shop.yml shop");
-    assert_eq!(answer.code, 6, "{}", answer.whole());
-    hears(&lab, "api:80/health", "ok");
+    assert_eq!(answer.code, 6, "{}", answer.describe());
+    wait_for_response(&lab, "api:80/health", "ok");
     lab.until_running("shop_api", 2);
 
     lab.ok("stack rm shop late");

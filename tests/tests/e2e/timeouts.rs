@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_tests::{Lab, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, may_run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -14,7 +14,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(3, 1);
+    let lab = TestCluster::up(3, 1);
     lab.ok("cluster update --election-timeout 10s --node-timeout 2m");
     for manager in ["manager-1", "manager-2", "manager-3"] {
         eventually("the manager restarts its replica", || {

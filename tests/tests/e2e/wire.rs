@@ -1,9 +1,9 @@
-//! What crosses a wire is TLS 1.3 both ways, as other programs see it; a key reaches what its role may, and no more.
+//! All network traffic is TLS 1.3, as verified by OpenSSL, and each key can reach only the RPCs of its role.
 
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_identity::tls::{self, Expect};
+use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -13,28 +13,28 @@ use bulkhead_proto::wire::{
     CreateSecretRequest, GetClusterStatusRequest, Kind, ListRequest, RaftMessage, ReadIndexRequest,
     RenewRequest,
 };
-use bulkhead_tests::{Answer, Lab, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, installed, may_run};
 use tonic::transport::Channel;
 
 use crate::openssl::{key_file, pem, x509};
 
 #[test]
-fn others_see_tls_1_3_and_keys_reach_what_their_role_may() {
+fn traffic_is_tls_1_3_and_rpcs_are_limited_by_role() {
     if !may_run() {
         return;
     }
-    let lab = Lab::up(1, 1);
-    keys_reach_what_their_role_may(&lab);
+    let lab = TestCluster::up(1, 1);
+    rpcs_are_limited_by_role(&lab);
     if installed("openssl") {
         openssl_sees_tls_1_3_and_the_profile(&lab);
     }
 }
 
-fn manager_address(lab: &Lab) -> String {
+fn manager_address(lab: &TestCluster) -> String {
     format!("{}:7443", lab.address("manager-1"))
 }
 
-fn openssl_sees_tls_1_3_and_the_profile(lab: &Lab) {
+fn openssl_sees_tls_1_3_and_the_profile(lab: &TestCluster) {
     let worker = key_file(lab, &lab.data("worker-1").join("worker/node.key"));
     let manager = key_file(lab, &lab.data("manager-1").join("keys"));
     let roots = worker.credentials.bundle.ders();
@@ -60,23 +60,23 @@ fn openssl_sees_tls_1_3_and_the_profile(lab: &Lab) {
             .args(["-CAfile", &root, "-verify_return_error"])
             .args(["-verify_hostname", &format!("manager.{cluster}")])
             .args(arguments);
-        Answer::of(&mut command, b"Q\n")
+        CommandOutput::run(&mut command, b"Q\n")
     };
-    // With a certificate and without: a listener asks for one and accepts none.
+    // With and without a client certificate: the listener requests one but does not require it.
     for arguments in [&["-cert", &certificate, "-key", &key][..], &[][..]] {
         client(arguments)
-            .says("New, TLSv1.3")
-            .says("Verify return code: 0 (ok)")
-            .says("ALPN protocol: h2");
+            .assert_contains("New, TLSv1.3")
+            .assert_contains("Verify return code: 0 (ok)")
+            .assert_contains("ALPN protocol: h2");
     }
     for version in ["-tls1_2", "-tls1_1"] {
         let old = client(&[version]);
-        assert_ne!(old.code, 0, "{}", old.whole());
-        assert!(!old.out.contains("BEGIN CERTIFICATE"), "{}", old.whole());
+        assert_ne!(old.code, 0, "{}", old.describe());
+        assert!(!old.out.contains("BEGIN CERTIFICATE"), "{}", old.describe());
     }
     let other_name = ["-verify_hostname", "manager.example"];
     let other_name = client(&other_name);
-    assert_ne!(other_name.code, 0, "{}", other_name.whole());
+    assert_ne!(other_name.code, 0, "{}", other_name.describe());
 
     let leaf = pem(
         lab,
@@ -85,51 +85,53 @@ fn openssl_sees_tls_1_3_and_the_profile(lab: &Lab) {
         manager.credentials.certificate.der(),
     );
     x509(&leaf)
-        .says(&format!(
+        .assert_contains(&format!(
             "O = {cluster}, OU = manager, CN = {}",
             manager.subject().node
         ))
-        .says(&format!("URI:spiffe://{cluster}/node/{}", manager.subject().node))
-        .says(&format!("DNS:manager.{cluster}"))
-        .says("TLS Web Server Authentication")
-        .says("TLS Web Client Authentication")
-        .says("NIST CURVE: P-256")
-        .says("CA:FALSE");
+        .assert_contains(&format!("URI:spiffe://{cluster}/node/{}", manager.subject().node))
+        .assert_contains(&format!("DNS:manager.{cluster}"))
+        .assert_contains("TLS Web Server Authentication")
+        .assert_contains("TLS Web Client Authentication")
+        .assert_contains("NIST CURVE: P-256")
+        .assert_contains("CA:FALSE");
     let seen = x509(&certificate)
-        .says(&format!(
+        .assert_contains(&format!(
             "O = {cluster}, OU = worker, CN = {}",
             worker.subject().node
         ))
-        .says(&format!("URI:spiffe://{cluster}/node/{}", worker.subject().node))
-        .says("TLS Web Client Authentication");
+        .assert_contains(&format!("URI:spiffe://{cluster}/node/{}", worker.subject().node))
+        .assert_contains("TLS Web Client Authentication");
     assert!(
         !seen.out.contains("Server Authentication") && !seen.out.contains("DNS:"),
         "{}",
         seen.out
     );
-    x509(&root).says("CA:TRUE, pathlen:4").says("Certificate Sign");
+    x509(&root)
+        .assert_contains("CA:TRUE, pathlen:4")
+        .assert_contains("Certificate Sign");
     let verify = ["verify", "-CAfile", &root, "-purpose", "sslserver", &leaf];
-    Answer::of(Command::new("openssl").args(verify), b"")
-        .says("OK")
+    CommandOutput::run(Command::new("openssl").args(verify), b"")
+        .assert_contains("OK")
         .success();
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Served,
-    Refused,
+    Denied,
 }
 
-fn keys_reach_what_their_role_may(lab: &Lab) {
-    use Outcome::{Refused, Served};
+fn rpcs_are_limited_by_role(lab: &TestCluster) {
+    use Outcome::{Denied, Served};
     let of = |path: &Path| key_file(lab, path).credentials;
     let worker = of(&lab.data("worker-1").join("worker/node.key"));
     let manager = of(&lab.data("manager-1").join("keys"));
-    let operator = of(&lab.folder().join("config/bulkhead/contexts/dev/key"));
+    let operator = of(&lab.directory().join("config/bulkhead/contexts/dev/key"));
     let address = manager_address(lab);
     let as_node = |credentials: &std::sync::Arc<Credentials>| {
-        let identity = Identity::new(credentials.clone()).expect("they belong together");
-        tls::channel(&identity, &address, Expect::AnyManager).expect("an address")
+        let identity = Identity::new(credentials.clone()).expect("the key matches the certificate");
+        tls::channel(&identity, &address, ExpectedServer::AnyManager).expect("an address")
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -137,23 +139,24 @@ fn keys_reach_what_their_role_may(lab: &Lab) {
             // Control, secrets, Raft, peers, renewal
             (
                 "anonymous",
-                tls::bundle_channel(&worker.bundle, &address, tls::Expect::AnyManager).expect("an address"),
-                [Refused; 5],
+                tls::bundle_channel(&worker.bundle, &address, tls::ExpectedServer::AnyManager)
+                    .expect("an address"),
+                [Denied; 5],
             ),
             (
                 "worker",
                 as_node(&worker),
-                [Refused, Refused, Refused, Refused, Served],
+                [Denied, Denied, Denied, Denied, Served],
             ),
             (
                 "operator",
                 as_node(&operator),
-                [Served, Served, Refused, Refused, Served],
+                [Served, Served, Denied, Denied, Served],
             ),
             (
                 "manager",
                 as_node(&manager),
-                [Refused, Refused, Served, Served, Served],
+                [Denied, Denied, Served, Served, Served],
             ),
         ];
         for (who, channel, want) in cases {
@@ -169,12 +172,13 @@ fn keys_reach_what_their_role_may(lab: &Lab) {
     });
 }
 
-/// Refused by who calls; any other answer comes from behind that decision.
-fn outcome<T>(answer: Result<tonic::Response<T>, tonic::Status>) -> Outcome {
-    match answer {
+/// Classifies a response. Any error other than an authentication or authorization failure means that the
+/// caller was admitted.
+fn outcome<T>(response: Result<tonic::Response<T>, tonic::Status>) -> Outcome {
+    match response {
         Ok(_) => Outcome::Served,
         Err(status) => match status.code() {
-            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Outcome::Refused,
+            tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Outcome::Denied,
             tonic::Code::InvalidArgument | tonic::Code::FailedPrecondition => Outcome::Served,
             other => panic!("{other:?}: {status:?}"),
         },

@@ -1,7 +1,8 @@
-//! The read-only Swarm part of Docker's API (1.41), answered from the managers' lists of objects. It serves
-//! the operator's socket (`bulkhead api docker`), and tasks that may read the cluster.
+//! The read-only Swarm subset of the Docker Engine API (1.41), served from the managers' object lists. It
+//! backs the operator's socket (`bulkhead api docker`) and tasks that have read access to the cluster.
 //!
-//! It changes nothing and asks nobody itself: a [`Cluster`] gives the lists. What cannot be answered truly is an error that says why.
+//! This crate changes nothing and sends no requests: a [`ClusterReader`] supplies the lists. A request that
+//! cannot be served accurately gets an error that explains why.
 
 mod query;
 pub mod view;
@@ -20,98 +21,99 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use query::{Query, named, plain};
+pub use query::{Query, find_by_selector, url_decode};
 
-/// The version of Docker's API whose forms the answers have.
+/// The Docker Engine API version that responses conform to.
 pub const VERSION: &str = "1.41";
 
-/// What an answer is made of.
+/// The body of an HTTP response.
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Why there is no answer: what Docker's clients show.
-pub type Failure = (StatusCode, String);
+/// An error response: the status code, and the message that Docker clients display.
+pub type ApiError = (StatusCode, String);
 
-/// What there is lists of, as paths name them.
-pub fn listed(part: &str) -> Option<Kind> {
-    let kind = KINDS.iter().find(|it| plural(it.noun) == part)?.kind;
+/// Returns the kind of object that a path segment such as `services` lists.
+pub fn kind_for_segment(part: &str) -> Option<Kind> {
+    let kind = KINDS.iter().find(|entry| plural(entry.noun) == part)?.kind;
     let of_swarm = matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network);
     let is_listed = of_swarm || matches!(kind, Kind::Secret | Kind::Config | Kind::Volume | Kind::Image);
     is_listed.then_some(kind)
 }
 
-/// Who knows what there is.
-pub trait Cluster {
-    /// All objects of a kind as [`view`] writes them.
-    fn list(&self, kind: Kind) -> impl Future<Output = Result<Vec<Value>, Failure>>;
+/// A source of cluster objects.
+pub trait ClusterReader {
+    /// Returns all objects of a kind, in the format of [`view`].
+    fn list(&self, kind: Kind) -> impl Future<Output = Result<Vec<Value>, ApiError>>;
 
-    /// What [`view::info`] says of the whole.
-    fn info(&self) -> impl Future<Output = Result<Value, Failure>>;
+    /// Returns the cluster summary, in the format of [`view::info`].
+    fn info(&self) -> impl Future<Output = Result<Value, ApiError>>;
 }
 
-/// The path without slashes and the version that many clients put before it.
-pub fn parts(path: &str) -> Vec<&str> {
+/// Splits a path into segments, without the version prefix that many clients add.
+pub fn path_segments(path: &str) -> Vec<&str> {
     let mut parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    if parts.first().is_some_and(|it| it.starts_with("v1.")) {
+    if parts.first().is_some_and(|first| first.starts_with("v1.")) {
         parts.remove(0);
     }
     parts
 }
 
-/// Answers what a GET request asks for.
-pub async fn look(cluster: &impl Cluster, path: &str, query: &Query) -> Result<Value, Failure> {
-    let kind_of = |part| listed(part).ok_or_else(|| nothing_like(path));
-    match parts(path)[..] {
+/// Handles a GET request.
+pub async fn handle_get(cluster: &impl ClusterReader, path: &str, query: &Query) -> Result<Value, ApiError> {
+    let kind_of = |part| kind_for_segment(part).ok_or_else(|| not_implemented(path));
+    match path_segments(path)[..] {
         ["version"] => Ok(view::version()),
         ["info"] => cluster.info().await,
-        ["images", "json"] => all(cluster, Kind::Image, query).await,
+        ["images", "json"] => list_filtered(cluster, Kind::Image, query).await,
         ["volumes"] => {
-            let volumes = all(cluster, Kind::Volume, query).await?;
+            let volumes = list_filtered(cluster, Kind::Volume, query).await?;
             Ok(json!({ "Volumes": volumes, "Warnings": [] }))
         }
-        [kind] => all(cluster, kind_of(kind)?, query).await,
+        [kind] => list_filtered(cluster, kind_of(kind)?, query).await,
         [kind, selector] => {
-            let found = named(cluster.list(kind_of(kind)?).await?, selector);
-            let why = format!("no such {}: {}", kind.trim_end_matches('s'), plain(selector));
-            found.ok_or((StatusCode::NOT_FOUND, why))
+            let found = find_by_selector(cluster.list(kind_of(kind)?).await?, selector);
+            let message = format!("no such {}: {}", kind.trim_end_matches('s'), url_decode(selector));
+            found.ok_or((StatusCode::NOT_FOUND, message))
         }
-        _ => Err(nothing_like(path)),
+        _ => Err(not_implemented(path)),
     }
 }
 
-async fn all(cluster: &impl Cluster, kind: Kind, query: &Query) -> Result<Value, Failure> {
+async fn list_filtered(cluster: &impl ClusterReader, kind: Kind, query: &Query) -> Result<Value, ApiError> {
     let mut all = cluster.list(kind).await?;
-    if kind == Kind::Task && query.asks("_up-to-date") {
-        // Docker's own command waits for tasks of the newest spec so.
+    if kind == Kind::Task && query.has_filter("_up-to-date") {
+        // The Docker CLI uses this filter to wait for tasks of the newest spec.
         let services = cluster.list(Kind::Service).await?;
         all.retain(|task| view::is_up_to_date(task, &services));
     }
-    Ok(all.into_iter().filter(|it| query.wants(it)).collect())
+    Ok(all.into_iter().filter(|object| query.matches(object)).collect())
 }
 
-fn nothing_like(path: &str) -> Failure {
-    let why = format!(
-        "{path} is not answered here: there are services, tasks, nodes, networks, secrets, configs, volumes, images, events and logs; a cluster has no containers of its own to show"
+fn not_implemented(path: &str) -> ApiError {
+    let message = format!(
+        "{path} is not supported: the API serves services, tasks, nodes, networks, secrets, configs, \
+         volumes, images, events and logs; the cluster has no standalone containers"
     );
-    (StatusCode::NOT_IMPLEMENTED, why)
+    (StatusCode::NOT_IMPLEMENTED, message)
 }
 
-/// A JSON answer.
-pub fn text(value: &Value) -> Body {
+/// Serializes a JSON response body.
+pub fn json_body(value: &Value) -> Body {
     Full::new(Bytes::from(value.to_string())).boxed_unsync()
 }
 
-/// Answers one client, whose requests come one after the other, until it leaves.
-pub async fn serve<C, A, F>(client: C, answer: A)
+/// Serves the requests of one HTTP/1 connection, one at a time, until the client disconnects.
+pub async fn serve<C, A, F>(client: C, handler: A)
 where
     C: AsyncRead + AsyncWrite + Unpin,
     A: Fn(Request<Incoming>) -> F,
-    F: Future<Output = Result<(StatusCode, Body), Failure>>,
+    F: Future<Output = Result<(StatusCode, Body), ApiError>>,
 {
-    let answer = service_fn(|request: Request<Incoming>| {
-        let answered = answer(request);
+    let handler = service_fn(|request: Request<Incoming>| {
+        let response = handler(request);
         async {
-            let explained = |(status, why): Failure| (status, text(&json!({ "message": why })));
-            let (status, body) = answered.await.unwrap_or_else(explained);
+            let error_response = |(status, why): ApiError| (status, json_body(&json!({ "message": why })));
+            let (status, body) = response.await.unwrap_or_else(error_response);
             Response::builder()
                 .status(status)
                 .header("Api-Version", VERSION)
@@ -123,8 +125,8 @@ where
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .serve_connection(TokioIo::new(client), answer);
+        .serve_connection(TokioIo::new(client), handler);
     if let Err(error) = served.await {
-        tracing::debug!(%error, "a client went away");
+        tracing::debug!(%error, "client connection closed");
     }
 }

@@ -1,71 +1,76 @@
-//! The query of a request: Docker's `filters`, and plain options.
+//! The query string of a request: Docker's `filters`, and plain options.
 
 use std::collections::BTreeMap;
 
 use bulkhead_proto::policy::unescape;
 use serde_json::Value;
 
-/// The part of an address after its `?`.
+/// A parsed query string.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     options: BTreeMap<String, String>,
-    /// By key, the values of which one has to hold.
+    /// The filter values by key. For each key, at least one value must match.
     filters: BTreeMap<String, Vec<String>>,
 }
 
 impl Query {
-    /// Reads what stands after the `?` of an address.
-    pub fn of(text: &str) -> Self {
+    /// Parses a query string, given without the leading `?`.
+    pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
-        let options: BTreeMap<String, String> =
-            pairs.map(|(key, value)| (plain(key), plain(value))).collect();
-        let asked = options.get("filters").map_or("", String::as_str);
-        let asked: BTreeMap<String, Value> = serde_json::from_str(asked).unwrap_or_default();
+        let options: BTreeMap<String, String> = pairs
+            .map(|(key, value)| (url_decode(key), url_decode(value)))
+            .collect();
+        let requested = options.get("filters").map_or("", String::as_str);
+        let requested: BTreeMap<String, Value> = serde_json::from_str(requested).unwrap_or_default();
         let values = |value: Value| match value {
             Value::Object(all) => all.keys().cloned().collect(), // {"name": {"web": true}}
             Value::Array(all) => all.iter().filter_map(Value::as_str).map(String::from).collect(),
             _ => Vec::new(),
         };
-        let filters = asked.into_iter().map(|(key, it)| (key, values(it))).collect();
+        let filters = requested
+            .into_iter()
+            .map(|(key, value)| (key, values(value)))
+            .collect();
         Self { options, filters }
     }
 
-    /// An option's text.
+    /// Returns the value of an option, or an empty string if it is absent.
     pub fn option(&self, name: &str) -> &str {
         self.options.get(name).map_or("", String::as_str)
     }
 
-    /// Whether an option is there and not off.
+    /// Returns whether a boolean option is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         matches!(self.option(name), "1" | "true" | "True")
     }
 
-    /// An option that has seconds since 1970, with a fraction, in milliseconds.
+    /// Parses an option as fractional seconds since the Unix epoch, and returns milliseconds.
     #[allow(clippy::cast_possible_truncation, reason = "a time")]
     pub fn time_ms(&self, name: &str) -> Option<i64> {
         Some((self.option(name).parse::<f64>().ok()? * 1_000.0) as i64)
     }
 
-    /// Whether there is such a filter.
-    pub fn asks(&self, filter: &str) -> bool {
+    /// Returns whether the query contains this filter.
+    pub fn has_filter(&self, filter: &str) -> bool {
         self.filters.contains_key(filter)
     }
 
-    /// The values of a filter.
+    /// Returns the values of a filter.
     pub fn filter(&self, key: &str) -> &[String] {
         self.filters.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether an object is one of those that are asked for. A filter that means nothing for it holds for none: nothing is shown by mistake.
-    pub fn wants(&self, object: &Value) -> bool {
+    /// Returns whether `object` matches all filters. An unknown or inapplicable filter matches nothing, so
+    /// that no object is listed by mistake.
+    pub fn matches(&self, object: &Value) -> bool {
         let holds = |(key, values): (&String, &Vec<String>)| {
-            values.is_empty() || values.iter().any(|value| has(object, key, value))
+            values.is_empty() || values.iter().any(|value| matches_filter(object, key, value))
         };
         self.filters.iter().all(holds)
     }
 }
 
-fn has(object: &Value, key: &str, value: &str) -> bool {
+fn matches_filter(object: &Value, key: &str, value: &str) -> bool {
     let starts = |key: &str| object[key].as_str().unwrap_or_default().starts_with(value);
     let is = |found: &Value| found.as_str().unwrap_or_default() == value;
     match key {
@@ -82,7 +87,7 @@ fn has(object: &Value, key: &str, value: &str) -> bool {
         "service" => starts("ServiceID") || is(&object["ServiceName"]),
         "node" => starts("NodeID"),
         "desired-state" => is(&object["DesiredState"]),
-        "mode" => object["Spec"]["Mode"].get(capital(value)).is_some(),
+        "mode" => object["Spec"]["Mode"].get(capitalize(value)).is_some(),
         "role" => is(&object["Spec"]["Role"]),
         "membership" => value == "accepted",
         "scope" => is(&object["Scope"]),
@@ -92,12 +97,12 @@ fn has(object: &Value, key: &str, value: &str) -> bool {
         "reference" => object["RepoTags"]
             .as_array()
             .is_some_and(|tags| tags.iter().any(is)),
-        "_up-to-date" => true, // looked at before
+        "_up-to-date" => true, // already applied by the caller
         _ => false,
     }
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut letters = word.chars();
     let first = letters.next().into_iter().flat_map(char::to_uppercase);
     first.chain(letters).collect()
@@ -114,18 +119,18 @@ fn name(object: &Value) -> &str {
     name.unwrap_or_default()
 }
 
-/// The one with this id, name, or beginning of an id that no other has.
-pub fn named(all: Vec<Value>, selector: &str) -> Option<Value> {
-    let selector = plain(selector);
-    let is_exact = |it: &Value| id(it) == selector || name(it) == selector;
+/// Finds an object by id, name or unique id prefix.
+pub fn find_by_selector(all: Vec<Value>, selector: &str) -> Option<Value> {
+    let selector = url_decode(selector);
+    let is_exact = |object: &Value| id(object) == selector || name(object) == selector;
     let exact = all.iter().position(is_exact);
     let mut near = (0..all.len()).filter(|at| id(&all[*at]).starts_with(&selector));
     let at = exact.or_else(|| near.next().filter(|_| near.next().is_none()))?;
     all.into_iter().nth(at)
 }
 
-/// A text of an address without `%20` and `+`.
-pub fn plain(text: &str) -> String {
+/// Decodes percent escapes and `+` in a URL component.
+pub fn url_decode(text: &str) -> String {
     let text = text.replace('+', " ");
     match unescape(&text) {
         Some(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -140,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_are_read_as_docker_and_older_clients_write_them() {
+    fn filters_parse_in_current_and_legacy_format() {
         let web = json!({ "ID": "abcd", "Spec": { "Name": "shop_web", "Labels": { "a": "b" }, "Mode": { "Replicated": {} } } });
         for (query, wanted) in [
             ("", true),
@@ -155,11 +160,17 @@ mod tests {
             ("filters={\"id\":{\"ab\":true}}", true),
             ("filters={\"colour\":{\"red\":true}}", false),
         ] {
-            assert_eq!(Query::of(query).wants(&web), wanted, "{query}");
+            assert_eq!(Query::parse(query).matches(&web), wanted, "{query}");
         }
-        assert!(Query::of("status=true").is_on("status"));
+        assert!(Query::parse("status=true").is_on("status"));
         let all = vec![web, json!({ "ID": "abff" })];
-        assert_eq!(named(all.clone(), "ab"), None, "two begin so");
-        assert!(named(all.clone(), "abc").is_some() && named(all, "shop_web").is_some());
+        assert_eq!(
+            find_by_selector(all.clone(), "ab"),
+            None,
+            "the prefix is ambiguous"
+        );
+        assert!(
+            find_by_selector(all.clone(), "abc").is_some() && find_by_selector(all, "shop_web").is_some()
+        );
     }
 }

@@ -1,15 +1,15 @@
-//! Objects of the cluster as Docker's API writes them.
+//! Converts cluster objects to the JSON format of the Docker Engine API.
 
 use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{Stored, newest, tasks_of};
+use bulkhead_proto::object::{Stored, current_spec, task_template};
 use bulkhead_proto::wire::{
     Availability, ClusterStatus, Config, DesiredState, FailureAction, FileOwner, GenericResource,
-    HealthCheck, Image, Label, Listed, Network, Node, NodeStatus, PublishedPort, Resources, RestartCondition,
-    Role, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState, Volume,
-    object::Object as Any,
+    HealthCheck, Image, Label, ListItem, Network, Node, NodeStatus, PublishedPort, Resources,
+    RestartCondition, Role, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState,
+    Volume, object::Object as Any,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -17,14 +17,15 @@ use serde_json::{Value, json};
 use crate::VERSION;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
-/// The label by which Docker knows the services of a stack.
-pub const STACK: &str = "com.docker.stack.namespace";
+/// The label that Docker uses to identify the services of a stack.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// What addresses somebody has for services and tasks; who is outside of the cluster's networks has none.
+/// The addresses at which the client can reach services and tasks. A client outside the cluster's networks
+/// has none.
 pub trait Addresses {
-    /// Of the service of this name.
+    /// Returns the virtual IP of the named service.
     fn service(&self, name: &str) -> Option<Ipv4Addr>;
-    /// Of a task.
+    /// Returns the address of a task.
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr>;
 }
 
@@ -38,12 +39,12 @@ impl Addresses for () {
     }
 }
 
-/// An id as people see it everywhere.
+/// Formats an id as it is displayed everywhere.
 pub fn id(bytes: &[u8]) -> String {
     base32_lower().encode(bytes)
 }
 
-/// A point in time, RFC 3339; `null` where there is none.
+/// Formats a timestamp as RFC 3339, or as `null` if it is unset.
 pub fn time(ms: i64) -> Value {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) if ms != 0 => time.to_string().into(),
@@ -52,25 +53,25 @@ pub fn time(ms: i64) -> Value {
 }
 
 /// Adds the keys that most kinds of objects have.
-fn with_meta(of: &impl Stored, mut seen: Value) -> Value {
+fn with_meta(of: &impl Stored, mut view: Value) -> Value {
     let meta = of.meta().cloned().unwrap_or_default();
-    seen["ID"] = id(of.id()).into();
-    seen["Version"] = json!({ "Index": meta.version });
-    seen["CreatedAt"] = time(meta.created_at);
-    seen["UpdatedAt"] = time(meta.updated_at);
-    seen
+    view["ID"] = id(of.id()).into();
+    view["Version"] = json!({ "Index": meta.version });
+    view["CreatedAt"] = time(meta.created_at);
+    view["UpdatedAt"] = time(meta.updated_at);
+    view
 }
 
 fn labels(labels: &[Label], stack: &str) -> Value {
-    let of_stack = Some((STACK, stack)).filter(|_| !stack.is_empty());
+    let of_stack = Some((STACK_LABEL, stack)).filter(|_| !stack.is_empty());
     labels
         .iter()
-        .map(|it| (&*it.key, &*it.value))
+        .map(|label| (&*label.key, &*label.value))
         .chain(of_stack)
         .collect()
 }
 
-/// What the answering program is.
+/// Returns the response to `GET /version`.
 pub fn version() -> Value {
     let version = env!("CARGO_PKG_VERSION");
     json!({
@@ -84,10 +85,13 @@ pub fn version() -> Value {
     })
 }
 
-/// The cluster as a whole, with its nodes as [`node`] writes them.
+/// Returns the response to `GET /info`. `nodes` are in the format of [`node`].
 pub fn info(status: &ClusterStatus, nodes: &[Value]) -> Value {
-    let managers = nodes.iter().filter(|it| it["Spec"]["Role"] == "manager").count();
-    let sum = |at: &str| -> u64 { nodes.iter().filter_map(|it| it.pointer(at)?.as_u64()).sum() };
+    let managers = nodes
+        .iter()
+        .filter(|node| node["Spec"]["Role"] == "manager")
+        .count();
+    let sum = |at: &str| -> u64 { nodes.iter().filter_map(|node| node.pointer(at)?.as_u64()).sum() };
     json!({
         "ID": id(&status.cluster_id),
         "Name": "bulkhead",
@@ -108,9 +112,9 @@ pub fn info(status: &ClusterStatus, nodes: &[Value]) -> Value {
     })
 }
 
-/// A worker or manager.
+/// Converts a worker or manager.
 fn node(node: &Node, status: &ClusterStatus) -> Value {
-    let about = node.description.clone().unwrap_or_default();
+    let description = node.description.clone().unwrap_or_default();
     let member = status
         .members
         .iter()
@@ -120,7 +124,7 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
     let state = match node.status() {
         NodeStatus::Ready => "ready",
         NodeStatus::Down | NodeStatus::NotReady => "down",
-        // Managers and standbys report to nobody; those that vote answer.
+        // Managers and standbys do not report a status. Raft members are shown as ready.
         _ if member.is_some() => "ready",
         _ => "unknown",
     };
@@ -129,7 +133,7 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
         Availability::Drain => "drain",
         _ => "active",
     };
-    let mut seen = json!({
+    let mut view = json!({
         "Spec": {
             "Role": if node.machine_role() == Role::Manager { "manager" } else { "worker" },
             "Availability": availability,
@@ -137,13 +141,13 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
         },
         "Description": {
             "Hostname": node.name,
-            "Platform": { "Architecture": about.architecture, "OS": "linux" },
+            "Platform": { "Architecture": description.architecture, "OS": "linux" },
             "Resources": {
-                "NanoCPUs": about.cpu_millis * NANOS_PER_MILLI,
-                "MemoryBytes": about.memory_bytes,
-                "GenericResources": generic(&about.resources),
+                "NanoCPUs": description.cpu_millis * NANOS_PER_MILLI,
+                "MemoryBytes": description.memory_bytes,
+                "GenericResources": generic(&description.resources),
             },
-            "Engine": { "EngineVersion": about.program_version },
+            "Engine": { "EngineVersion": description.binary_version },
         },
         "Status": {
             "State": state,
@@ -151,11 +155,11 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
             "Addr": node.address.rsplit_once(':').map_or(&*node.address, |(host, _)| host),
         },
     });
-    if let Some(it) = member {
-        seen["ManagerStatus"] =
-            json!({ "Leader": it.leader, "Reachability": reachability, "Addr": it.address });
+    if let Some(manager) = member {
+        view["ManagerStatus"] =
+            json!({ "Leader": manager.leader, "Reachability": reachability, "Addr": manager.address });
     }
-    with_meta(node, seen)
+    with_meta(node, view)
 }
 
 fn port(port: &PublishedPort) -> Value {
@@ -177,22 +181,21 @@ fn amounts(amounts: Option<&Resources>) -> Value {
 }
 
 fn generic(resources: &[GenericResource]) -> Value {
-    let one =
-        |it: &GenericResource| json!({ "DiscreteResourceSpec": { "Kind": it.name, "Value": it.amount } });
+    let one = |resource: &GenericResource| json!({ "DiscreteResourceSpec": { "Kind": resource.name, "Value": resource.amount } });
     resources.iter().map(one).collect()
 }
 
 fn mounts(spec: &ServiceSpec) -> Value {
     let volumes = spec.volumes.iter().map(
-        |it| json!({ "Type": "volume", "Source": it.source, "Target": it.path, "ReadOnly": it.read_only }),
+        |mount| json!({ "Type": "volume", "Source": mount.source, "Target": mount.path, "ReadOnly": mount.read_only }),
     );
     let memory = spec.tmpfs.iter().map(
-        |it| json!({ "Type": "tmpfs", "Target": it.path, "TmpfsOptions": { "SizeBytes": it.size_bytes } }),
+        |mount| json!({ "Type": "tmpfs", "Target": mount.path, "TmpfsOptions": { "SizeBytes": mount.size_bytes } }),
     );
-    let of_host = spec.host_folders.iter().map(
-        |it| json!({ "Type": "bind", "Source": it.source, "Target": it.path, "ReadOnly": it.read_only }),
+    let binds = spec.bind_mounts.iter().map(
+        |mount| json!({ "Type": "bind", "Source": mount.source, "Target": mount.path, "ReadOnly": mount.read_only }),
     );
-    volumes.chain(memory).chain(of_host).collect()
+    volumes.chain(memory).chain(binds).collect()
 }
 
 fn file(path: &str, name: &str, owner: Option<FileOwner>) -> Value {
@@ -208,7 +211,8 @@ fn file(path: &str, name: &str, owner: Option<FileOwner>) -> Value {
     })
 }
 
-/// The test of a health check as Docker writes it. It is empty for checks by HTTP or TCP, which Docker does not have.
+/// Returns the `Test` field of a health check. It is empty for HTTP and TCP checks, which Docker does not
+/// support.
 pub fn health_test(check: &HealthCheck) -> Vec<String> {
     match (check.none, &check.command[..]) {
         (true, _) => vec!["NONE".to_owned()],
@@ -217,7 +221,7 @@ pub fn health_test(check: &HealthCheck) -> Vec<String> {
     }
 }
 
-/// A resource limit as Docker writes it: -1 for no limit.
+/// Converts a ulimit value. Docker uses -1 for unlimited.
 pub fn ulimit(limit: u64) -> i64 {
     i64::try_from(limit).unwrap_or(-1)
 }
@@ -234,13 +238,13 @@ fn health(check: &HealthCheck) -> Value {
 }
 
 fn container(spec: &ServiceSpec) -> Value {
-    let secrets = spec.secrets.iter().filter(|it| it.tls_port == 0).map(|it| {
-        json!({ "File": file(&it.path, &it.name, it.owner), "SecretID": id(&it.secret_id), "SecretName": it.name })
+    let secrets = spec.secrets.iter().filter(|secret| secret.tls_port == 0).map(|secret| {
+        json!({ "File": file(&secret.path, &secret.name, secret.owner), "SecretID": id(&secret.secret_id), "SecretName": secret.name })
     });
-    let configs = spec.configs.iter().map(|it| {
-        json!({ "File": file(&it.path, &it.name, it.owner), "ConfigID": id(&it.config_id), "ConfigName": it.name })
+    let configs = spec.configs.iter().map(|config| {
+        json!({ "File": file(&config.path, &config.name, config.owner), "ConfigID": id(&config.config_id), "ConfigName": config.name })
     });
-    let limit = |it: &Ulimit| json!({ "Name": it.name, "Soft": ulimit(it.soft), "Hard": ulimit(it.hard) });
+    let limit = |entry: &Ulimit| json!({ "Name": entry.name, "Soft": ulimit(entry.soft), "Hard": ulimit(entry.hard) });
     let mut container = json!({
         "Image": spec.image_name,
         "Labels": labels(&[], &spec.stack),
@@ -255,7 +259,7 @@ fn container(spec: &ServiceSpec) -> Value {
         "Secrets": secrets.collect::<Vec<_>>(),
         "Configs": configs.collect::<Vec<_>>(),
         "Ulimits": spec.ulimits.iter().map(limit).collect::<Value>(),
-        "Sysctls": spec.sysctls.iter().map(|it| (&*it.name, &*it.value)).collect::<Value>(),
+        "Sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
         "CapabilityAdd": spec.capabilities_added,
         "CapabilityDrop": spec.capabilities_dropped,
     });
@@ -278,7 +282,7 @@ fn template(spec: &ServiceSpec) -> Value {
         RestartCondition::OnFailure => "on-failure",
         _ => "any",
     };
-    let network = |it: &bulkhead_proto::wire::NetworkMember| json!({ "Target": id(&it.network_id), "Aliases": it.aliases });
+    let network = |member: &bulkhead_proto::wire::NetworkMember| json!({ "Target": id(&member.network_id), "Aliases": member.aliases });
     let mut reserved = amounts(spec.reservation.as_ref());
     reserved["GenericResources"] = generic(&spec.resources);
     json!({
@@ -287,77 +291,79 @@ fn template(spec: &ServiceSpec) -> Value {
         "RestartPolicy": { "Condition": condition, "Delay": restart.delay_ms * NANOS_PER_MILLI, "MaxAttempts": restart.max_attempts },
         "Placement": {
             "Constraints": spec.constraints.iter().map(bulkhead_proto::constraint::text).collect::<Vec<_>>(),
-            "MaxReplicas": spec.most_per_node,
+            "MaxReplicas": spec.max_replicas_per_node,
         },
         "Networks": spec.networks.iter().map(network).collect::<Vec<_>>(),
-        "ForceUpdate": spec.forced,
+        "ForceUpdate": spec.force_update,
         "Runtime": "container",
     })
 }
 
-/// What of a spec makes tasks, as a number: two specs with the same one make the same.
-fn version_of(spec: &ServiceSpec) -> u64 {
-    // FNV-1a, with as many bits as every JSON reader takes.
-    let bytes = tasks_of(spec).encode_to_vec();
+/// Hashes the parts of a spec that affect its tasks. Specs with the same hash create the same tasks.
+fn task_spec_hash(spec: &ServiceSpec) -> u64 {
+    // FNV-1a, truncated to the 53 bits that every JSON parser can represent.
+    let bytes = task_template(spec).encode_to_vec();
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
     hash >> 11
 }
 
-/// Whether a task is what its service wants now.
+/// Returns whether a task matches its service's current spec.
 pub(crate) fn is_up_to_date(task: &Value, services: &[Value]) -> bool {
-    let service = services.iter().find(|it| it["ID"] == task["ServiceID"]);
-    service.is_some_and(|it| it["SpecVersion"] == task["SpecVersion"])
+    let service = services
+        .iter()
+        .find(|candidate| candidate["ID"] == task["ServiceID"]);
+    service.is_some_and(|service| service["SpecVersion"] == task["SpecVersion"])
 }
 
-/// How tasks are replaced.
-fn policy(it: &UpdatePolicy) -> Value {
+/// Converts an update or rollback policy.
+fn policy(update: &UpdatePolicy) -> Value {
     json!({
-        "Parallelism": it.parallelism,
-        "Delay": it.delay_ms * NANOS_PER_MILLI,
-        "Monitor": it.monitor_ms * NANOS_PER_MILLI,
-        "FailureAction": match it.failure_action() {
+        "Parallelism": update.parallelism,
+        "Delay": update.delay_ms * NANOS_PER_MILLI,
+        "Monitor": update.monitor_ms * NANOS_PER_MILLI,
+        "FailureAction": match update.failure_action() {
             FailureAction::Continue => "continue",
             FailureAction::Rollback => "rollback",
             _ => "pause",
         },
-        "MaxFailureRatio": f64::from(it.tolerated) / 1_000.0,
-        "Order": if it.start_first { "start-first" } else { "stop-first" },
+        "MaxFailureRatio": f64::from(update.max_failure_permille) / 1_000.0,
+        "Order": if update.start_first { "start-first" } else { "stop-first" },
     })
 }
 
-/// An object that managers list; nothing where Docker has no such. `at` has the addresses by which whoever asks calls others, and
-/// `status` is for nodes.
-pub fn object(listed: &Listed, status: &ClusterStatus, at: &impl Addresses) -> Option<Value> {
+/// Converts a listed object, or returns `None` if Docker has no equivalent. `addresses` are those that the
+/// client can reach, and `status` is used for nodes.
+pub fn object(listed: &ListItem, status: &ClusterStatus, addresses: &impl Addresses) -> Option<Value> {
     Some(match listed.object.as_ref()?.object.as_ref()? {
-        Any::Service(_) => service(listed, at),
-        Any::Task(_) => task(listed, at),
-        Any::Node(it) if it.holds_name() => node(it, status),
-        Any::Network(it) => network(it),
-        // Clients know them by their names, which the older ones have no more.
-        Any::Secret(it) if it.successor.is_empty() => secret(it),
-        Any::Config(it) if it.successor.is_empty() => config(it),
-        Any::Volume(it) => volume(it),
-        Any::Image(it) => image(it),
+        Any::Service(_) => service(listed, addresses),
+        Any::Task(_) => task(listed, addresses),
+        Any::Node(stored) if stored.holds_name() => node(stored, status),
+        Any::Network(stored) => network(stored),
+        // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
+        Any::Secret(stored) if stored.successor.is_empty() => secret(stored),
+        Any::Config(stored) if stored.successor.is_empty() => config(stored),
+        Any::Volume(stored) => volume(stored),
+        Any::Image(stored) => image(stored),
         _ => return None,
     })
 }
 
-/// A service. `at` has the addresses by which whoever asks calls it.
-pub fn service(summary: &Listed, at: &impl Addresses) -> Value {
+/// Converts a service. `reachable` provides the address at which the client can reach it.
+pub fn service(summary: &ListItem, reachable: &impl Addresses) -> Value {
     let service = summary.of::<Service>().cloned().unwrap_or_default();
-    let spec = newest(&service).cloned().unwrap_or_default();
+    let spec = current_spec(&service).cloned().unwrap_or_default();
     let ports: Vec<Value> = spec.ports.iter().map(port).collect();
-    let address = at.service(&spec.name);
-    let addresses = spec.networks.iter().filter_map(|it| {
-        Some(json!({ "NetworkID": id(&it.network_id), "Addr": format!("{}/32", address?) }))
+    let address = reachable.service(&spec.name);
+    let addresses = spec.networks.iter().filter_map(|member| {
+        Some(json!({ "NetworkID": id(&member.network_id), "Addr": format!("{}/32", address?) }))
     });
     let mode = match spec.global {
         true => json!({ "Global": {} }),
         false => json!({ "Replicated": { "Replicas": spec.replicas } }),
     };
-    let mut seen = json!({
+    let mut view = json!({
         "Spec": {
             "Name": spec.name,
             "Labels": labels(&spec.labels, &spec.stack),
@@ -368,26 +374,26 @@ pub fn service(summary: &Listed, at: &impl Addresses) -> Value {
             "EndpointSpec": { "Mode": "vip", "Ports": ports },
         },
         "Endpoint": { "Spec": { "Mode": "vip", "Ports": ports }, "Ports": ports, "VirtualIPs": addresses.collect::<Value>() },
-        "SpecVersion": { "Index": version_of(&spec) },
+        "SpecVersion": { "Index": task_spec_hash(&spec) },
         "ServiceStatus": { "RunningTasks": summary.running, "DesiredTasks": summary.desired, "CompletedTasks": 0 },
     });
     let update = service.update.clone().unwrap_or_default();
     let state = match update.state() {
-        UpdateState::Unspecified => return with_meta(&service, seen),
-        UpdateState::Updating if update.back => "rollback_started",
+        UpdateState::Unspecified => return with_meta(&service, view),
+        UpdateState::Updating if update.is_rollback => "rollback_started",
         UpdateState::Updating => "updating",
-        UpdateState::Paused if update.back => "rollback_paused",
+        UpdateState::Paused if update.is_rollback => "rollback_paused",
         UpdateState::Paused => "paused",
         UpdateState::Completed => "completed",
         UpdateState::RolledBack => "rollback_completed",
     };
-    seen["UpdateStatus"] =
+    view["UpdateStatus"] =
         json!({ "State": state, "StartedAt": time(update.since), "Message": update.message });
-    with_meta(&service, seen)
+    with_meta(&service, view)
 }
 
-/// A task, with its own address for whoever asks.
-fn task(summary: &Listed, at: &impl Addresses) -> Value {
+/// Converts a task, including the address at which the client can reach it.
+fn task(summary: &ListItem, addresses: &impl Addresses) -> Value {
     let task = summary.of::<Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     let state = match status.state() {
@@ -402,19 +408,19 @@ fn task(summary: &Listed, at: &impl Addresses) -> Value {
         _ => "running",
     };
     let spec = summary.spec.clone().unwrap_or_default();
-    let why = match status.state() {
-        // It ended as it was asked to.
+    let error = match status.state() {
+        // The task stopped as requested.
         TaskState::Shutdown | TaskState::Complete => String::new(),
-        _ if status.message.is_empty() => task.refusals.join("; "),
+        _ if status.message.is_empty() => task.pending_reasons.join("; "),
         _ => status.message.clone(),
     };
     let ended = status.state() >= TaskState::Complete;
-    let address = at.task(&task.id).filter(|_| !ended);
-    let networks = spec.networks.iter().filter_map(|it| {
-        let network = json!({ "ID": id(&it.network_id), "Spec": { "Name": it.name }, "DriverState": { "Name": "overlay" } });
+    let address = addresses.task(&task.id).filter(|_| !ended);
+    let networks = spec.networks.iter().filter_map(|member| {
+        let network = json!({ "ID": id(&member.network_id), "Spec": { "Name": member.name }, "DriverState": { "Name": "overlay" } });
         Some(json!({ "Network": network, "Addresses": [format!("{}/32", address?)] }))
     });
-    let seen = json!({
+    let view = json!({
         "Labels": labels(&spec.labels, &spec.stack),
         "Spec": template(&spec),
         "ServiceID": id(&task.service_id),
@@ -425,18 +431,18 @@ fn task(summary: &Listed, at: &impl Addresses) -> Value {
             "Timestamp": time(status.at),
             "State": state,
             "Message": if ended { "ended" } else { &state },
-            "Err": why,
+            "Err": error,
             "ContainerStatus": { "ContainerID": id(&task.id), "PID": status.pid, "ExitCode": status.exit_code.unwrap_or(0) },
             "PortStatus": {},
         },
         "DesiredState": desired,
         "NetworksAttachments": networks.collect::<Value>(),
-        "SpecVersion": { "Index": version_of(&spec) },
+        "SpecVersion": { "Index": task_spec_hash(&spec) },
     });
-    with_meta(&task, seen)
+    with_meta(&task, view)
 }
 
-/// A network.
+/// Converts a network.
 fn network(network: &Network) -> Value {
     let meta = network.meta.clone().unwrap_or_default();
     json!({
@@ -456,20 +462,20 @@ fn network(network: &Network) -> Value {
     })
 }
 
-/// A secret, without its value.
+/// Converts a secret, without its value.
 fn secret(secret: &Secret) -> Value {
     let spec = json!({ "Name": secret.name, "Labels": labels(&secret.labels, "") });
     with_meta(secret, json!({ "Spec": spec }))
 }
 
-/// A config; its content is there where the message has it.
+/// Converts a config, including its content if the message has it.
 pub fn config(config: &Config) -> Value {
     let data = base64::engine::general_purpose::STANDARD.encode(&config.value);
     let spec = json!({ "Name": config.name, "Labels": labels(&config.labels, ""), "Data": data });
     with_meta(config, json!({ "Spec": spec }))
 }
 
-/// A volume, which Docker knows by its name alone.
+/// Converts a volume. Docker identifies volumes by name only.
 pub fn volume(volume: &Volume) -> Value {
     let created = volume.meta.as_ref().map_or(0, |meta| meta.created_at);
     json!({
@@ -483,7 +489,7 @@ pub fn volume(volume: &Volume) -> Value {
     })
 }
 
-/// An image of the cluster.
+/// Converts an image.
 fn image(image: &Image) -> Value {
     let digest = image.manifest_digest.iter().map(|byte| format!("{byte:02x}"));
     let digest: String = digest.collect();

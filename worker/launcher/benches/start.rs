@@ -1,12 +1,13 @@
-//! How long a start takes, from the request to the program's execution, and what it costs. Prints one line of JSON.
+//! Measures the latency of a task start, from the request to `execve`, and its CPU cost. Prints one line of
+//! JSON.
 //!
-//! `cargo bench -p bulkhead-launcher --bench start -- [COUNT]`, as root. The image is the probe alone; each task ends at
-//! once and is removed before the next start, so the figures are those of a node that is otherwise idle. Every other task has a network as
-//! tasks have that call services, which shows what that adds.
-#![allow(clippy::unwrap_used, reason = "a measurement that cannot go on fails")]
+//! Run `cargo bench -p bulkhead-launcher --bench start -- [COUNT]` as root. The image contains only the
+//! probe. Each task exits immediately and is removed before the next start, so the figures are those of an
+//! otherwise idle node. Every second task has a mesh network, which shows the overhead of that.
+#![allow(clippy::unwrap_used, reason = "a benchmark panics on any error")]
 #![allow(
     clippy::disallowed_methods,
-    reason = "it measures real programs by the machine's clock"
+    reason = "the benchmark times real processes with the system clock"
 )]
 
 #[path = "../tests/support/mod.rs"]
@@ -17,23 +18,23 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use support::{Layer, Node, cargo_build, is_root, task};
 
-/// Starts that are not measured: page cache, first verification of the layer.
-const WARM_UP: usize = 10;
+/// The number of unmeasured starts, which fill the page cache and verify the layer.
+const WARM_UP_STARTS: usize = 10;
 
 fn main() {
     if !is_root() {
         return;
     }
     let count = std::env::args().find_map(|n| n.parse().ok()).unwrap_or(200);
-    // `cargo bench` builds no examples; this one stands where the worker stands.
+    // `cargo bench` does not build examples. This one takes the place of the worker.
     cargo_build(&["-p", "bulkhead-launcher", "--example", "hand_over"]);
     let mut node = Node::start();
     let mut spec = node.spec("warm-up", vec![Layer::scratch()], &["exit"]);
     let (mut times, mut connected) = (Vec::with_capacity(count), Vec::with_capacity(count));
     let mut cpu = Duration::ZERO;
-    for n in 0..WARM_UP + 2 * count {
-        if n == WARM_UP {
-            cpu = cpu_of(node.launcher_pid());
+    for n in 0..WARM_UP_STARTS + 2 * count {
+        if n == WARM_UP_STARTS {
+            cpu = cpu_time(node.launcher_pid());
         }
         spec.task = task(&format!("t{n}"));
         spec.network = (n % 2 == 1).then(network);
@@ -42,7 +43,7 @@ fn main() {
         let took = start.elapsed();
         node.wait_exit(&spec.task);
         node.remove(&spec.task).unwrap();
-        if n >= WARM_UP {
+        if n >= WARM_UP_STARTS {
             let times = if spec.network.is_some() {
                 &mut connected
             } else {
@@ -51,11 +52,12 @@ fn main() {
             times.push(took);
         }
     }
-    let cpu = (cpu_of(node.launcher_pid()) - cpu) / u32::try_from(2 * count).unwrap();
+    let cpu = (cpu_time(node.launcher_pid()) - cpu) / u32::try_from(2 * count).unwrap();
     times.sort();
     connected.sort();
     let at = |part: usize| millis(times[(times.len() * part / 100).min(times.len() - 1)]);
-    // Of the fastest tenth: a start waits for the kernel's grace periods, which differ by more than a network costs.
+    // Compare the 10th percentiles: a start waits for kernel grace periods, which vary by more than the
+    // network setup costs.
     let added = millis(connected[count / 10]) - millis(times[count / 10]);
     println!(
         "{}",
@@ -73,7 +75,7 @@ fn main() {
     );
 }
 
-/// That of a task that calls one service, on one port.
+/// Returns the network of a task with one upstream on one port.
 fn network() -> Network {
     let api = Ipv4Addr::new(10, 72, 0, 1);
     Network {
@@ -93,8 +95,9 @@ fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// Processor time of a process and of its ended children (`proc_pid_stat(5)`, fields 14 to 17, in hundredths).
-fn cpu_of(pid: u32) -> Duration {
+/// Returns the CPU time of a process and its reaped children (`proc_pid_stat(5)`, fields 14 to 17, in
+/// hundredths of a second).
+fn cpu_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let after_name = stat.rsplit(')').next().unwrap();
     let ticks: u64 = after_name

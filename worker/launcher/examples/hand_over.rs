@@ -1,5 +1,5 @@
-//! Stands where the worker stands and hands its end of the socket to whoever listens in the worker's
-//! folder, so that a test can speak to the launcher exactly as the worker does.
+//! A stand-in for the worker. It passes its end of the launcher socket to the test that listens in the
+//! worker's data directory, so that the test can talk to the launcher exactly as the worker does.
 
 use bulkhead_launcher::connection::Connection;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -17,7 +17,7 @@ fn main() -> std::io::Result<()> {
     let test = socket(AddressFamily::UNIX, SocketType::SEQPACKET, None)?;
     connect(&test, &SocketAddrUnix::new(format!("{data}/test.sock"))?)?;
     Connection::from_descriptor(test)?.send(&arguments, &[channel.as_fd()])?;
-    // A worker ends with its launcher's end of the socket.
+    // Like a worker, exit when the launcher closes its end of the socket.
     poll(&mut [PollFd::new(&channel, PollFlags::empty())], None)?;
     Ok(())
 }

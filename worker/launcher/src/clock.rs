@@ -1,4 +1,5 @@
-//! The launcher's clocks, and its ways to wait. Deadlines are times since the boot; wall time only stamps records and logs.
+//! The launcher's clocks and blocking waits. Deadlines use the monotonic clock; wall time is used only for
+//! timestamps in records and logs.
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -7,20 +8,20 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-/// Between two looks at something of which the kernel sends no news.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The interval for polling conditions that the kernel has no notification for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time since 1970.
+/// Returns the time since the Unix epoch.
 pub(crate) fn wall() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Realtime)).unwrap_or_default()
 }
 
-/// Time since the boot, for deadlines.
+/// Returns the monotonic time since boot, for deadlines.
 pub(crate) fn monotonic() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 
-/// Milliseconds since 1970.
+/// Returns the milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> u64 {
     u64::try_from(wall().as_millis()).unwrap_or(u64::MAX)
 }
@@ -36,29 +37,29 @@ pub(crate) fn wait(sources: &mut [PollFd<'_>], deadline: Option<Duration>) -> io
     }
 }
 
-/// The same for one descriptor that is to be read.
-pub(crate) fn readable(source: impl AsFd, deadline: Option<Duration>) -> io::Result<bool> {
+/// Waits until `source` is readable. Returns `false` if the deadline came first.
+pub(crate) fn wait_readable(source: impl AsFd, deadline: Option<Duration>) -> io::Result<bool> {
     wait(&mut [PollFd::new(&source, PollFlags::IN)], deadline)
 }
 
-/// Asks again and again until something is done. When the time is over, fails with the message `late`.
-pub(crate) fn retry(
-    within: Duration,
-    late: &str,
+/// Polls `is_done` until it returns `true`. Fails with `timeout_message` after `timeout`.
+pub(crate) fn poll_until(
+    timeout: Duration,
+    timeout_message: &str,
     mut is_done: impl FnMut() -> io::Result<bool>,
 ) -> io::Result<()> {
-    let deadline = monotonic() + within;
+    let deadline = monotonic() + timeout;
     while !is_done()? {
         if monotonic() >= deadline {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, late));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, timeout_message));
         }
         pause();
     }
     Ok(())
 }
 
-/// Waits a moment before the next try.
+/// Sleeps for one poll interval.
 #[expect(clippy::disallowed_methods, reason = "the launcher has no async runtime")]
 pub(crate) fn pause() {
-    std::thread::sleep(PAUSE);
+    std::thread::sleep(POLL_INTERVAL);
 }

@@ -1,7 +1,7 @@
-//! One message at a time, with descriptors beside it, over a `SOCK_SEQPACKET` socket.
+//! Sends messages with attached file descriptors over a `SOCK_SEQPACKET` socket.
 //!
-//! Never blocks: callers wait for readiness in their own way (`poll` here, the runtime's
-//! descriptor watch in the worker). `WouldBlock` means try again when ready.
+//! The socket is non-blocking. Callers wait for readiness themselves (with `poll` in the launcher, with the
+//! async runtime in the worker) and retry after `WouldBlock`.
 
 use crate::message::{MAX_DESCRIPTORS, MAX_MESSAGE_BYTES};
 use rustix::net::{
@@ -16,22 +16,23 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 
-/// Connections that wait to be accepted; the kernel refuses further ones. All processes of a task may ask for certificates at once.
-const WAITING: i32 = 1_024;
+/// The listen backlog. It is large because all processes of a task may request certificates concurrently.
+const LISTEN_BACKLOG: i32 = 1_024;
 
-/// Listens on a Unix socket with this mode. Its path has at most 107 bytes: name long ones through a descriptor.
+/// Listens on a Unix socket with this mode. The path is limited to 107 bytes; refer to longer ones through a
+/// directory descriptor.
 pub(crate) fn listen(path: &Path, kind: SocketType, mode: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;
-    // The kernel makes the file with the socket's own mode.
+    // The kernel creates the socket file with the mode of the socket.
     rustix::fs::fchmod(&socket, rustix::fs::Mode::from_raw_mode(mode))?;
     bind(&socket, &SocketAddrUnix::new(path)?)?;
-    rustix::net::listen(&socket, WAITING)?;
+    rustix::net::listen(&socket, LISTEN_BACKLOG)?;
     Ok(socket)
 }
 
-/// The socket to the launcher that started this program: its standard input, which is empty from then on. To be called before anything else is
-/// opened. `None` where no launcher started it.
+/// Takes the launcher socket from stdin and replaces stdin with `/dev/null`. Call this before opening any
+/// other file. Returns `None` if no launcher started this process.
 pub fn take_channel() -> Option<Connection> {
     let input = io::stdin().as_fd().try_clone_to_owned().ok()?;
     let channel = Connection::from_descriptor(input).ok()?;
@@ -44,18 +45,18 @@ pub fn take_channel() -> Option<Connection> {
 pub struct Connection(OwnedFd);
 
 impl Connection {
-    /// Two connected ends.
+    /// Creates a pair of connected sockets.
     pub fn pair() -> io::Result<(Connection, Connection)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (a, b) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         Ok((Connection(a), Connection(b)))
     }
 
-    /// Takes over a descriptor that is such a socket, and makes it non-blocking.
+    /// Wraps a `SOCK_SEQPACKET` socket and makes it non-blocking.
     pub fn from_descriptor(socket: OwnedFd) -> io::Result<Connection> {
         if rustix::net::sockopt::socket_type(&socket)? != SocketType::SEQPACKET {
             let kind = io::ErrorKind::InvalidInput;
-            return Err(io::Error::new(kind, "not a message socket"));
+            return Err(io::Error::new(kind, "not a SOCK_SEQPACKET socket"));
         }
         rustix::io::ioctl_fionbio(&socket, true)?;
         rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC)?;
@@ -84,12 +85,15 @@ impl Connection {
         Ok(Connection(socket))
     }
 
-    /// Sends one message. Nothing was sent when this fails.
+    /// Sends one message. On error, nothing was sent.
     pub fn send<T: Serialize>(&self, message: &T, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         if bytes.len() > MAX_MESSAGE_BYTES || descriptors.len() > MAX_DESCRIPTORS {
             let kind = io::ErrorKind::InvalidInput;
-            return Err(io::Error::new(kind, "message over its limit"));
+            return Err(io::Error::new(
+                kind,
+                "message exceeds the size or descriptor limit",
+            ));
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
@@ -103,14 +107,14 @@ impl Connection {
 
     /// Waits for a message.
     pub(crate) fn wait<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-        crate::clock::readable(self, None)?;
+        crate::clock::wait_readable(self, None)?;
         self.receive()
     }
 
     /// Receives one message; `None` when the other end is closed. A message that is too
     /// long, has too many descriptors or does not parse is an error of kind `InvalidData`.
     pub fn receive<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-        let mut bytes = vec![0; self.next_bytes()?.min(MAX_MESSAGE_BYTES)];
+        let mut bytes = vec![0; self.peek_len()?.min(MAX_MESSAGE_BYTES)];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut space = [IoSliceMut::new(&mut bytes)];
@@ -121,10 +125,13 @@ impl Connection {
                 descriptors.extend(rights);
             }
         }
-        let cut = ReturnFlags::TRUNC | ReturnFlags::CTRUNC;
-        if received.flags.intersects(cut) {
+        let truncated = ReturnFlags::TRUNC | ReturnFlags::CTRUNC;
+        if received.flags.intersects(truncated) {
             let kind = io::ErrorKind::InvalidData;
-            return Err(io::Error::new(kind, "message over its limit"));
+            return Err(io::Error::new(
+                kind,
+                "message exceeds the size or descriptor limit",
+            ));
         }
         if received.bytes == 0 {
             return Ok(None);
@@ -133,11 +140,12 @@ impl Connection {
         Ok(Some((message, descriptors)))
     }
 
-    /// How long the next message is, which stays; 0 when the other end is closed. A launcher asks hundreds of
-    /// supervisors whether they said anything: room for the longest message each time would cost more than the messages.
-    fn next_bytes(&self) -> io::Result<usize> {
+    /// Returns the length of the next message without consuming it, or 0 if the peer has closed the socket.
+    /// The launcher polls hundreds of supervisors, and allocating a maximum-size buffer each time would cost
+    /// more than the messages themselves.
+    fn peek_len(&self) -> io::Result<usize> {
         let flags = RecvFlags::PEEK | RecvFlags::TRUNC;
-        // The descriptors beside a message come with the message itself.
+        // Attached descriptors are received later, with the message itself.
         let peeked = recvmsg(&self.0, &mut [], &mut RecvAncillaryBuffer::default(), flags)?;
         Ok(peeked.bytes)
     }
@@ -178,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn too_long_a_message_is_not_sent() {
+    fn oversized_message_is_not_sent() {
         let (a, _b) = Connection::pair().expect("pair");
         let error = a
             .send(&"x".repeat(MAX_MESSAGE_BYTES), &[])
@@ -187,18 +195,19 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_message_fits_the_socket() {
+    fn largest_message_fits_socket_buffer() {
         let (a, b) = Connection::pair().expect("pair");
         a.send(&"x".repeat(MAX_MESSAGE_BYTES - 2), &[]).expect("send");
         assert!(b.receive::<String>().expect("receive").is_some());
     }
 
     #[test]
-    fn a_message_over_the_limit_is_refused_and_gone() {
+    fn oversized_message_is_rejected_and_discarded() {
         let (a, b) = Connection::pair().expect("pair");
         let long = vec![b' '; MAX_MESSAGE_BYTES + 1];
         let mut space = SendAncillaryBuffer::default();
-        sendmsg(&a, &[IoSlice::new(&long)], &mut space, SendFlags::empty()).expect("the socket takes it");
+        sendmsg(&a, &[IoSlice::new(&long)], &mut space, SendFlags::empty())
+            .expect("the socket accepts the message");
         a.send(&"next", &[]).expect("send");
         let error = b.receive::<String>().expect_err("too long");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
@@ -207,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_seen() {
+    fn receive_returns_none_after_peer_closes() {
         let (a, b) = Connection::pair().expect("pair");
         assert_eq!(
             b.receive::<String>().expect_err("nothing yet").kind(),

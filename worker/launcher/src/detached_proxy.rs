@@ -7,7 +7,7 @@
 
 use crate::connection::{Connection, listen};
 use crate::place;
-use crate::program::Program;
+use crate::program::ChildKind;
 use crate::sandbox::cgroup::move_process;
 use crate::sandbox::process::Process;
 use crate::tasks::{ProcessId, boot_id};
@@ -46,7 +46,7 @@ pub(crate) struct DetachedProxy {
     pub environment: Vec<(&'static str, OsString)>,
 }
 
-/// What the next launcher needs to recognize the proxy.
+/// The information that the next launcher needs to recognize the proxy.
 #[derive(Debug, Serialize, Deserialize)]
 struct ProxyRecord {
     process: ProcessId,
@@ -64,7 +64,7 @@ impl DetachedProxy {
         if running_process(&record_file).is_some() {
             fs::rename(&record_file, self.state.join(PREVIOUS_RECORD_FILE))?;
         }
-        place::if_there(fs::remove_file(&socket))?;
+        place::ignore_not_found(fs::remove_file(&socket))?;
         let child = command
             .stdin(listen(&socket, SocketType::SEQPACKET, 0o600)?)
             .spawn()?;
@@ -72,21 +72,21 @@ impl DetachedProxy {
         // The proxy opens no port before the connection below, so a crash before the record is written blocks none.
         move_process(process.pid, &self.cgroups)?;
         let record = ProxyRecord {
-            process: ProcessId::of(process.pid)?,
+            process: ProcessId::from_pid(process.pid)?,
             boot_id: boot_id()?,
             fingerprint,
         };
-        place::write(&record_file, &serde_json::to_vec(&record)?)?;
+        place::write_atomic(&record_file, &serde_json::to_vec(&record)?)?;
         Ok((Connection::connect(&socket)?, process))
     }
 
     /// Connects to the proxy of an earlier launcher. It becomes the previous proxy if it runs with another binary or other settings.
-    pub(crate) fn adopt(&self) -> Option<(Program, Connection, Process)> {
+    pub(crate) fn adopt(&self) -> Option<(ChildKind, Connection, Process)> {
         let record = read_record(&self.state.join(RECORD_FILE))?;
         let program = if record.fingerprint == self.fingerprint() {
-            Program::Proxy
+            ChildKind::Proxy
         } else {
-            Program::PreviousProxy
+            ChildKind::PreviousProxy
         };
         let process = record.process.open()?;
         let state = File::open(&self.state).ok()?;
@@ -130,7 +130,7 @@ fn kill_recorded(record_file: &Path) -> io::Result<()> {
     };
     tracing::info!(pid = process.pid, "stopping the proxy of an earlier launcher");
     process.signal(Signal::KILL);
-    if !process.ends_within(EXIT_TIMEOUT)? {
+    if !process.exits_within(EXIT_TIMEOUT)? {
         return Err(io::ErrorKind::TimedOut.into());
     }
     Ok(())

@@ -1,24 +1,25 @@
-//! Runs an extra program in a running task. The program joins the task's sandbox, and is confined like the
-//! task's own program.
+//! Runs an additional command in a running task. The command joins the task's sandbox and is confined like
+//! the task's main process.
 //!
-//! One process watches each, executed from the launcher's sealed copy as supervisors are. The task cannot see it. It tells
-//! the worker how the program goes, and ends the program when the worker closes its socket.
+//! Each command has a monitor process, which is executed from the launcher's sealed copy like a supervisor
+//! and is invisible to the task. The monitor reports the command's start and exit to the worker, and stops
+//! the command when the worker closes its socket.
 
 use crate::archive;
 use crate::clock;
 use crate::connection::Connection;
-use crate::disk::Disk;
+use crate::disk::EncryptedDisk;
 use crate::id_range::IMAGE_RANGE;
-use crate::message::{Copy, ExecEvent, ExecSpec, Refusal, Window};
-use crate::role::next;
-use crate::sandbox::cgroup::Groups;
-use crate::sandbox::confine::{self, Program};
-use crate::sandbox::landlock::Reach;
+use crate::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
+use crate::role::next_descriptor;
+use crate::sandbox::cgroup::CgroupSet;
+use crate::sandbox::confine::{self, SandboxedCommand};
+use crate::sandbox::landlock::IpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::Process;
-use crate::sandbox::seccomp::Filters;
-use crate::sandbox::{Step, capabilities, child, mounts, sys};
-use crate::supervisor::soften;
+use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::{StepContext, capabilities, child, mounts, sys};
+use crate::supervisor::raise_oom_score;
 use crate::unpack;
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
@@ -32,91 +33,102 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// A program is executed within this time. Others of the task may stop or slow it until then, and this process must not wait for them.
-const BEGUN: Duration = Duration::from_secs(30);
-/// From the hang-up that a program gets when nobody listens any more, to its kill.
-const GRACE: Duration = Duration::from_secs(5);
+/// The time allowed until `execve`. Other processes of the task can stop or slow the child before that, and
+/// the monitor must not wait for them.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time from SIGHUP to SIGKILL after the worker disconnects.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// What the launcher hands over. Beside it: the worker's socket, a task's filters, those of the process that watches, the task's process or the
-/// volume's folder, and where a volume has a file system of its own, that and a pipe with its key.
+/// The launcher's request to the monitor. The attached descriptors are: the worker's socket, the task's
+/// seccomp filters, the monitor's filters, the task's pidfd or the volume's directory, and, for a volume with
+/// its own file system, that mount and a pipe with its key.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
-    /// A program beside a task.
+pub(crate) enum ExecRequest {
+    /// Runs a command in a task.
     Beside {
-        /// The program.
+        /// The command.
         spec: Box<ExecSpec>,
-        /// The task's control groups.
-        groups: Groups,
+        /// The task's cgroups.
+        groups: CgroupSet,
     },
-    /// Files of a volume.
-    Volume(Copy),
+    /// Copies files to or from a volume.
+    Volume(CopyOperation),
 }
 
-/// Runs one program, whose order comes from `channel`, to its end.
+/// Receives one request from `channel` and runs it to completion.
 pub(crate) fn run(channel: Connection) -> io::Result<()> {
-    let Some((order, beside)) = channel.wait::<Order>()? else {
+    let Some((request, descriptors)) = channel.wait::<ExecRequest>()? else {
         return Ok(());
     };
     drop(channel);
-    let mut beside = beside.into_iter();
-    let worker = beside.next().ok_or(io::ErrorKind::InvalidInput)?;
+    let mut descriptors = descriptors.into_iter();
+    let worker = descriptors.next().ok_or(io::ErrorKind::InvalidInput)?;
     let worker = Connection::from_descriptor(worker)?;
-    match start(&order, beside) {
+    match start(&request, descriptors) {
         Ok((program, ends)) => {
             let theirs: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
-            worker.send(&ExecEvent::Started, &theirs)?; // the program ends with this process
+            worker.send(&ExecEvent::Started, &theirs)?; // on error this process exits, which kills the command
             drop(ends);
             watch(&program, &worker)
         }
-        Err(refusal) => worker.send(&ExecEvent::Failed(refusal), &[]),
+        Err(error) => worker.send(&ExecEvent::Failed(error), &[]),
     }
 }
 
-/// A process that works, and the worker's ends of its streams.
-type Started = Result<(Process, Vec<OwnedFd>), Refusal>;
+/// The started process and the worker's ends of its streams.
+type StartResult = Result<(Process, Vec<OwnedFd>), LauncherError>;
 
-fn start(order: &Order, mut beside: impl Iterator<Item = OwnedFd>) -> Started {
-    let task_filters = Filters::read(next(&mut beside)?)?;
-    let own_filters = Filters::read(next(&mut beside)?)?;
-    let place = next(&mut beside)?;
-    let started = match order {
-        Order::Beside { spec, groups } => start_beside(spec, groups, &place, &task_filters)?,
-        Order::Volume(copy) => start_copy(copy, &place, beside, &task_filters)?,
+fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) -> StartResult {
+    let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
+    let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
+    let target = next_descriptor(&mut descriptors)?;
+    let started = match request {
+        ExecRequest::Beside { spec, groups } => start_in_task(spec, groups, &target, &task_filters)?,
+        ExecRequest::Volume(copy) => start_copy(copy, &target, descriptors, &task_filters)?,
     };
-    let kept = match order {
-        Order::Beside { .. } => CapabilitySet::KILL, // over the task, whose user namespace this process joined
-        Order::Volume(_) => CapabilitySet::empty(),
+    let kept = match request {
+        ExecRequest::Beside { .. } => CapabilitySet::KILL, // applies to the task, whose user namespace this process joined
+        ExecRequest::Volume(_) => CapabilitySet::empty(),
     };
-    capabilities::keep(kept).step("give up its own privileges")?;
-    own_filters.load().step("filter its own system calls")?;
+    capabilities::drop_all_except(kept).step("drop the exec monitor's capabilities")?;
+    own_filters
+        .load()
+        .step("load the exec monitor's seccomp filter")?;
     Ok(started)
 }
 
-/// Executes a program beside a task.
-fn start_beside(spec: &ExecSpec, groups: &Groups, task: &OwnedFd, filters: &Filters) -> Started {
-    soften()?;
-    let enter_groups = groups.entrance()?;
-    // The folder of this process's namespaces shows them after it joined others, too.
-    let own = File::open("/proc/self/ns").step("look at its network")?;
-    let network = || statat(&own, "net", AtFlags::empty()).step("look at its network");
+/// Executes a command in a task.
+fn start_in_task(
+    spec: &ExecSpec,
+    groups: &CgroupSet,
+    task: &OwnedFd,
+    filters: &SeccompFilters,
+) -> StartResult {
+    raise_oom_score()?;
+    let enter_groups = groups.open_for_attach()?;
+    // This directory keeps showing the current namespaces after the process has joined others.
+    let own = File::open("/proc/self/ns").step("inspect the network namespace")?;
+    let network = || statat(&own, "net", AtFlags::empty()).step("inspect the network namespace");
     let outside = network()?.st_ino;
-    join(task).step("join the task, which may have ended")?;
-    // As it is, not as the order has it: who wrote that may want more than the task has.
+    join(task).step("join the task, which may have exited")?;
+    // Check the actual namespace rather than the request, whose sender could claim more access than the task
+    // has.
     let reach = match network()?.st_ino == outside {
-        true => Reach::TaskInHostNetwork,
-        false => Reach::Task,
+        true => IpcScope::TaskInHostNetwork,
+        false => IpcScope::Task,
     };
-    // Except for what the kernel keeps beside: of a process that was somebody else, a plain user may not say which groups it is in.
+    // Switch only part of the credentials for now: a non-root user cannot set the cgroups of a process that
+    // has changed its user.
     confine::act_as_namespace_root().step("become root of the namespace")?;
-    let (ours, theirs) = streams(spec.terminal).step("make its streams")?;
-    let (process, ()) = child::start(0, Some(BEGUN), enter_groups, |report| {
+    let (ours, theirs) = create_streams(spec.terminal).step("create the standard streams")?;
+    let (process, ()) = child::start(0, Some(START_TIMEOUT), enter_groups, |report| {
         confine::become_namespace_root()?;
-        let program = Program {
+        let program = SandboxedCommand {
             spec: &spec.program,
             filters,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
-            reach,
+            scope: reach,
             copy: spec.copy.as_ref(),
             report,
         };
@@ -126,25 +138,25 @@ fn start_beside(spec: &ExecSpec, groups: &Groups, task: &OwnedFd, filters: &Filt
     Ok((process, ours))
 }
 
-/// Reads or fills a volume, in a process that sees nothing else, as the root of those who use it.
+/// Reads or fills a volume in a process that sees only the volume and runs as root of the volume's id range.
 fn start_copy(
-    copy: &Copy,
-    folder: &OwnedFd,
+    copy: &CopyOperation,
+    directory: &OwnedFd,
     mut disk: impl Iterator<Item = OwnedFd>,
-    filters: &Filters,
-) -> Started {
+    filters: &SeccompFilters,
+) -> StartResult {
     let disk = disk.next().zip(disk.next());
-    let disk = disk.map(|(mount, key)| Disk::new("root".to_owned(), mount, File::from(key)));
+    let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
     let disk = disk.transpose().step("receive the volume's key")?;
-    // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
-    rustix::process::fchdir(folder).step("enter the volume")?;
+    // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
+    rustix::process::fchdir(directory).step("enter the volume")?;
     mounts::enter_volume(disk.as_ref())?;
     drop(disk);
-    let (ours, theirs) = streams(None).step("make its streams")?;
+    let (ours, theirs) = create_streams(None).step("create the standard streams")?;
     let map_ids = |process: &Process| map_ids(process, IMAGE_RANGE);
-    let (process, ()) = child::start(TASK_NAMESPACES, Some(BEGUN), map_ids, |report| {
+    let (process, ()) = child::start(TASK_NAMESPACES, Some(START_TIMEOUT), map_ids, |report| {
         rustix::process::setsid().step("start a session")?;
-        confine::connect(theirs.each_ref().map(AsFd::as_fd))?;
+        confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
         unpack::confine(filters, None)?;
         sys::close(report);
@@ -153,15 +165,16 @@ fn start_copy(
     Ok((process, ours))
 }
 
-/// Enters all namespaces of a task at once; that of processes counts for children only.
+/// Enters all namespaces of a task atomically. The PID namespace applies only to children.
 fn join(task: &OwnedFd) -> io::Result<()> {
     let all = TASK_NAMESPACES | libc::CLONE_NEWCGROUP;
     Ok(setns(task, CloneFlags::from_bits_retain(all))?)
 }
 
-/// The worker's ends, and the program's input, output and error streams. A terminal is one of the task's own, so that the program
-/// finds it by its name, and has one end for all three.
-fn streams(terminal: Option<Window>) -> io::Result<(Vec<OwnedFd>, [OwnedFd; 3])> {
+/// Returns the worker's ends and the command's stdin, stdout and stderr. A terminal is allocated from the
+/// task's own devpts, so that the command can find it by name. The worker then has one end for all three
+/// streams.
+fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [OwnedFd; 3])> {
     let Some(window) = terminal else {
         let (input_end, input) = io::pipe()?;
         let (output, output_end) = io::pipe()?;
@@ -172,13 +185,13 @@ fn streams(terminal: Option<Window>) -> io::Result<(Vec<OwnedFd>, [OwnedFd; 3])>
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let ours = openat(CWD, "/dev/ptmx", flags, Mode::empty())?;
     tcsetwinsize(&ours, window_size(window))?;
-    let theirs = sys::terminal_end(ours.as_fd())?;
+    let theirs = sys::open_pty_peer(ours.as_fd())?;
     let ends = [theirs.try_clone()?, theirs.try_clone()?, theirs];
     Ok((vec![ours], ends))
 }
 
-/// A size as the kernel takes it.
-pub fn window_size(window: Window) -> Winsize {
+/// Converts a terminal size to the kernel's format.
+pub fn window_size(window: WindowSize) -> Winsize {
     Winsize {
         ws_row: window.rows,
         ws_col: window.columns,
@@ -187,26 +200,27 @@ pub fn window_size(window: Window) -> Winsize {
     }
 }
 
-/// Tells the worker of the program's end. Where the worker is gone before it, the program is ended with all that it started in its
-/// session.
+/// Reports the command's exit to the worker. If the worker disconnects first, stops the command and its
+/// process group.
 fn watch(program: &Process, worker: &Connection) -> io::Result<()> {
-    // The worker has nothing to say: what comes from it is the end of its socket.
-    let either = [program.handle.as_fd(), worker.as_fd()];
-    let mut either = either.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN));
+    // The worker sends nothing, so a readable socket means that it was closed.
+    let either = [program.pidfd.as_fd(), worker.as_fd()];
+    let mut either = either.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
     clock::wait(&mut either, None)?;
-    if !program.ends_within(Duration::ZERO)? {
+    if !program.exits_within(Duration::ZERO)? {
         signal(program, Signal::HUP);
-        if !program.ends_within(GRACE)? {
+        if !program.exits_within(KILL_GRACE_PERIOD)? {
             signal(program, Signal::KILL);
         }
     }
-    let _ = worker.send(&ExecEvent::Ended(program.reap()?), &[]); // nobody listens any more
+    let _ = worker.send(&ExecEvent::Ended(program.reap()?), &[]); // the worker may have disconnected
     Ok(())
 }
 
-/// Signals the program and all that it started in its session. Its number cannot be another's: it was not reaped yet.
+/// Signals the command and its process group. The pid cannot have been reused, because the process is not
+/// reaped yet.
 fn signal(program: &Process, signal: Signal) {
     let number = i32::try_from(program.pid).ok().and_then(Pid::from_raw);
-    let _ = number.map(|group| kill_process_group(group, signal)); // before its session there is no group
+    let _ = number.map(|group| kill_process_group(group, signal)); // there is no group before `setsid`
     program.signal(signal);
 }

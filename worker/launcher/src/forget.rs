@@ -1,16 +1,16 @@
-//! Cleans up what a launcher keeps outside of its data folder: control groups, and claims of id ranges.
+//! Cleans up the state that a launcher keeps outside its data directory: cgroups and id range claims.
 //!
-//! A launcher that ends without tasks removes both itself. After a crash, or before a machine leaves for good, [`forget`] removes them, and
-//! kills the folder's tasks that still run.
+//! A launcher that exits without tasks removes both itself. After a crash, or when a host is decommissioned,
+//! [`clean_up`] removes them and kills the directory's remaining tasks.
 
 use crate::clock;
 use crate::detached_proxy;
 use crate::id_range::release_claims;
-use crate::launcher::{CLAIMS, open_data};
+use crate::launcher::{CLAIMS_DIR, open_data};
 use crate::place;
 use crate::rootless;
-use crate::sandbox::cgroup::{Groups, remove_with_members};
-use crate::tasks::{TaskFolders, TaskRecord};
+use crate::sandbox::cgroup::{CgroupSet, remove_with_members};
+use crate::tasks::{TaskRecord, TaskStore};
 use anyhow::{Context, bail};
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,42 +18,45 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long killed processes may take to go.
-const GONE: Duration = Duration::from_secs(20);
+/// How long killed processes may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Writes down where the tasks' groups are, beside where they were: a launcher may be started elsewhere.
-pub(crate) fn remember_groups(state: &Path, cgroups: &Groups) -> io::Result<()> {
-    let now = cgroups.folders().map(Path::to_owned);
-    let before = remembered(state)?.into_iter().filter(|folder| folder.exists());
+/// Records the paths of the task cgroups, in addition to earlier ones: a launcher may be restarted in another
+/// cgroup.
+pub(crate) fn record_cgroups(state: &Path, cgroups: &CgroupSet) -> io::Result<()> {
+    let now = cgroups.directories().map(Path::to_owned);
+    let before = recorded_cgroups(state)?
+        .into_iter()
+        .filter(|directory| directory.exists());
     let all: BTreeSet<PathBuf> = now.chain(before).collect();
-    place::write(&state.join("groups"), &serde_json::to_vec(&all)?)
+    place::write_atomic(&state.join("groups"), &serde_json::to_vec(&all)?)
 }
 
-fn remembered(state: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    match place::if_there(fs::read(state.join("groups")))? {
+fn recorded_cgroups(state: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    match place::ignore_not_found(fs::read(state.join("groups")))? {
         Some(text) => Ok(serde_json::from_slice(&text)?),
         None => Ok(BTreeSet::new()),
     }
 }
 
-/// At the end of a launcher without tasks.
-pub(crate) fn leave_nothing(data: &Path, cgroups: &Groups) {
-    // What stays is an empty group or a claim that the next launcher of this folder has again.
+/// Removes the cgroups and id claims when a launcher exits without tasks.
+pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
+    // A failure leaves only an empty cgroup or a claim, which the next launcher of this directory reuses.
     if let Err(error) = cgroups
         .remove()
-        .and_then(|_| release_claims(Path::new(CLAIMS), data))
+        .and_then(|_| release_claims(Path::new(CLAIMS_DIR), data))
     {
-        tracing::warn!(%error, "could not remove the empty control groups and id claims");
+        tracing::warn!(%error, "could not remove the empty cgroups and id claims");
     }
 }
 
-/// Ends what runs of this folder's tasks, and removes them, their groups and their claims of ids. Layers, volumes and the worker's key
-/// stay, unless `delete` says otherwise.
-pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> {
-    // Before anything is touched: opening a folder closes it to others, which a mistyped one must not suffer.
+/// Kills the tasks of a data directory, and removes their records, cgroups and id claims. Layers, volumes and
+/// the worker's key are kept unless `delete` is set.
+pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> {
+    // Check first: opening a directory restricts its permissions, which must not happen to a mistyped path.
     if !data.join("launcher").is_dir() {
         bail!(
-            "{} is no launcher's data folder: name the --data of the one that ended",
+            "{} is not a launcher's data directory: pass the --data of the launcher that exited",
             data.display()
         );
     }
@@ -62,30 +65,31 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
     let state = data.join("launcher");
     detached_proxy::kill(&state).context("could not stop the proxy")?;
     let tasks = state.join("tasks");
-    let records = TaskFolders::open(tasks.clone()).and_then(|folders| folders.load());
+    let records = TaskStore::open(tasks.clone()).and_then(|directories| directories.load());
     let records = records.context("could not read the tasks' records")?;
-    let groups = remembered(&state).context("could not read where the control groups are")?;
+    let groups = recorded_cgroups(&state).context("could not read the recorded cgroup paths")?;
     for group in &groups {
         let removed = || remove_with_members(group);
         wait_for(removed).with_context(|| format!("could not remove {}", group.display()))?;
     }
     let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
     wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit")?;
-    // They end with their tasks, and write down how into the folders that go next.
+    // Supervisors exit with their tasks, and write exit records to the directories that are removed next.
     let ended = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
-    wait_for(ended).context("a supervisor does not end")?;
+    wait_for(ended).context("a supervisor did not exit")?;
     fs::remove_dir_all(&tasks).with_context(|| format!("could not remove {}", tasks.display()))?;
-    release_claims(Path::new(CLAIMS), &data).context("could not give up the claimed ids")?;
+    release_claims(Path::new(CLAIMS_DIR), &data).context("could not release the claimed id ranges")?;
     if delete {
-        for folder in [data.join("worker"), state] {
-            place::remove_all(&folder).with_context(|| format!("could not delete {}", folder.display()))?;
+        for directory in [data.join("worker"), state] {
+            place::remove_all(&directory)
+                .with_context(|| format!("could not delete {}", directory.display()))?;
         }
         fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
     }
     Ok(())
 }
 
-/// Tries until it is done. Killed processes are gone soon, unless one hangs in the kernel.
+/// Polls until `is_done` returns `true`. Killed processes exit quickly unless they are stuck in the kernel.
 fn wait_for(is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    clock::retry(GONE, "killed processes have not exited", is_done)
+    clock::poll_until(EXIT_TIMEOUT, "killed processes have not exited", is_done)
 }

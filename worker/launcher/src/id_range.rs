@@ -1,57 +1,60 @@
-//! Which user and group ids a task's processes have on the host.
+//! Allocates the host user and group ids of tasks.
 //!
-//! Every task gets a range of 65,536 ids that no account, no other task and no other launcher of
-//! this host uses. Ranges are claimed in blocks by a file under `/run`, which the host's
-//! launchers share and a reboot clears, together with all tasks. Within its blocks
-//! a launcher hands out the range that was freed longest ago, so that a stray file
-//! or process of an old task meets a new one as late as possible.
+//! Every task gets a range of 65,536 ids that no account, no other task and no other launcher on the host
+//! uses. Ranges are claimed in blocks through files under `/run`, which all launchers on the host share and
+//! which a reboot clears along with all tasks. Within its blocks a launcher allocates the least recently
+//! freed range, so that a leftover file or process of an old task shares ids with a new task as late as
+//! possible.
 
-use crate::message::{Refusal, RefusalCode};
+use crate::message::{LauncherError, LauncherErrorCode};
 use crate::place;
-use crate::sandbox::Step;
+use crate::sandbox::StepContext;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Host ids in one range.
+/// The number of host ids in one range.
 const RANGE_SIZE: u32 = 65_536;
-/// Ids that a task has: 0 to 65,534. The last of a range stays unused, as 65,535 is "no id" wherever ids have 16 bits.
-pub(crate) const IDS: u32 = RANGE_SIZE - 1;
-/// The highest of them.
-pub(crate) const MAX_ID: u32 = IDS - 1;
-/// The first id: above what distributions and directory services hand out.
-const FIRST: u32 = 0x7000_0000;
-/// Ranges that one claim covers. Fewer make more files, more leave fewer launchers room on one host.
-const BLOCK: u32 = 32;
-/// Blocks on one host: 2,048 ranges, up to 0x7800_0000.
-const BLOCKS: u32 = 64;
+/// The number of ids in a task: 0 to 65,534. The last id of a range is unused, because 65,535 means "no id"
+/// in 16-bit interfaces.
+pub(crate) const IDS_PER_TASK: u32 = RANGE_SIZE - 1;
+/// The highest id in a task.
+pub(crate) const MAX_ID: u32 = IDS_PER_TASK - 1;
+/// The first host id. It is above the ids that distributions and directory services assign.
+const FIRST_HOST_ID: u32 = 0x7000_0000;
+/// The number of ranges that one claim covers. Smaller blocks need more files; larger ones allow fewer
+/// launchers per host.
+const RANGES_PER_BLOCK: u32 = 32;
+/// The number of blocks on one host: 2,048 ranges, up to 0x7800_0000.
+const BLOCK_COUNT: u32 = 64;
 
-/// Owns the files of unpacked layers. No process but the unpacker has these ids, unless the launcher has no others, as where it is a plain user's: then all of its tasks have them.
+/// The range that owns the files of unpacked layers. Only the unpacker runs with these ids, except under a
+/// rootless launcher, which has no other range and uses it for all tasks.
 pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 
 /// The range of the sandbox check at startup. It follows the last block, so no task has it and it needs no claim.
-pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCKS * BLOCK);
+pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCK_COUNT * RANGES_PER_BLOCK);
 
-/// 65,536 consecutive host ids, named by their number.
+/// A range of 65,536 consecutive host ids, identified by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct IdRange(u32);
 
 impl IdRange {
-    /// The host id that the task's id 0 is.
+    /// Returns the host id that the task's id 0 maps to.
     pub(crate) fn base(self) -> u32 {
-        FIRST + self.0 * RANGE_SIZE
+        FIRST_HOST_ID + self.0 * RANGE_SIZE
     }
 
     fn block(self) -> u32 {
-        self.0 / BLOCK
+        self.0 / RANGES_PER_BLOCK
     }
 }
 
-/// The ranges of one launcher.
+/// The id range allocator of one launcher.
 #[derive(Debug)]
-pub(crate) struct IdRanges {
+pub(crate) struct IdRangeAllocator {
     claims: PathBuf,
     owner: String,
     taken: Vec<(u32, u32)>,
@@ -59,24 +62,24 @@ pub(crate) struct IdRanges {
     free: VecDeque<IdRange>,
 }
 
-impl IdRanges {
-    /// Ranges for the launcher of one data folder. `in_use` are those of tasks that still exist;
-    /// `taken` are id ranges (first, count) that accounts of this host own.
+impl IdRangeAllocator {
+    /// Opens the allocator for one data directory. `in_use` holds the ranges of existing tasks, and `taken`
+    /// the ids (first, count) that belong to accounts on this host.
     pub(crate) fn open(
         claims: &Path,
         data: &Path,
         in_use: &[IdRange],
         taken: Vec<(u32, u32)>,
-    ) -> io::Result<IdRanges> {
-        place::make_folders(claims)?;
-        let mut ranges = IdRanges {
+    ) -> io::Result<IdRangeAllocator> {
+        place::create_private_dirs(claims)?;
+        let mut ranges = IdRangeAllocator {
             claims: claims.to_owned(),
             owner: data.to_string_lossy().into_owned(),
             taken,
             blocks: Vec::new(),
             free: VecDeque::new(),
         };
-        for block in 0..BLOCKS {
+        for block in 0..BLOCK_COUNT {
             let used = in_use.iter().any(|range| range.block() == block);
             let is_ours = ranges.owner_of(block).as_ref() == Some(&ranges.owner);
             if is_ours || (used && ranges.claim(block)?) {
@@ -86,16 +89,17 @@ impl IdRanges {
         Ok(ranges)
     }
 
-    /// A range that nothing uses. The caller writes it down before using it.
-    pub(crate) fn allocate(&mut self) -> Result<IdRange, Refusal> {
+    /// Allocates an unused range. The caller must persist it before using it.
+    pub(crate) fn allocate(&mut self) -> Result<IdRange, LauncherError> {
         if self.free.is_empty() {
-            self.grow().step_as(RefusalCode::Internal, "claim an id range")?;
+            self.grow()
+                .step_as(LauncherErrorCode::Internal, "claim an id range")?;
         }
-        let none = || Refusal::busy("all id ranges of this host are in use; remove exited tasks");
+        let none = || LauncherError::busy("all id ranges of this host are in use; remove exited tasks");
         self.free.pop_front().ok_or_else(none)
     }
 
-    /// Gives a range back, once no process and no mount has its ids any more.
+    /// Frees a range. No process or mount may still use its ids.
     pub(crate) fn release(&mut self, range: IdRange) {
         self.free.push_back(range);
     }
@@ -104,10 +108,10 @@ impl IdRanges {
         let start = self.owner.bytes().fold(0u32, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(u32::from(byte))
         });
-        for block in (0..BLOCKS).map(|i| start.wrapping_add(i) % BLOCKS) {
+        for block in (0..BLOCK_COUNT).map(|i| start.wrapping_add(i) % BLOCK_COUNT) {
             if !self.blocks.contains(&block) && self.claim(block)? {
                 self.add(block, &[]);
-                // A block may belong to accounts from end to end; then the next one has to do.
+                // If accounts own the whole block, try the next one.
                 if !self.free.is_empty() {
                     return Ok(());
                 }
@@ -117,7 +121,7 @@ impl IdRanges {
     }
 
     fn add(&mut self, block: u32, in_use: &[IdRange]) {
-        let ranges = (block * BLOCK..(block + 1) * BLOCK).map(IdRange);
+        let ranges = (block * RANGES_PER_BLOCK..(block + 1) * RANGES_PER_BLOCK).map(IdRange);
         for range in ranges {
             if range != IMAGE_RANGE && !in_use.contains(&range) && !self.is_taken(range) {
                 self.free.push_back(range);
@@ -141,7 +145,7 @@ impl IdRanges {
         fs::read_to_string(self.path(block)).ok()
     }
 
-    /// Claims a block that is unclaimed, or whose owner's data folder no longer exists.
+    /// Claims a block that is unclaimed, or whose owner's data directory no longer exists.
     fn claim(&self, block: u32) -> io::Result<bool> {
         match self.owner_of(block) {
             Some(owner) if owner == self.owner => return Ok(true),
@@ -149,9 +153,9 @@ impl IdRanges {
             Some(_) => fs::remove_file(self.path(block))?,
             None => {}
         }
-        // Written under another name and linked: a claim is never seen half written.
+        // Write a temporary file and link it, so that a claim is never seen half written.
         let draft = self.claims.join(format!("draft-{}", std::process::id()));
-        place::write(&draft, self.owner.as_bytes())?;
+        place::write_atomic(&draft, self.owner.as_bytes())?;
         let linked = fs::hard_link(&draft, self.path(block));
         fs::remove_file(&draft)?;
         match linked {
@@ -162,10 +166,10 @@ impl IdRanges {
     }
 }
 
-/// Gives up every claim of one data folder. Nothing of its tasks may be left.
+/// Releases every claim of one data directory. None of its tasks may remain.
 pub(crate) fn release_claims(claims: &Path, data: &Path) -> io::Result<()> {
     let owner = data.to_string_lossy();
-    for block in 0..BLOCKS {
+    for block in 0..BLOCK_COUNT {
         let path = claims.join(block.to_string());
         if fs::read_to_string(&path).is_ok_and(|found| found == owner) {
             fs::remove_file(path)?;
@@ -174,7 +178,8 @@ pub(crate) fn release_claims(claims: &Path, data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The ids that accounts of this host own, from the texts of `passwd`, `subuid` and `subgid`.
+/// Returns the ids that belong to accounts on this host, given the contents of `passwd`, `subuid` and
+/// `subgid`.
 pub(crate) fn taken_by_accounts(passwd: &str, sub_ids: &str) -> Vec<(u32, u32)> {
     let accounts = passwd
         .lines()
@@ -183,7 +188,7 @@ pub(crate) fn taken_by_accounts(passwd: &str, sub_ids: &str) -> Vec<(u32, u32)> 
     accounts.chain(subordinate).collect()
 }
 
-/// Owner, first id and count of each line of subuid(5).
+/// Parses each line of subuid(5) into owner, first id and count.
 pub(crate) fn subordinate_ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
@@ -198,13 +203,13 @@ pub(crate) fn subordinate_ranges(text: &str) -> impl Iterator<Item = (&str, u32,
 mod tests {
     use super::*;
 
-    fn open(claims: &Path, data: &Path, in_use: &[IdRange]) -> IdRanges {
-        IdRanges::open(claims, data, in_use, Vec::new()).expect("claims folder")
+    fn open(claims: &Path, data: &Path, in_use: &[IdRange]) -> IdRangeAllocator {
+        IdRangeAllocator::open(claims, data, in_use, Vec::new()).expect("claims directory")
     }
 
     #[test]
     fn two_launchers_never_share_a_range() {
-        let dir = tempfile::tempdir().expect("folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::create_dir(&a).expect("a");
         fs::create_dir(&b).expect("b");
@@ -220,8 +225,8 @@ mod tests {
     }
 
     #[test]
-    fn a_freed_range_is_reused_last() {
-        let dir = tempfile::tempdir().expect("folder");
+    fn freed_range_is_reused_last() {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let mut ranges = open(&dir.path().join("claims"), dir.path(), &[]);
         let first = ranges.allocate().expect("range");
         ranges.release(first);
@@ -232,7 +237,7 @@ mod tests {
 
     #[test]
     fn after_a_restart_ranges_in_use_stay_taken() {
-        let dir = tempfile::tempdir().expect("folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let claims = dir.path().join("claims");
         let used = open(&claims, dir.path(), &[]).allocate().expect("range");
         let mut again = open(&claims, dir.path(), &[used]);
@@ -240,11 +245,11 @@ mod tests {
     }
 
     #[test]
-    fn a_launcher_that_is_gone_leaves_its_ranges() {
-        let dir = tempfile::tempdir().expect("folder");
+    fn claims_of_deleted_data_directory_are_reclaimed() {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let (claims, gone) = (dir.path().join("claims"), dir.path().join("gone"));
-        let mut old = IdRanges::open(&claims, &gone, &[], Vec::new()).expect("open");
-        for block in 0..BLOCKS {
+        let mut old = IdRangeAllocator::open(&claims, &gone, &[], Vec::new()).expect("open");
+        for block in 0..BLOCK_COUNT {
             assert!(old.claim(block).expect("claim"));
             old.add(block, &[]);
         }
@@ -252,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_given_up_by_their_owner_alone() {
-        let dir = tempfile::tempdir().expect("folder");
+    fn release_removes_only_own_claims() {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::create_dir(&a).expect("a");
         fs::create_dir(&b).expect("b");
@@ -267,12 +272,12 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_accounts_are_left_alone() {
-        let dir = tempfile::tempdir().expect("folder");
+    fn ids_of_host_accounts_are_never_allocated() {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let taken = taken_by_accounts("x:x:1879113000:0::/:/bin/sh\n", "y:1879200000:4000000\nbad\n");
         assert_eq!(taken, [(1_879_113_000, 1), (1_879_200_000, 4_000_000)]);
         let mut ranges =
-            IdRanges::open(&dir.path().join("claims"), dir.path(), &[], taken.clone()).expect("open");
+            IdRangeAllocator::open(&dir.path().join("claims"), dir.path(), &[], taken.clone()).expect("open");
         for _ in 0..1_000 {
             let range = ranges.allocate().expect("range");
             let (first, end) = (range.base(), range.base() + RANGE_SIZE);

@@ -1,115 +1,118 @@
 //! The queue of jobs that unpack, verify and remove layers and volumes, and of the requests that wait for them.
 //!
-//! Each job is a confined process; nothing else touches files that images brought or tasks wrote. A layer or volume has one job at a time, and a
-//! few jobs run side by side.
+//! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
+//! or volume has at most one running job, and a few jobs run concurrently.
 
 use crate::clock;
 use crate::connection::Connection;
-use crate::message::{DiffId, Refusal, RefusalCode};
-use crate::program::Asker;
+use crate::message::{DiffId, LauncherError, LauncherErrorCode};
+use crate::program::Requester;
 use crate::sandbox::process::Process;
-use crate::unpack::{Job, Outcome};
+use crate::unpack::{Job, JobResult};
 use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// Jobs of a kind at once: decompression fills a processor each, removals are bound by the disk, and the node has tasks to run.
-const AT_ONCE: usize = 2;
-/// Layers waiting; a worker asks for the layers of a few images at a time.
-const MAX_WAITING: usize = 512;
-/// After this a job is stuck: the limits on bytes and processor time end it far earlier. What it removed stays removed.
-const TIMEOUT: Duration = Duration::from_secs(900);
-/// After this a job is tried again that could not begin.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent jobs on layers, and on volumes. Decompression uses one CPU per job, removal
+/// is disk-bound, and the node also has tasks to run.
+const MAX_CONCURRENT_JOBS: usize = 2;
+/// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
+const MAX_QUEUED_LAYER_JOBS: usize = 512;
+/// A job that runs longer is stuck, because the byte and CPU time limits stop it much earlier. A removal that
+/// times out keeps its progress.
+const JOB_TIMEOUT: Duration = Duration::from_secs(900);
+/// The delay before retrying a job that could not start.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What is worked on.
+/// The layer or volume that a job operates on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum JobTarget {
     Layer(DiffId),
-    /// By the name of its folder.
+    /// A volume, identified by its directory name.
     Volume(String),
 }
 
-impl Subject {
+impl JobTarget {
     fn is_layer(&self) -> bool {
-        matches!(self, Subject::Layer(_))
+        matches!(self, JobTarget::Layer(_))
     }
 }
 
-/// A job that is asked for.
+/// A requested job and the requests that wait for it.
 #[derive(Debug)]
-pub(crate) struct Work {
-    pub subject: Subject,
+pub(crate) struct JobRequest {
+    pub target: JobTarget,
     pub job: Job,
-    /// What is unpacked.
+    /// The blob to unpack.
     pub blob: Option<OwnedFd>,
-    pub askers: Vec<Asker>,
+    pub requesters: Vec<Requester>,
 }
 
 #[derive(Debug)]
-struct Running {
-    work: Work,
+struct RunningJob {
+    work: JobRequest,
     channel: Connection,
     process: Process,
     deadline: Duration,
 }
 
-/// All jobs of this launcher.
+/// The queued and running jobs of this launcher.
 #[derive(Debug, Default)]
-pub(crate) struct Jobs {
-    waiting: VecDeque<Work>,
-    running: Vec<Running>,
+pub(crate) struct JobQueue {
+    waiting: VecDeque<JobRequest>,
+    running: Vec<RunningJob>,
 }
 
-impl Jobs {
-    /// Asks for a job. Who asks for one that is there already hears of its end, too.
-    pub(crate) fn ask(&mut self, work: Work) -> Result<(), Refusal> {
-        let running = self.running.iter_mut().map(|it| &mut it.work);
+impl JobQueue {
+    /// Queues a job. If the same job is already queued or running, the requesters are added to it instead.
+    pub(crate) fn submit(&mut self, work: JobRequest) -> Result<(), LauncherError> {
+        let running = self.running.iter_mut().map(|entry| &mut entry.work);
         let mut all = running.chain(&mut self.waiting);
-        if let Some(same) = all.find(|it| it.subject == work.subject && it.job == work.job) {
-            same.askers.extend(work.askers);
+        if let Some(same) = all.find(|existing| existing.target == work.target && existing.job == work.job) {
+            same.requesters.extend(work.requesters);
             return Ok(());
         }
-        // What is to go, goes: a task's own volumes are removed when it ends, and nobody would ask again.
-        let layers = self.waiting.iter().filter(|it| it.subject.is_layer());
-        if layers.count() >= MAX_WAITING && work.job != Job::Remove {
-            return Err(Refusal::busy("too many layers at once, try again"));
+        // Removals are always accepted: a task's anonymous volumes are removed when it exits, and nothing
+        // would retry that.
+        let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
+        if layers.count() >= MAX_QUEUED_LAYER_JOBS && work.job != Job::Remove {
+            return Err(LauncherError::busy("too many layers are queued; try again later"));
         }
         self.waiting.push_back(work);
         Ok(())
     }
 
-    /// Whether something is done, or will be.
-    pub(crate) fn are_on(&self, subject: &Subject) -> bool {
+    /// Returns whether a job for `subject` is running or queued.
+    pub(crate) fn has_job_for(&self, subject: &JobTarget) -> bool {
         let mut waiting = self.waiting.iter();
-        self.is_busy(subject) || waiting.any(|it| it.subject == *subject)
+        self.is_busy(subject) || waiting.any(|queued| queued.target == *subject)
     }
 
-    fn is_busy(&self, subject: &Subject) -> bool {
-        self.running.iter().any(|it| it.work.subject == *subject)
+    fn is_busy(&self, subject: &JobTarget) -> bool {
+        self.running.iter().any(|entry| entry.work.target == *subject)
     }
 
-    /// What to wait for: each process's answer.
+    /// Returns the descriptors on which the running jobs report their results.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.running.iter().map(|it| it.channel.as_fd())
+        self.running.iter().map(|entry| entry.channel.as_fd())
     }
 
-    /// When to look again at the latest.
+    /// Returns the next time at which a job times out or is retried.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         let is_held_up = !self.waiting.is_empty() && self.running.is_empty();
-        let again = is_held_up.then(|| clock::monotonic() + AGAIN);
-        self.running.iter().map(|it| it.deadline).chain(again).min()
+        let again = is_held_up.then(|| clock::monotonic() + RETRY_DELAY);
+        self.running.iter().map(|entry| entry.deadline).chain(again).min()
     }
 
-    /// These could not begin, and are tried again.
-    pub(crate) fn postpone(&mut self, works: Vec<Work>) {
+    /// Requeues jobs that could not start.
+    pub(crate) fn postpone(&mut self, works: Vec<JobRequest>) {
         self.waiting.extend(works);
     }
 
-    /// A job that ended, and what came of it.
-    pub(crate) fn next_ended(&mut self) -> Option<(Work, Outcome)> {
+    /// Removes and returns a finished job and its outcome. Kills a job that has timed out.
+    pub(crate) fn next_finished(&mut self) -> Option<(JobRequest, JobResult)> {
         let now = clock::monotonic();
         for (number, running) in self.running.iter().enumerate() {
             let outcome = match running.channel.receive() {
@@ -117,10 +120,10 @@ impl Jobs {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && now < running.deadline => continue,
                 _ => {
                     running.process.signal(Signal::KILL);
-                    let over = "the unpacker stopped: the layer is over its limits";
-                    Err(match running.work.subject {
-                        Subject::Layer(_) => Refusal::new(RefusalCode::HostileLayer, over),
-                        Subject::Volume(_) => Refusal::busy("it takes too long to remove the volume"),
+                    let over = "the unpacker stopped: the layer exceeds the limits";
+                    Err(match running.work.target {
+                        JobTarget::Layer(_) => LauncherError::new(LauncherErrorCode::HostileLayer, over),
+                        JobTarget::Volume(_) => LauncherError::busy("timed out removing the volume"),
                     })
                 }
             };
@@ -129,23 +132,23 @@ impl Jobs {
         None
     }
 
-    /// A job that may begin.
-    pub(crate) fn next_due(&mut self) -> Option<Work> {
-        let is_due = |work: &Work| {
-            let is_alike = |it: &&Running| it.work.subject.is_layer() == work.subject.is_layer();
-            self.running.iter().filter(is_alike).count() < AT_ONCE && !self.is_busy(&work.subject)
+    /// Removes and returns a queued job that can start now.
+    pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
+        let is_due = |work: &JobRequest| {
+            let is_alike = |entry: &&RunningJob| entry.work.target.is_layer() == work.target.is_layer();
+            self.running.iter().filter(is_alike).count() < MAX_CONCURRENT_JOBS && !self.is_busy(&work.target)
         };
         let number = self.waiting.iter().position(is_due)?;
         self.waiting.remove(number)
     }
 
-    /// It began.
-    pub(crate) fn begun(&mut self, work: Work, (channel, process): (Connection, Process)) {
-        self.running.push(Running {
+    /// Records that a job has started.
+    pub(crate) fn mark_started(&mut self, work: JobRequest, (channel, process): (Connection, Process)) {
+        self.running.push(RunningJob {
             work,
             channel,
             process,
-            deadline: clock::monotonic() + TIMEOUT,
+            deadline: clock::monotonic() + JOB_TIMEOUT,
         });
     }
 }
@@ -154,26 +157,26 @@ impl Jobs {
 mod tests {
     use super::*;
 
-    fn removal(name: &str) -> Work {
-        Work {
-            subject: Subject::Volume(name.to_owned()),
+    fn removal(name: &str) -> JobRequest {
+        JobRequest {
+            target: JobTarget::Volume(name.to_owned()),
             job: Job::Remove,
             blob: None,
-            askers: Vec::new(),
+            requesters: Vec::new(),
         }
     }
 
     #[test]
-    fn a_job_that_cannot_begin_lets_the_next_one_go_first() {
-        let mut jobs = Jobs::default();
+    fn postponed_job_does_not_block_the_queue() {
+        let mut jobs = JobQueue::default();
         for name in ["stuck", "next"] {
-            jobs.ask(removal(name)).expect("the queue has room");
+            jobs.submit(removal(name)).expect("the queue is not full");
         }
-        let stuck = jobs.next_due().expect("two jobs wait");
+        let stuck = jobs.next_runnable().expect("two jobs wait");
         jobs.postpone(vec![stuck]);
         for name in ["next", "stuck"] {
-            let due = jobs.next_due().expect("a job waits");
-            assert_eq!(due.subject, Subject::Volume(name.to_owned()));
+            let due = jobs.next_runnable().expect("a job waits");
+            assert_eq!(due.target, JobTarget::Volume(name.to_owned()));
         }
     }
 }

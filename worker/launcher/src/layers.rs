@@ -1,36 +1,36 @@
-//! Unpacked layers.
+//! The store of unpacked layers.
 //!
-//! A layer is used only once its tree was compared with its record since this launcher started.
+//! A layer is used only after its tree has been verified against its record since this launcher started.
 
 use crate::id_range::IMAGE_RANGE;
-use crate::message::{DiffId, LayerRecord, Refusal, RefusalCode, Reply};
+use crate::message::{DiffId, LauncherError, LauncherErrorCode, LayerRecord, Reply};
 use crate::place;
-use crate::sandbox::Step;
-use crate::sandbox::mounts::Owner;
-use crate::unpack::{Job, Outcome};
+use crate::sandbox::StepContext;
+use crate::sandbox::mounts::FsIdGuard;
+use crate::unpack::{Job, JobResult};
 use rustix::fs::{Mode, fchmod, mkdirat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// All layers of this launcher.
+/// The unpacked layers of this launcher.
 #[derive(Debug)]
-pub(crate) struct Layers {
-    folder: PathBuf,
+pub(crate) struct LayerStore {
+    directory: PathBuf,
     known: BTreeMap<DiffId, LayerRecord>,
-    /// Those of them that may be used.
+    /// The layers that are verified and may be used.
     verified: BTreeSet<DiffId>,
 }
 
-impl Layers {
-    /// Opens the folder, removing what an unpacker left unfinished.
-    pub(crate) fn open(folder: PathBuf) -> io::Result<Layers> {
-        place::make_folders(&folder)?;
+impl LayerStore {
+    /// Opens the store and removes partially unpacked layers.
+    pub(crate) fn open(directory: PathBuf) -> io::Result<LayerStore> {
+        place::create_private_dirs(&directory)?;
         let mut known = BTreeMap::new();
-        for entry in fs::read_dir(&folder)? {
+        for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
-            // A crash may leave the record of one that is still called unfinished.
+            // After a crash, a `.partial` directory may already contain a record.
             let record = fs::read(path.join("record")).ok();
             let record = record.filter(|_| path.extension().is_none());
             match record.and_then(|text| serde_json::from_slice::<LayerRecord>(&text).ok()) {
@@ -38,69 +38,72 @@ impl Layers {
                 None => discard(&path),
             }
         }
-        Ok(Layers {
-            folder,
+        Ok(LayerStore {
+            directory,
             known,
             verified: BTreeSet::new(),
         })
     }
 
-    /// The record of a layer that may be used.
+    /// Returns the record of a layer if it is verified.
     pub(crate) fn verified(&self, diff_id: &DiffId) -> Option<&LayerRecord> {
         self.known.get(self.verified.get(diff_id)?)
     }
 
-    /// Whether there is such a layer, verified or not.
+    /// Returns whether the layer exists, verified or not.
     pub(crate) fn contains(&self, diff_id: &DiffId) -> bool {
         self.known.contains_key(diff_id)
     }
 
-    /// From now on the layer is not there, though its folder is until it was removed.
+    /// Removes a layer from the index. Its directory remains until a job removes it.
     pub(crate) fn forget(&mut self, diff_id: &DiffId) {
         self.known.remove(diff_id);
         self.verified.remove(diff_id);
     }
 
-    /// The records after one.
-    pub(crate) fn after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
-        self.known.values().filter(move |it| Some(&it.diff_id) > after)
+    /// Returns the records that follow `after`, for pagination.
+    pub(crate) fn records_after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
+        self.known
+            .values()
+            .filter(move |record| Some(&record.diff_id) > after)
     }
 
-    /// The folders of verified layers for a root, topmost first, relative to the launcher's folder.
+    /// Returns the overlayfs lower directories for these layers, topmost first and relative to the launcher's
+    /// state directory. Returns `None` if a layer is not verified.
     ///
-    /// Of a layer that an image has several times the topmost counts, since it hides and has all that those below it do. The kernel
-    /// refuses one folder twice.
-    pub(crate) fn lower(&self, base_first: &[DiffId]) -> Option<Vec<String>> {
-        let mut folders = Vec::new();
+    /// The kernel rejects duplicate directories, so only the topmost occurrence of a repeated layer is kept.
+    /// It contains and hides everything that the lower occurrences do.
+    pub(crate) fn lower_dirs(&self, base_first: &[DiffId]) -> Option<Vec<String>> {
+        let mut directories = Vec::new();
         let mut seen = BTreeSet::new();
         for diff_id in base_first.iter().rev().filter(|id| seen.insert(*id)) {
             let record = self.verified(diff_id)?;
-            folders.push(format!("layers/{}/root", diff_id.hex()));
+            directories.push(format!("layers/{}/root", diff_id.hex()));
             if record.masks {
-                folders.push(format!("layers/{}/mask", diff_id.hex()));
+                directories.push(format!("layers/{}/mask", diff_id.hex()));
             }
         }
-        Some(folders)
+        Some(directories)
     }
 
-    /// The folder that a job works on.
+    /// Returns the directory that a job operates on, and creates it for an unpack job.
     pub(crate) fn prepare(&self, diff_id: &DiffId, job: &Job) -> io::Result<PathBuf> {
         if !matches!(job, Job::Unpack(_)) {
             return Ok(self.path(diff_id));
         }
         let path = self.partial(diff_id);
         discard(&path);
-        make_folder(&path, &["root", "mask"], 0o755)?;
+        create_image_owned_dirs(&path, &["root", "mask"], 0o755)?;
         Ok(path)
     }
 
-    /// Moves a layer to its place, or out of it, according to what came of a job.
-    pub(crate) fn conclude(
+    /// Publishes, verifies or removes a layer according to the outcome of a job.
+    pub(crate) fn finish_job(
         &mut self,
         diff_id: &DiffId,
         job: &Job,
-        outcome: Outcome,
-    ) -> Result<Reply, Refusal> {
+        outcome: JobResult,
+    ) -> Result<Reply, LauncherError> {
         if outcome.is_err() && matches!(job, Job::Unpack(_)) {
             discard(&self.partial(diff_id));
         }
@@ -115,14 +118,17 @@ impl Layers {
                     masks: totals.masks,
                 };
                 let stored = self.publish(&record);
-                stored.step_as(RefusalCode::Internal, "store a layer")?;
+                stored.step_as(LauncherErrorCode::Internal, "store a layer")?;
                 self.known.insert(diff_id.clone(), record.clone());
                 self.verified.insert(diff_id.clone());
                 Ok(Reply::Layer(record))
             }
             Job::Verify => {
                 let record = self.known.get(diff_id).ok_or_else(|| {
-                    Refusal::new(RefusalCode::UnknownLayer, format!("there is no layer {diff_id}"))
+                    LauncherError::new(
+                        LauncherErrorCode::UnknownLayer,
+                        format!("layer {diff_id} not found"),
+                    )
                 })?;
                 if record.tree_digest == totals.tree_digest {
                     self.verified.insert(diff_id.clone());
@@ -131,7 +137,7 @@ impl Layers {
                 self.verified.remove(diff_id);
                 let message =
                     format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
-                Err(Refusal::new(RefusalCode::DigestMismatch, message))
+                Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
             }
             Job::Remove => {
                 let path = self.path(diff_id);
@@ -139,7 +145,7 @@ impl Layers {
                     .iter()
                     .try_for_each(|name| fs::remove_dir(path.join(name)));
                 let removed = emptied.and_then(|()| fs::remove_dir_all(path));
-                removed.step_as(RefusalCode::Internal, "remove a layer")?;
+                removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
                 Ok(Reply::Done)
             }
         }
@@ -147,35 +153,35 @@ impl Layers {
 
     fn publish(&self, record: &LayerRecord) -> io::Result<()> {
         let partial = self.partial(&record.diff_id);
-        place::write(&partial.join("record"), &serde_json::to_vec(record)?)?;
+        place::write_atomic(&partial.join("record"), &serde_json::to_vec(record)?)?;
         fs::rename(&partial, self.path(&record.diff_id))
     }
 
     fn path(&self, diff_id: &DiffId) -> PathBuf {
-        self.folder.join(diff_id.hex())
+        self.directory.join(diff_id.hex())
     }
 
     fn partial(&self, diff_id: &DiffId) -> PathBuf {
-        self.folder.join(format!("{}.partial", diff_id.hex()))
+        self.directory.join(format!("{}.partial", diff_id.hex()))
     }
 }
 
-/// Removes an unfinished layer, which the unpacker has emptied unless it was stopped.
+/// Removes a partially unpacked layer. The unpacker has emptied it unless it was killed.
 fn discard(path: &Path) {
     if let Err(error) = place::remove_all(path) {
         tracing::warn!(%error, "could not remove an unfinished layer");
     }
 }
 
-/// Makes a folder with these in it, which the image range owns.
-pub(crate) fn make_folder(path: &Path, names: &[&str], mode: u32) -> io::Result<()> {
-    let folder = place::shared_folder(path, IMAGE_RANGE.base())?;
-    let owner = Owner::become_id(IMAGE_RANGE.base());
+/// Creates a directory with the subdirectories `names`, which the image id range owns.
+pub(crate) fn create_image_owned_dirs(path: &Path, names: &[&str], mode: u32) -> io::Result<()> {
+    let directory = place::create_shared_dir(path, IMAGE_RANGE.base())?;
+    let owner = FsIdGuard::become_id(IMAGE_RANGE.base());
     for name in names {
-        mkdirat(&folder, *name, Mode::from_raw_mode(mode))?;
+        mkdirat(&directory, *name, Mode::from_raw_mode(mode))?;
     }
     drop(owner);
-    // Passable for whoever unpacks, verifies or removes it, and for them to change what is in the two alone: root writes
-    // the record beside them.
-    Ok(fchmod(&folder, Mode::from_raw_mode(0o711))?)
+    // Jobs can traverse the directory but write only inside the subdirectories, because root writes the
+    // record next to them.
+    Ok(fchmod(&directory, Mode::from_raw_mode(0o711))?)
 }

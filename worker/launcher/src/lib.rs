@@ -1,12 +1,12 @@
-//! The launcher: the only part of a worker node that is root.
+//! The launcher: the only part of a worker node that runs as root.
 //!
-//! It unpacks layers, builds sandboxes and starts tasks for a worker that has no privilege.
-//! It speaks no network protocol, has no async runtime, and names everything by id
-//! ([`message`]). The worker uses [`message`], [`connection`], [`log_file`] and [`twin`]; the rest is
-//! the program's.
+//! It unpacks layers, builds sandboxes and starts tasks for an unprivileged worker. It implements no network
+//! protocol, has no async runtime, and refers to everything by id ([`message`]). The worker uses [`message`],
+//! [`connection`], [`log_file`] and [`twin`]; the other modules belong to the launcher binary.
 //!
-//! To review the code that runs as root, begin with `spec`, which validates requests, and `server`, which answers them. Follow a task through
-//! `supervisor` and `sandbox::mounts` to `sandbox::confine`, where its privileges end. Archives from images are parsed in `unpack` alone.
+//! To review the code that runs as root, start with `spec`, which validates requests, and `server`, which
+//! handles them. Follow a task through `supervisor` and `sandbox::mounts` to `sandbox::confine`, where it
+//! drops its privileges. Only `unpack` parses archives from images.
 
 pub mod connection;
 pub mod log_file;

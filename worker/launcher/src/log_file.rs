@@ -1,25 +1,25 @@
-//! A task's output on disk: two files that never grow past their bound.
+//! The on-disk log of a task's output: two files of bounded size.
 //!
-//! The supervisor appends to `current`; when that is full it becomes `previous`, and the old
-//! `previous` is gone. A reader holds descriptors, not names: it reads a file to its
-//! closing record, which says whether to ask for the next one ([`Stream::Continued`]) or that the
-//! task has ended ([`Stream::End`]). A file starts with `MAGIC` and its number, so that a reader that was
-//! away too long sees the gap. Bytes are the task's own, control characters and all; who shows them to a
-//! person cleans them.
+//! The supervisor appends to `current`. When that is full it replaces `previous`. A reader holds descriptors
+//! rather than names, and reads a file up to its closing record, which indicates either that the log
+//! continues in the next file ([`Stream::Continued`]) or that the task has exited ([`Stream::End`]). Each
+//! file starts with `MAGIC` and a sequence number, so that a slow reader can detect a gap. The content is the
+//! task's raw output, including control characters, and must be escaped before it is displayed.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
-/// How a file starts, followed by its number (u64, little endian).
+/// The first bytes of a file. The file's sequence number follows (u64, little endian).
 const MAGIC: [u8; 8] = *b"BHLOG-1\n";
-/// Bytes before the first record.
+/// The size of the file header.
 pub const HEADER_BYTES: usize = 16;
-/// Bytes of one record's content. A longer line is several records, of which the last ends with a newline.
+/// The maximum size of a record's content. A longer line is split into several records, of which the last
+/// ends with a newline.
 pub const MAX_RECORD_BYTES: usize = 32 * 1024;
 const RECORD_HEADER_BYTES: usize = 16;
 
-/// Where a record comes from, or what it says. The numbers are those in the file.
+/// The type of a record: an output stream or a marker. The discriminants are the on-disk values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Stream {
@@ -27,27 +27,27 @@ pub enum Stream {
     Output = 1,
     /// The task's standard error.
     Error = 2,
-    /// Output that could not be written down: the content is its length in bytes, in decimal.
+    /// Output that could not be written. The content is the number of lost bytes, in decimal.
     Lost = 3,
-    /// The end of this file; more is in the file with the next number.
+    /// The end of this file. The log continues in the file with the next number.
     Continued = 4,
     /// The end of this file and of the task.
     End = 5,
 }
 
-/// One piece of output, as it was written: not always a whole line, sometimes several.
+/// One chunk of output. It may hold part of a line or several lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Where it comes from.
+    /// The type of the record.
     pub stream: Stream,
-    /// Nanoseconds since 1970 when the supervisor read it.
+    /// The time at which the supervisor read the output, in nanoseconds since the Unix epoch.
     pub time_ns: u64,
-    /// The bytes.
+    /// The raw output.
     pub content: Vec<u8>,
 }
 
 impl Record {
-    /// Time (8 bytes), length (4), stream (1), three zeros, content.
+    /// Encodes a record: time (8 bytes), length (4), stream (1), three zero bytes, content.
     fn encode(stream: Stream, time_ns: u64, content: &[u8]) -> Vec<u8> {
         let length = u32::try_from(content.len()).expect("a record is short");
         let mut bytes = Vec::with_capacity(RECORD_HEADER_BYTES + content.len());
@@ -59,30 +59,30 @@ impl Record {
     }
 }
 
-/// The bytes are not a log file's.
+/// The data is not a valid log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a log file, or a damaged one")]
-pub struct DamagedLog;
+#[error("not a log file, or corrupt")]
+pub struct CorruptLogError;
 
-/// The number of the file that begins with this header.
-pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, DamagedLog> {
-    let number = header.strip_prefix(&MAGIC).ok_or(DamagedLog)?;
+/// Parses a file header and returns the file's sequence number.
+pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, CorruptLogError> {
+    let number = header.strip_prefix(&MAGIC).ok_or(CorruptLogError)?;
     Ok(u64::from_le_bytes(number.try_into().expect("eight bytes")))
 }
 
-/// Turns the bytes of one file, in whatever pieces they are read, into records.
+/// An incremental decoder for the records of one file.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    waiting: Vec<u8>,
-    /// The file's number, once its header was read.
+    buffer: Vec<u8>,
+    /// The file's sequence number, once the header has been read.
     pub number: Option<u64>,
 }
 
 impl Decoder {
-    /// Takes bytes in and gives the records that they complete.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Record>, DamagedLog> {
-        self.waiting.extend_from_slice(bytes);
-        let mut rest = self.waiting.as_slice();
+    /// Appends `bytes` to the input and returns the records that are now complete.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Record>, CorruptLogError> {
+        self.buffer.extend_from_slice(bytes);
+        let mut rest = self.buffer.as_slice();
         if self.number.is_none() {
             let Some((header, after)) = rest.split_first_chunk::<HEADER_BYTES>() else {
                 return Ok(Vec::new());
@@ -100,10 +100,10 @@ impl Decoder {
                 3 => Stream::Lost,
                 4 => Stream::Continued,
                 5 => Stream::End,
-                _ => return Err(DamagedLog),
+                _ => return Err(CorruptLogError),
             };
             if length > MAX_RECORD_BYTES {
-                return Err(DamagedLog);
+                return Err(CorruptLogError);
             }
             let Some((content, after)) = after.split_at_checked(length) else {
                 break;
@@ -115,62 +115,62 @@ impl Decoder {
             });
             rest = after;
         }
-        self.waiting = rest.to_vec();
+        self.buffer = rest.to_vec();
         Ok(records)
     }
 }
 
-/// The supervisor's side. Writing never fails for the task: what the disk refuses is counted and
-/// noted when it takes more again.
+/// The supervisor's log writer. Write errors never reach the task: lost bytes are counted, and recorded once
+/// the disk accepts writes again.
 #[derive(Debug)]
 pub struct LogWriter {
-    folder: OwnedFd,
+    directory: OwnedFd,
     file: File,
     number: u64,
     written: u64,
-    bound: u64,
-    lost: u64,
+    max_file_bytes: u64,
+    lost_bytes: u64,
 }
 
 impl LogWriter {
-    /// Starts a log in `folder`, at most `total` bytes in both files.
-    pub fn create(folder: OwnedFd, total: u64) -> io::Result<LogWriter> {
-        let file = new_file(&folder, 0)?;
+    /// Creates a log in the given directory. Both files together hold at most `total` bytes.
+    pub fn create(directory: OwnedFd, total: u64) -> io::Result<LogWriter> {
+        let file = new_file(&directory, 0)?;
         let bound = (total / 2).max(4 * MAX_RECORD_BYTES as u64);
         Ok(LogWriter {
-            folder,
+            directory,
             file,
             number: 0,
             written: HEADER_BYTES as u64,
-            bound,
-            lost: 0,
+            max_file_bytes: bound,
+            lost_bytes: 0,
         })
     }
 
-    /// Appends what the task wrote.
+    /// Appends task output.
     pub fn append(&mut self, stream: Stream, time_ns: u64, content: &[u8]) {
         for piece in content.chunks(MAX_RECORD_BYTES) {
-            if self.lost > 0 {
-                let note = self.lost.to_string();
+            if self.lost_bytes > 0 {
+                let note = self.lost_bytes.to_string();
                 if self.write(Stream::Lost, time_ns, note.as_bytes()).is_ok() {
-                    self.lost = 0;
+                    self.lost_bytes = 0;
                 }
             }
             if self.write(stream, time_ns, piece).is_err() {
-                self.lost += piece.len() as u64;
+                self.lost_bytes += piece.len() as u64;
             }
         }
     }
 
-    /// Says that nothing more will come.
+    /// Writes the end marker.
     pub fn finish(&mut self, time_ns: u64) {
-        let _ = self.write(Stream::End, time_ns, &[]); // a full disk; readers also learn of the end otherwise
+        let _ = self.write(Stream::End, time_ns, &[]); // fails on a full disk; readers can also detect the exit in other ways
     }
 
     fn write(&mut self, stream: Stream, time_ns: u64, content: &[u8]) -> io::Result<()> {
         let bytes = Record::encode(stream, time_ns, content);
-        // Room is kept for the closing record.
-        if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > self.bound {
+        // Reserve space for the closing record.
+        if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > self.max_file_bytes {
             self.rotate(time_ns)?;
         }
         if let Err(error) = self.file.write_all(&bytes) {
@@ -184,8 +184,8 @@ impl LogWriter {
     }
 
     fn rotate(&mut self, time_ns: u64) -> io::Result<()> {
-        rustix::fs::renameat(&self.folder, "current", &self.folder, "previous")?;
-        let next = new_file(&self.folder, self.number + 1)?;
+        rustix::fs::renameat(&self.directory, "current", &self.directory, "previous")?;
+        let next = new_file(&self.directory, self.number + 1)?;
         self.file
             .write_all(&Record::encode(Stream::Continued, time_ns, &[]))?;
         self.file = next;
@@ -195,10 +195,10 @@ impl LogWriter {
     }
 }
 
-fn new_file(folder: &OwnedFd, number: u64) -> io::Result<File> {
+fn new_file(directory: &OwnedFd, number: u64) -> io::Result<File> {
     use rustix::fs::{Mode, OFlags, openat};
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-    let mut file = File::from(openat(folder, "current", flags, Mode::from_raw_mode(0o600))?);
+    let mut file = File::from(openat(directory, "current", flags, Mode::from_raw_mode(0o600))?);
     file.write_all(&MAGIC)?;
     file.write_all(&number.to_le_bytes())?;
     Ok(file)
@@ -214,27 +214,27 @@ mod tests {
         let bytes = fs::read(path).expect("log file");
         let mut records = Vec::new();
         for piece in bytes.chunks(7) {
-            records.extend(decoder.push(piece).expect("whole"));
+            records.extend(decoder.push(piece).expect("a valid log"));
         }
         (decoder.number.expect("header"), records)
     }
 
     #[test]
-    fn output_comes_back_as_it_was_written() {
-        let dir = tempfile::tempdir().expect("folder");
+    fn output_round_trips() {
+        let dir = tempfile::tempdir().expect("temporary directory");
         let mut log =
-            LogWriter::create(File::open(dir.path()).expect("folder").into(), 1 << 20).expect("log");
+            LogWriter::create(File::open(dir.path()).expect("directory").into(), 1 << 20).expect("log");
         log.append(Stream::Output, 1, b"hello\nwor");
         log.append(Stream::Error, 2, b"\x1b[31moh\x00");
         log.finish(3);
         let (number, records) = records(&dir.path().join("current"));
-        let shown: Vec<_> = records
+        let decoded: Vec<_> = records
             .iter()
             .map(|r| (r.stream, r.time_ns, r.content.as_slice()))
             .collect();
         assert_eq!(number, 0);
         assert_eq!(
-            shown,
+            decoded,
             [
                 (Stream::Output, 1, &b"hello\nwor"[..]),
                 (Stream::Error, 2, b"\x1b[31moh\x00"),
@@ -245,9 +245,10 @@ mod tests {
 
     #[test]
     fn both_files_stay_within_their_bound() {
-        let dir = tempfile::tempdir().expect("folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         let total = 1 << 20;
-        let mut log = LogWriter::create(File::open(dir.path()).expect("folder").into(), total).expect("log");
+        let mut log =
+            LogWriter::create(File::open(dir.path()).expect("directory").into(), total).expect("log");
         for round in 0..200 {
             log.append(Stream::Output, round, &vec![b'x'; 50_000]);
         }
@@ -260,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_an_error_not_an_allocation() {
+    fn corrupt_header_or_length_is_rejected() {
         let mut decoder = Decoder::default();
-        assert_eq!(decoder.push(&[0; 16]), Err(DamagedLog));
+        assert_eq!(decoder.push(&[0; 16]), Err(CorruptLogError));
         let mut decoder = Decoder::default();
         decoder.push(&MAGIC).expect("part of a header");
         let mut bytes = vec![0; 8];
         bytes.extend(Record::encode(Stream::Output, 0, b"x"));
         bytes[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(decoder.push(&bytes), Err(DamagedLog));
+        assert_eq!(decoder.push(&bytes), Err(CorruptLogError));
     }
 }

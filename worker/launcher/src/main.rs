@@ -1,8 +1,8 @@
-//! `bulkhead-launcher`: the root program of a worker node. It also executes itself under other names, to act
-//! as a task's supervisor, the unpacker of layers, the watcher of an exec, or the first stage of worker and
-//! proxy.
+//! `bulkhead-launcher`: the root daemon of a worker node. It also re-executes itself under other names, to
+//! act as a task's supervisor, the layer unpacker, the monitor of an exec, or the first stage of the worker
+//! and the proxy.
 
-use bulkhead_launcher::forget::forget;
+use bulkhead_launcher::forget::clean_up;
 use bulkhead_launcher::launcher::{Options, run};
 use bulkhead_launcher::{role, task_cgroup};
 use clap::Parser;
@@ -11,9 +11,9 @@ use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
-    let (name, result) = match role::play(&name) {
-        Some(played) => (name.to_string_lossy(), played.map_err(Into::into)),
-        None => ("bulkhead-launcher".into(), launcher()),
+    let (name, result) = match role::run_role(&name) {
+        Some(role_result) => (name.to_string_lossy(), role_result.map_err(Into::into)),
+        None => ("bulkhead-launcher".into(), run_launcher()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -24,7 +24,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn launcher() -> anyhow::Result<()> {
+fn run_launcher() -> anyhow::Result<()> {
     let options = Options::parse();
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
@@ -34,7 +34,7 @@ fn launcher() -> anyhow::Result<()> {
         return task_cgroup::hold(&options.data, cgroup_file);
     }
     match options.forget || options.delete {
-        true => forget(&options.data, options.worker_uid, options.delete),
+        true => clean_up(&options.data, options.worker_uid, options.delete),
         false => run(&options),
     }
 }

@@ -1,327 +1,333 @@
-//! What the worker may ask of the launcher, and what the launcher answers.
+//! The protocol between the worker and the launcher.
 //!
-//! The worker speaks to the network; the launcher is root. This closed enum is the whole
-//! surface between them: tasks and layers are named by id, never by a path, and nothing here
-//! can express a capability of choice or anything wider than the two kinds of [`Sandbox`], and nothing of the host but what the host itself
-//! offers.
+//! The worker is exposed to the network, and the launcher runs as root. The closed [`Request`] enum is the
+//! entire interface between them. Tasks and layers are identified by id, never by path. A request cannot
+//! express an arbitrary capability, any privilege beyond the two kinds of [`Sandbox`], or access to a host
+//! resource outside the host's allowlist.
 //!
-//! Messages are JSON, one per `SOCK_SEQPACKET` message, with descriptors beside them
-//! ([`crate::connection::Connection`]). A request carries a number that its reply repeats: replies
-//! may come in another order than the requests, because unpacking takes seconds and a
-//! kill must not wait for it. Secret values never pass here: `Start` brings one end of a
-//! stream socket, which the launcher hands on to the task's supervisor unread.
+//! Messages are JSON, one per `SOCK_SEQPACKET` packet, with attached descriptors
+//! ([`crate::connection::Connection`]). A reply repeats the id of its request. Replies may arrive out of
+//! order, because unpacking takes seconds and a kill must not wait for it. Secret values are never part of a
+//! message: `Start` carries one end of a stream socket, which the launcher passes to the task's supervisor
+//! without reading it.
 
 mod id;
 
 pub use bulkhead_layer::Compression;
-pub use id::{DiffId, InvalidId, TaskId, VolumeId};
+pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::Ipv4Addr;
 
-/// Bytes of one encoded message. Below the kernel's default socket buffer (212,992), so that a
-/// message never needs a privilege to be sent.
+/// Maximum size of an encoded message. It is below the kernel's default socket buffer size (212,992), so that
+/// sending needs no privilege.
 pub const MAX_MESSAGE_BYTES: usize = 192 * 1024;
-/// Descriptors beside one message; the kernel's own limit is 253.
+/// Maximum number of descriptors attached to one message. The kernel's limit is 253.
 pub const MAX_DESCRIPTORS: usize = 64;
-/// Sockets that one `Sockets` request may ask for.
+/// Maximum number of sockets in one `Sockets` request.
 pub const MAX_SOCKETS: u32 = 32;
-/// Places that a task can call at once.
+/// Maximum number of destinations that a task may be allowed to connect to.
 pub const MAX_DESTINATIONS: usize = 1_024;
-/// What a host can offer of its own files, and bytes of one path.
-pub const MAX_OFFERS: usize = 32;
-/// See [`MAX_OFFERS`].
-pub const MAX_OFFER_BYTES: usize = 255;
-/// Tasks in one `List` reply; ask again with `after` for the rest.
-pub const LIST_PAGE: usize = 200;
+/// Maximum number of paths, and of generic resources, in the host's allowlist.
+pub const MAX_ALLOWLIST_ENTRIES: usize = 32;
+/// Maximum length of a path in the host's allowlist.
+pub const MAX_ALLOWLIST_PATH_BYTES: usize = 255;
+/// Maximum number of tasks in one `List` reply. Use `after` to request the next page.
+pub const LIST_PAGE_SIZE: usize = 200;
 
-/// What a full disk is called wherever it shows.
-pub const DISK_FULL: &str = "the disk of this node is full: make room in the file system of its data folder, and it goes on by itself";
+/// The message used everywhere for a full disk.
+pub const DISK_FULL: &str = "the disk of this node is full: free up space in the file system of its data directory, and the node will \
+ recover automatically";
 
-/// Whether this is for want of room on a disk.
-pub fn is_full(error: &io::Error) -> bool {
+/// Returns whether `error` means that the disk is full or a quota is exceeded.
+pub fn is_disk_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-/// A request with the number that its reply will carry.
+/// A request and the id that its reply will carry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Envelope {
-    /// Chosen by the worker; unique among its unanswered requests.
+    /// Chosen by the worker; unique among its pending requests.
     pub id: u64,
-    /// What is asked.
+    /// The request.
     pub request: Request,
 }
 
-/// What a worker can ask.
+/// A request to the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Request {
-    /// What this kernel and machine offer. Reply: [`Reply::Node`].
+    /// Queries the features of the kernel and the host. Reply: [`Reply::Node`].
     Probe,
-    /// Unpacks a layer. Brings one descriptor: the blob, read-only, at its start.
-    /// Reply: [`Reply::Layer`]; at once when the layer is already there and whole.
+    /// Unpacks a layer. Carries one descriptor: the blob, read-only and at offset 0. Reply: [`Reply::Layer`],
+    /// immediately if the layer is already unpacked and verified.
     UnpackLayer(UnpackLayer),
     /// Deletes a layer that no task uses. Reply: [`Reply::Done`], also when it is absent.
     RemoveLayer {
-        /// Which layer.
+        /// The layer's id.
         diff_id: DiffId,
     },
-    /// Reads or fills a volume, which is made where there is none. Brings a socket as [`Request::Exec`] does, and where
-    /// the volume has a size, a pipe with its key. Reply: [`Reply::Done`] once it
-    /// is on its way.
+    /// Copies files from or to a volume, which is created if it does not exist. Carries a socket like
+    /// [`Request::Exec`] and, if the volume has a size limit, a pipe with its key. Reply: [`Reply::Done`]
+    /// once the copy is being started.
     CopyVolume {
-        /// Which volume.
+        /// The volume's id.
         volume: VolumeId,
-        /// What fits on it, if it is made; 0: as much as on its node's disk.
+        /// The size limit if the volume is created, or 0 for no limit.
         bytes: u64,
-        /// What to do; paths begin at the volume's root.
-        copy: Copy,
+        /// The operation. Paths are relative to the volume's root.
+        copy: CopyOperation,
     },
     /// Deletes a volume with its content. Reply: [`Reply::Done`], also when it is absent.
     RemoveVolume {
-        /// Which volume.
+        /// The volume's id.
         volume: VolumeId,
     },
-    /// Which layers are unpacked. Reply: [`Reply::Layers`].
+    /// Lists the unpacked layers. Reply: [`Reply::Layers`].
     Layers {
         /// Only layers after this one, for the next page.
         after: Option<DiffId>,
     },
-    /// Starts a task. Brings one descriptor where [`TaskSpec::has_values`]: a stream socket from
-    /// which they are read, one after the other, to its end.
-    /// Reply: [`Reply::Started`] once the program was executed.
+    /// Starts a task. If [`TaskSpec::has_secret_stream`] is true, carries one descriptor: a stream socket
+    /// from which the values are read in order until EOF. Reply: [`Reply::Started`] after `execve`.
     Start(Box<TaskSpec>),
-    /// Runs a program beside a running task, in its sandbox. Brings one descriptor: a message socket on which
-    /// [`ExecEvent`]s come, and whose end is the program's. Reply: [`Reply::Done`] once it is on its way.
+    /// Runs a command in the sandbox of a running task. Carries one descriptor: a message socket on which
+    /// [`ExecEvent`]s are sent. Closing that socket stops the command. Reply: [`Reply::Done`] once the
+    /// command is being started.
     Exec(Box<ExecSpec>),
     /// Stops or kills a task. Reply: [`Reply::Done`] when sent; the exit follows as an event.
     Signal {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
-        /// How.
+        /// The signal to send.
         signal: TaskSignal,
     },
-    /// New sockets inside the task's network namespace, not connected: connect them to
-    /// 127.0.0.1. Reply: [`Reply::Sockets`] with as many descriptors.
+    /// Creates unconnected sockets in the task's network namespace, for connecting to 127.0.0.1. Reply:
+    /// [`Reply::Sockets`] with `count` descriptors.
     Sockets {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
-        /// How many, at most [`MAX_SOCKETS`].
+        /// The number of sockets, at most [`MAX_SOCKETS`].
         count: u32,
-        /// Of UDP in place of TCP.
+        /// Whether to create UDP sockets instead of TCP sockets.
         datagrams: bool,
     },
-    /// What takes the calls of a task with a [`Network`]: its listener, what its questions for names come to, and what
-    /// sends the answers over IPv4. Reply: [`Reply::Sockets`] with these three, and, where there is such, with what sends answers over IPv6 and
-    /// with the listener of the Workload API, a Unix socket. They are the same each time.
+    /// Requests the mesh sockets of a task with a [`Network`]. Reply: [`Reply::Sockets`] with the listener
+    /// for outbound connections, the socket that receives DNS queries, and the socket that sends responses
+    /// over IPv4. If they exist, the socket that sends responses over IPv6 and the Workload API's Unix
+    /// listener follow. Every request returns the same sockets.
     Calls {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
     },
-    /// From now on calls of the task to these places go to its listener, and all others are refused. Reply: [`Reply::Done`].
+    /// Sets the destinations for which the task's connections are redirected to its mesh listener. All others
+    /// are denied. Reply: [`Reply::Done`].
     Reach {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
-        /// All of them, at most [`MAX_DESTINATIONS`].
+        /// The complete list of allowed destinations, at most [`MAX_DESTINATIONS`].
         open: Vec<Destination>,
     },
-    /// What the task called since it began, though nobody answers there. Reply: [`Reply::RefusedCalls`].
+    /// Queries the task's traffic that the kernel has denied since the task started. Reply:
+    /// [`Reply::RefusedCalls`].
     RefusedCalls {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
     },
-    /// A socket to the other program that the launcher starts: the worker's to the proxy, and the proxy's to the worker. Answered once both
-    /// have asked; the proxy is started for it. Reply: [`Reply::Sockets`] with the one descriptor, a stream.
+    /// Connects the worker and the proxy. The launcher starts the proxy if necessary, and replies once both
+    /// have sent this request. Reply: [`Reply::Sockets`] with one stream socket.
     Meet,
     /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`Reply::Sockets`] with one message socket, or with none if
     /// there is no such proxy.
     Predecessor,
     /// Waits until a new proxy replaces the requesting one. Reply: [`Reply::Sockets`] with the other end of that proxy's socket.
     Successor,
-    /// Ends the proxy, if there is one: this node is in no cluster. Reply: [`Reply::Done`].
+    /// Stops the proxy, if it is running, because this node is not in a cluster. Reply: [`Reply::Done`].
     EndProxy,
     /// After [`Event::HostShutdown`]: the managers have committed the final state of every task. Reply: [`Reply::Done`].
     ShutdownReported,
-    /// The task's log files, read-only: older first, one or two ([`crate::log_file`]).
-    /// Reply: [`Reply::Logs`] with as many descriptors.
+    /// Opens the task's one or two log files read-only, older first ([`crate::log_file`]). Reply:
+    /// [`Reply::Logs`] with one descriptor per file.
     Logs {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
     },
-    /// All tasks known here, also exited ones not yet removed. Reply: [`Reply::Tasks`].
+    /// Lists all tasks, including exited ones that are not yet removed. Reply: [`Reply::Tasks`].
     List {
         /// Only tasks after this one, for the next page.
         after: Option<TaskId>,
     },
-    /// The sandbox of a running task as the kernel reports it. Reply: [`Reply::Profile`].
+    /// Queries the sandbox of a running task as the kernel reports it. Reply: [`Reply::Profile`].
     Inspect {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
     },
-    /// Forgets an exited task: logs, record, control groups, id range. A running task is
-    /// refused. Reply: [`Reply::Done`], also when the task is unknown.
+    /// Removes an exited task's logs, record, cgroups and id range. Fails for a running task. Reply:
+    /// [`Reply::Done`], also if the task is unknown.
     Remove {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
     },
 }
 
-/// A program to run beside a running task.
+/// A command to run in a running task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExecSpec {
-    /// The task as it was started, but for program, variables, user and working folder, which are this program's.
+    /// The spec that the task was started with, except that `argv`, `env`, `user` and `workdir` are the
+    /// command's.
     pub program: TaskSpec,
-    /// The size of its terminal. Without one it has three pipes.
-    pub terminal: Option<Window>,
-    /// In place of a program of the image: files between the task and its pipes.
-    pub copy: Option<Copy>,
+    /// The size of the command's terminal. If `None`, the command gets three pipes.
+    pub terminal: Option<WindowSize>,
+    /// If set, copies files between the task and the pipes instead of running a command from the image.
+    pub copy: Option<CopyOperation>,
 }
 
-/// Files on their way, as a tar archive.
+/// A transfer of files as a tar archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Copy {
-    /// A file or folder is written to the output.
+pub enum CopyOperation {
+    /// Writes a file or directory to stdout.
     Out {
-        /// Which.
+        /// The source path.
         path: String,
     },
-    /// The input is read into a folder, or as one file or folder of this name. It belongs to who reads it.
+    /// Extracts stdin into a directory, or as one file or directory with this name. The extracting user owns
+    /// the files.
     In {
-        /// Where.
+        /// The destination path.
         path: String,
     },
-    /// The input is read into the root, with its owners.
+    /// Extracts stdin into the root directory, preserving owners.
     All,
 }
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Window {
-    /// From top to bottom.
+pub struct WindowSize {
+    /// The height.
     pub rows: u16,
-    /// From left to right.
+    /// The width.
     pub columns: u16,
 }
 
-/// What becomes of a program beside a task.
+/// A lifecycle event of an exec command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum ExecEvent {
-    /// It was executed. Beside this: its terminal, or the other ends of its input, output and error streams.
+    /// The command was executed. Carries its terminal, or the other ends of its stdin, stdout and stderr.
     Started,
-    /// It was not.
-    Failed(Refusal),
-    /// It ended.
+    /// The command could not be executed.
+    Failed(LauncherError),
+    /// The command exited.
     Ended(ExitCause),
 }
 
-/// What the launcher sends.
+/// A message from the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum FromLauncher {
-    /// The answer to one request.
+    /// The reply to one request.
     Reply {
-        /// The request's number.
+        /// The id of the request.
         id: u64,
-        /// The answer.
-        result: Result<Reply, Refusal>,
+        /// The result of the request.
+        result: Result<Reply, LauncherError>,
     },
-    /// Something happened by itself. Events may be lost when the worker restarts; `List`
-    /// tells the same.
+    /// An unsolicited event. Events may be lost when the worker restarts; `List` provides the same
+    /// information.
     Event(Event),
 }
 
-/// Answers.
+/// The reply to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Reply {
-    /// Done, nothing to tell.
+    /// Success, without data.
     Done,
-    /// To `Probe`.
-    Node(NodeFacts),
-    /// To `UnpackLayer`.
+    /// The reply to `Probe`.
+    Node(HostInfo),
+    /// The reply to `UnpackLayer`.
     Layer(LayerRecord),
-    /// To `Layers`.
+    /// The reply to `Layers`.
     Layers {
-        /// In the order of their ids.
+        /// The layers, ordered by id.
         layers: Vec<LayerRecord>,
         /// Whether another page follows.
         more: bool,
     },
-    /// To `Start`.
+    /// The reply to `Start`.
     Started(TaskStatus),
-    /// To `Sockets`; the descriptors are beside the message.
+    /// The reply to a request for sockets. The descriptors are attached to the message.
     Sockets,
-    /// To `RefusedCalls`: the newest ones, of many.
-    RefusedCalls(Vec<RefusedCall>),
-    /// To `Logs`; the descriptors are beside the message, older first.
+    /// The reply to `RefusedCalls`. If there are many entries, only the newest are included.
+    RefusedCalls(Vec<DeniedTraffic>),
+    /// The reply to `Logs`. The descriptors are attached to the message, older first.
     Logs,
-    /// To `List`.
+    /// The reply to `List`.
     Tasks {
-        /// In the order of their ids.
+        /// The tasks, ordered by id.
         tasks: Vec<TaskStatus>,
         /// Whether another page follows.
         more: bool,
     },
-    /// To `Inspect`.
+    /// The reply to `Inspect`.
     Profile(Box<Profile>),
 }
 
-/// What happens without being asked for.
+/// An unsolicited notification from the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Event {
-    /// A task ended. Its record stays until `Remove`.
+    /// A task exited. Its record is kept until `Remove`.
     Exited {
-        /// Which task.
+        /// The task's id.
         task: TaskId,
         /// The fencing epoch it was started with.
         epoch: u64,
-        /// How it ended.
+        /// The exit status.
         exit: ExitRecord,
     },
     /// The host is shutting down. The launcher stops all tasks, and the worker must not start another.
     HostShutdown,
 }
 
-/// Why the launcher did not do it.
+/// The error returned for a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 #[serde(deny_unknown_fields)]
-pub struct Refusal {
-    /// For the caller's decisions.
-    pub code: RefusalCode,
-    /// For people: what, why, and what to do. Names no host path.
+pub struct LauncherError {
+    /// The machine-readable kind of error.
+    pub code: LauncherErrorCode,
+    /// A message for users that gives the problem, its cause and the fix. It contains no host path.
     pub message: String,
 }
 
-impl Refusal {
-    /// A refusal with its reason.
-    pub fn new(code: RefusalCode, message: impl Into<String>) -> Self {
-        Refusal {
+impl LauncherError {
+    /// Creates an error with a code and a message.
+    pub fn new(code: LauncherErrorCode, message: impl Into<String>) -> Self {
+        LauncherError {
             code,
             message: message.into(),
         }
     }
 
-    /// A refusal of a request that breaks a limit or rule.
+    /// Creates an error for a request that violates a limit or rule.
     pub fn invalid(message: impl Into<String>) -> Self {
-        Refusal::new(RefusalCode::Invalid, message)
+        LauncherError::new(LauncherErrorCode::Invalid, message)
     }
 
     pub(crate) fn busy(message: impl Into<String>) -> Self {
-        Refusal::new(RefusalCode::Busy, message)
+        LauncherError::new(LauncherErrorCode::Busy, message)
     }
 }
 
-/// The kinds of refusal that a worker may treat differently.
+/// The kinds of error that a worker may handle differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RefusalCode {
-    /// The request breaks a limit or rule; the same request will always be refused.
+pub enum LauncherErrorCode {
+    /// The request violates a limit or rule and will always be rejected.
     Invalid,
     /// No such task.
     UnknownTask,
@@ -329,19 +335,19 @@ pub enum RefusalCode {
     UnknownLayer,
     /// A task of this id exists.
     TaskExists,
-    /// The task is not in a state for this (running when it must not be, or the reverse).
+    /// The task is in the wrong state for this request (running when it must not be, or the reverse).
     WrongState,
-    /// In use, or too many at once: try again later.
+    /// The resource is in use, or there are too many concurrent requests. Try again later.
     Busy,
-    /// The disk is full: the same may work once there is room.
+    /// The disk is full. The request may succeed once space is freed.
     NoSpace,
-    /// This kernel or file system lacks what is needed.
+    /// The kernel or file system lacks a required feature.
     Unsupported,
     /// The layer is malformed or hostile; no retry will help.
     HostileLayer,
-    /// The content is not what its digest says.
+    /// The content does not match its digest.
     DigestMismatch,
-    /// The program cannot be executed: missing, not executable, wrong format.
+    /// The binary cannot be executed: it is missing, is not executable, or has the wrong format.
     NotExecutable,
     /// Setting up the sandbox failed.
     StartFailed,
@@ -353,15 +359,15 @@ pub enum RefusalCode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UnpackLayer {
-    /// What the uncompressed archive must hash to.
+    /// The expected digest of the uncompressed archive.
     pub diff_id: DiffId,
-    /// How the blob is compressed.
+    /// The compression of the blob.
     pub compression: Compression,
-    /// The blob's size in bytes; a descriptor of another size is refused.
+    /// The blob's size in bytes. A descriptor of another size is rejected.
     pub size: u64,
 }
 
-/// What is known of an unpacked layer.
+/// The metadata of an unpacked layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LayerRecord {
@@ -369,7 +375,7 @@ pub struct LayerRecord {
     pub diff_id: DiffId,
     /// SHA-256 (hex) over the unpacked tree: names, types, modes, owners, contents.
     pub tree_digest: String,
-    /// Files, folders and links.
+    /// The number of files, directories and links.
     pub entries: u64,
     /// Sum of the file sizes.
     pub bytes: u64,
@@ -387,67 +393,69 @@ pub struct TaskSpec {
     pub epoch: u64,
     /// Unpacked layers, base first, as in the image's configuration.
     pub layers: Vec<DiffId>,
-    /// Program and arguments. A program without `/` is looked for in the `PATH` of `env`.
+    /// The executable and its arguments. A name without `/` is looked up in the `PATH` of `env`.
     pub argv: Vec<String>,
     /// The environment. `PATH`, `HOSTNAME` and `HOME` are added where they are missing.
     pub env: Vec<(String, String)>,
     /// `""` (root of the sandbox), `uid`, `uid:gid`, `name` or `name:group`; numbers are ids,
     /// names are looked up in the image.
     pub user: String,
-    /// Absolute folder inside the image, or `""` for `/`.
+    /// The absolute working directory inside the image, or `""` for `/`.
     pub workdir: String,
     /// The task's host name.
     pub hostname: String,
-    /// Writable places, besides `/tmp` (64 MiB unless named here) and `/dev/shm`.
+    /// The tmpfs mounts, in addition to `/tmp` (64 MiB unless listed here) and `/dev/shm`.
     pub tmpfs: Vec<Tmpfs>,
-    /// Places on disk.
+    /// The volume mounts.
     pub volumes: Vec<Volume>,
-    /// What it has of the host's own files.
-    pub host_folders: Vec<HostFolder>,
-    /// Whether it is in the network of its host, in place of one of its own.
+    /// The bind mounts of host paths and devices.
+    pub bind_mounts: Vec<BindMount>,
+    /// Whether the task uses the host's network namespace instead of its own.
     pub host_network: bool,
-    /// What it may do inside its sandbox.
+    /// The privileges of the task inside its sandbox.
     pub sandbox: Sandbox,
     /// Whether the root file system is writable. The changes may take half of the memory limit, where the node can enforce that.
     pub writable: bool,
-    /// What else was said of how its program is run.
+    /// Further process options.
     pub options: Options,
-    /// What it may use.
+    /// The resource limits.
     pub limits: Limits,
-    /// Secrets and configs; the values come over the stream beside the message.
+    /// Secrets and configs. Their values arrive over the stream socket attached to the message.
     pub secrets: Vec<SecretFile>,
-    /// The signal by which the task is asked to end, by its number; 0 for SIGTERM.
+    /// The number of the signal that stops the task, or 0 for SIGTERM.
     pub stop_signal: u32,
-    /// From that signal to SIGKILL when the task is stopped.
+    /// The time from the stop signal to SIGKILL.
     pub stop_grace_ms: u64,
-    /// Where it calls others, or others it; none: it has a loopback and nothing else.
+    /// The mesh network configuration. If `None`, the task has only a loopback interface.
     pub network: Option<Network>,
 }
 
-/// Where a task's programs ask for certificates of their own, if they may: a Unix socket, whose listener is handed out with [`Request::Calls`].
-/// It is in no folder, since gRPC's C library names the path as the server in each request, and with a folder that is no server's name.
-pub const WORKLOAD_API: &str = "/workload-api.sock";
+/// The path of the SPIFFE Workload API socket in a task. Its listener is returned by [`Request::Calls`]. The
+/// socket is in the root directory because gRPC's C library sends the path as the authority of each request,
+/// and a path with a directory is not a valid authority.
+pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
 
-/// What a task has besides its loopback.
+/// A task's mesh network configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Network {
-    /// Its own address: programs that it calls see it.
+    /// The task's own address, which its upstreams see as the source.
     pub address: Ipv4Addr,
-    /// Where its programs ask for names. It answers from the beginning.
+    /// The address of the task's DNS server, which responds from the start.
     pub names_at: Ipv4Addr,
-    /// Names that its programs can call, with their addresses.
+    /// The DNS names of the task's upstreams, with their addresses.
     pub names: Vec<(String, Ipv4Addr)>,
-    /// Where somebody answers when it starts, other tasks or somebody outside.
+    /// The destinations, in the cluster or external, that are reachable when the task starts.
     pub open: Vec<Destination>,
-    /// Whether the task may not start without it, as where it calls others. A kernel without BPF then refuses it; otherwise the task has a
-    /// loopback only, and its program sees that in place of its clients' addresses.
+    /// Whether the task needs the mesh to start, for example because it has upstreams. If so, the start fails
+    /// on a kernel without BPF. Otherwise the task then gets only a loopback interface, and sees loopback
+    /// addresses instead of its clients' addresses.
     pub required: bool,
-    /// Whether its programs may ask at [`WORKLOAD_API`].
+    /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,
 }
 
-/// An address, and a port of it. 0.0.0.0 stands for all addresses, and 0 for all ports.
+/// An address and a port. 0.0.0.0 matches all addresses, and 0 matches all ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Destination {
@@ -457,60 +465,61 @@ pub struct Destination {
     pub port: u16,
 }
 
-/// Calls that the kernel refused, since nobody answers there or the task may not call there.
+/// Traffic that the kernel denied, because the destination has no endpoint or the task may not connect to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RefusedCall {
-    /// Where to.
+pub struct DeniedTraffic {
+    /// The destination.
     pub place: Destination,
-    /// Whether these were datagrams. Else they were TCP connections.
+    /// Whether the traffic was UDP datagrams rather than TCP connections.
     pub datagrams: bool,
-    /// How many.
+    /// The number of denied connections or datagrams.
     pub count: u64,
 }
 
-/// How a program is run, where that is said.
+/// Optional settings of a task's main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    /// Capabilities of user 0 in the sandbox [`Sandbox::Baseline`] besides the usual ones, like `NET_RAW`.
+    /// Capabilities that root gets in [`Sandbox::Baseline`] in addition to the defaults, such as `NET_RAW`.
     pub capabilities_added: Vec<String>,
-    /// Usual ones that it does not have; `ALL` for all of them.
+    /// Default capabilities to drop; `ALL` drops all of them.
     pub capabilities_dropped: Vec<String>,
-    /// Whether process 1 is the launcher's: it reaps, passes signals on, and ends as the program does.
+    /// Whether the launcher provides PID 1, which reaps zombies, forwards signals and exits with the
+    /// application's status.
     pub init: bool,
-    /// Resource limits in place of the usual ones.
+    /// Resource limits that override the defaults.
     pub ulimits: Vec<Ulimit>,
-    /// Settings of the task's own namespaces, like `net.core.somaxconn`, and their values.
+    /// Namespaced sysctls, such as `net.core.somaxconn`, and their values.
     pub sysctls: Vec<(String, String)>,
-    /// Bytes of `/dev/shm`; 0 for the usual 64 MiB.
+    /// The size of `/dev/shm` in bytes, or 0 for the default of 64 MiB.
     pub shm_bytes: u64,
 }
 
-/// A resource limit (getrlimit(2)), at most what the launcher has itself.
+/// A resource limit (getrlimit(2)), capped at the launcher's own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
-    /// Its name in lower case, as `nofile`.
+    /// The lowercase name, such as `nofile`.
     pub name: String,
-    /// What holds.
+    /// The soft limit.
     pub soft: u64,
-    /// How far the program may raise it. The largest number is no limit.
+    /// The hard limit. `u64::MAX` means unlimited.
     pub hard: u64,
 }
 
-/// What a task may do inside its sandbox. Outside of it, it is nobody in either.
+/// The privileges of a task inside its sandbox. In both modes the task has no privileges on the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sandbox {
-    /// No capability, whoever its user is.
+    /// No capabilities, regardless of the user.
     #[default]
     Restricted,
-    /// User 0 may do to the task's own files and processes what start scripts of images do: give them to another user, and
-    /// become that one.
+    /// Root has the capabilities that image entrypoint scripts typically need for the task's own files and
+    /// processes: changing their owner and switching to another user.
     Baseline,
 }
 
-/// A writable place in memory.
+/// A tmpfs mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tmpfs {
@@ -521,32 +530,33 @@ pub struct Tmpfs {
 }
 
 impl TaskSpec {
-    /// Whether a stream comes with it: the keys of volumes with a size, in their order, and then the values of its secrets.
-    pub fn has_values(&self) -> bool {
-        !self.secrets.is_empty() || self.volumes.iter().any(|it| it.bytes > 0)
+    /// Returns whether the start request carries a stream socket. The stream holds the keys of size-limited
+    /// volumes, in order, followed by the values of the secrets.
+    pub fn has_secret_stream(&self) -> bool {
+        !self.secrets.is_empty() || self.volumes.iter().any(|volume| volume.bytes > 0)
     }
 
-    /// Where its tmpfs, volumes and folders of the host are mounted.
+    /// Returns the mount points of the task's tmpfs mounts, volumes and bind mounts.
     pub(crate) fn mount_points(&self) -> impl Iterator<Item = &str> {
-        let in_memory = self.tmpfs.iter().map(|it| it.path.as_str());
-        let on_disk = self.volumes.iter().map(|it| it.path.as_str());
-        let of_host = self.folders().map(|it| it.path.as_str());
+        let in_memory = self.tmpfs.iter().map(|mount| mount.path.as_str());
+        let on_disk = self.volumes.iter().map(|mount| mount.path.as_str());
+        let of_host = self.bind_mounts().map(|mount| mount.path.as_str());
         in_memory.chain(on_disk).chain(of_host)
     }
 
-    /// What it has of the host that is mounted; devices are not.
-    pub(crate) fn folders(&self) -> impl Iterator<Item = &HostFolder> {
-        self.host_folders.iter().filter(|it| !it.is_device())
+    /// Returns the bind mounts, excluding devices.
+    pub(crate) fn bind_mounts(&self) -> impl Iterator<Item = &BindMount> {
+        self.bind_mounts.iter().filter(|mount| !mount.is_device())
     }
 }
 
-/// A place on disk.
+/// A volume mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// Which volume; none for a place that goes with the task.
+    /// The volume's id, or `None` for an anonymous volume that is removed with the task.
     pub volume: Option<VolumeId>,
-    /// What fits on it, if it is made; 0: as much as on its node's disk.
+    /// The size limit if the volume is created, or 0 for no limit.
     pub bytes: u64,
     /// Absolute path inside the task.
     pub path: String,
@@ -554,10 +564,10 @@ pub struct Volume {
     pub read_only: bool,
 }
 
-/// A folder, file or device of the host, which it offers.
+/// A bind mount of a host directory, file or device, which must be in the host's allowlist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct HostFolder {
+pub struct BindMount {
     /// Its absolute path on the host.
     pub source: String,
     /// Absolute path inside the task.
@@ -566,46 +576,47 @@ pub struct HostFolder {
     pub read_only: bool,
 }
 
-impl HostFolder {
-    /// Whether it is a device, or a folder of them.
+impl BindMount {
+    /// Returns whether the source is a device or a directory of devices.
     pub(crate) fn is_device(&self) -> bool {
         self.source.starts_with("/dev/")
     }
 }
 
-/// Something that the host's administrator counts, like GPUs or licences: tasks that ask for it get no more than there is.
+/// A generic resource that the host's administrator declares, such as GPUs or licenses. Tasks cannot reserve
+/// more than the declared amount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Resource {
     /// Its name.
     pub name: String,
-    /// How many there are.
+    /// The available amount.
     pub amount: u64,
 }
 
-/// What the host offers to tasks, with all that is below it.
+/// An entry of the host's allowlist: a path that tasks may mount, including everything below it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Offer {
+pub struct AllowedPath {
     /// Its absolute path.
     pub path: String,
-    /// Whether they may only read it.
+    /// Whether tasks may only mount it read-only.
     pub read_only: bool,
 }
 
-/// What a task may use.
+/// The resource limits of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Memory, page cache and tmpfs included; there is no swap beside it.
+    /// Memory, including page cache and tmpfs. The task gets no additional swap.
     pub memory_bytes: u64,
     /// Processes and threads.
     pub pids: u32,
-    /// Thousandths of a processor, if limited.
+    /// The CPU limit in millicores, if any.
     pub cpu_millis: Option<u32>,
-    /// Relative share when processors are short, 1 to 10,000; the usual is 100.
+    /// The relative CPU share under contention, from 1 to 10,000. The default is 100.
     pub cpu_weight: u32,
-    /// Log kept on disk, both files together.
+    /// The maximum size of both log files together.
     pub log_bytes: u64,
 }
 
@@ -621,21 +632,22 @@ impl Default for Limits {
     }
 }
 
-/// A value to place into the task as a file that nobody can change: a secret, or a config.
+/// A secret or config, mounted into the task as a read-only file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecretFile {
-    /// Its name, which is that of the file in `/run/secrets`.
+    /// The name, which is also the file name in `/run/secrets`.
     pub name: String,
     /// The length of its value in the stream.
     pub size: u32,
-    /// The absolute path of the file, if it is not there.
+    /// The absolute path of the file, if it is not in `/run/secrets`.
     pub path: String,
-    /// Whose it is. Unless that is said, the task's user alone may read it in `/run/secrets`, and everybody in the task elsewhere.
+    /// The owner and mode. By default only the task's user can read a file in `/run/secrets`, and every user
+    /// in the task can read a file elsewhere.
     pub owner: Option<FileOwner>,
 }
 
-/// Owner and rights of a file, as the task sees them.
+/// The owner and mode of a file, as the task sees them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileOwner {
@@ -643,85 +655,85 @@ pub struct FileOwner {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Rights, up to 0777.
+    /// Permission bits, up to 0777.
     pub mode: u32,
 }
 
-/// How to end a task.
+/// The way to stop a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskSignal {
     /// SIGTERM, then SIGKILL when the task's grace period is over.
     Term,
-    /// SIGKILL to all of it, now.
+    /// SIGKILL to all of the task's processes, immediately.
     Kill,
 }
 
-/// A task as the launcher knows it.
+/// The status of a task in the launcher.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TaskStatus {
-    /// Which task.
+    /// The task's id.
     pub task: TaskId,
     /// The fencing epoch it was started with.
     pub epoch: u64,
-    /// The program's process id on the host; 0 while starting.
+    /// The host pid of the task's main process, or 0 while it is starting.
     pub pid: u32,
-    /// Milliseconds since 1970 at the start.
+    /// The start time, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
-    /// Where it stands.
+    /// The lifecycle state.
     pub state: TaskState,
 }
 
 impl TaskStatus {
-    /// Whether the task starts or runs.
+    /// Returns whether the task is starting or running.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, TaskState::Exited(_))
     }
 }
 
-/// Where a task stands. Monotone: it only moves down this list.
+/// The lifecycle state of a task. A task only moves forward through these states.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
     /// Its sandbox is being built.
     Starting,
-    /// Its program was executed.
+    /// The main process was executed.
     Running,
-    /// It ended.
+    /// The task has exited.
     Exited(ExitRecord),
 }
 
-/// How a task ended.
+/// The exit status of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExitRecord {
-    /// How the program ended.
+    /// The way the main process exited.
     pub cause: ExitCause,
-    /// Whether the kernel killed a process of it for want of memory.
+    /// Whether the OOM killer killed a process of the task.
     pub out_of_memory: bool,
     /// Whether the host stopped the task, as it does when it shuts down. The exit code then says nothing about the task.
     #[serde(default)]
     pub stopped_by_host: bool,
-    /// Milliseconds since 1970.
+    /// The exit time, in milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
-    /// For people; names the flag to raise when a limit was the cause.
+    /// A message for users. If a limit caused the exit, it names the flag to raise.
     pub message: String,
 }
 
-/// How a task's program ended.
+/// The way a process exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExitCause {
-    /// It exited by itself with this code.
+    /// The process exited with this code.
     Code(i32),
-    /// A signal ended it.
+    /// The process was killed by this signal.
     Signal(i32),
-    /// Its supervisor or the host ended with it; nobody saw how.
+    /// The exit was not observed, because the supervisor or the host went down too.
     Lost,
 }
 
-/// What the machine offers. Each feature that is absent has a line in `fallbacks`.
+/// The features and resources of the host. Each missing feature has an entry in `fallbacks`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NodeFacts {
+pub struct HostInfo {
     /// The kernel's release.
     pub kernel: String,
     /// Landlock's version; 0 when absent.
@@ -730,29 +742,30 @@ pub struct NodeFacts {
     pub cgroup: String,
     /// Controllers that limits are enforced with.
     pub controllers: Vec<String>,
-    /// Whether secrets are kept from swap by tmpfs itself.
+    /// Whether tmpfs supports `noswap`, which keeps secrets out of swap.
     pub tmpfs_noswap: bool,
     /// Whether tmpfs supports user xattrs, so that writable layers can be in memory.
     pub tmpfs_xattrs: bool,
-    /// Total memory in bytes, the launcher's own control group considered.
+    /// Total memory in bytes, capped by the limit of the launcher's cgroup.
     pub memory_bytes: u64,
-    /// Processors in thousandths.
+    /// Total CPU in millicores.
     pub cpu_millis: u64,
-    /// What is done instead of each absent feature, for `node inspect`.
+    /// The fallback for each missing feature, for `node inspect`.
     pub fallbacks: Vec<String>,
     /// The lowest port that the worker can publish.
     pub first_port: u16,
-    /// Whether volumes can have a size.
+    /// Whether volumes can have a size limit.
     pub volume_sizes: bool,
     /// Whether tasks can have a [`Network`].
     pub calls: bool,
-    /// What tasks can be given of the host's own files.
-    pub offers: Vec<Offer>,
-    /// Whether tasks can be in the host's network.
+    /// The host paths that tasks may mount.
+    pub offers: Vec<AllowedPath>,
+    /// Whether tasks may use the host network.
     pub offers_network: bool,
-    /// What its administrator counts.
+    /// The generic resources that the host's administrator has declared.
     pub resources: Vec<Resource>,
-    /// Why the launcher could not start a sandbox at startup, and how to fix it. While this is set, no task can start.
+    /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
+    /// set, no task can start.
     pub sandbox_error: Option<String>,
 }
 
@@ -760,20 +773,20 @@ pub struct NodeFacts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// Lines of the program's `status` that tell privileges: `Uid`, `Gid`, `Groups`, `Cap*`,
+    /// The privilege-related lines of the main process's `/proc/PID/status`: `Uid`, `Gid`, `Groups`, `Cap*`,
     /// `NoNewPrivs`, `Seccomp`, `Seccomp_filters`.
     pub status: Vec<(String, String)>,
-    /// The user namespace's maps: inside, outside, count.
+    /// The uid map of the user namespace: inside id, host id, count.
     pub uid_map: Vec<[u32; 3]>,
-    /// The same for groups.
+    /// The gid map, in the same format.
     pub gid_map: Vec<[u32; 3]>,
     /// Namespace kind and inode number.
     pub namespaces: Vec<(String, u64)>,
     /// Mount point, file system, options; as the task sees them.
     pub mounts: Vec<(String, String, String)>,
-    /// Control group file and its value.
+    /// The cgroup limit files and their values.
     pub limits: Vec<(String, String)>,
-    /// The layers its root is made of, base first.
+    /// The layers of the root file system, base first.
     pub layers: Vec<DiffId>,
 }
 
@@ -782,7 +795,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_with_an_unknown_field_is_refused() {
+    fn request_with_unknown_field_is_rejected() {
         let text = r#"{"id":1,"request":{"Sockets":{"task":"a","count":1,"path":"/"}}}"#;
         assert!(serde_json::from_str::<Envelope>(text).is_err());
     }

@@ -1,26 +1,32 @@
 //! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
 use crate::disk;
-use crate::message::NodeFacts;
-use crate::offers::Offers;
-use crate::rootless::Power;
-use crate::sandbox::cgroup::{Groups, WANTED};
+use crate::message::HostInfo;
+use crate::offers::Allowlist;
+use crate::rootless::IdMapMode;
+use crate::sandbox::cgroup::{CgroupSet, LIMIT_CONTROLLERS};
 use crate::sandbox::{mounts, network, sys};
 use std::fs;
 
-/// Since this version Landlock keeps tasks from abstract sockets that are not their own.
-const ABSTRACT_SOCKETS: u32 = 6;
+/// The first Landlock ABI version that can block access to abstract sockets outside the task.
+const ABSTRACT_SOCKET_ABI: u32 = 6;
 
-/// Looks once; nothing of it changes while the machine runs.
-pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, offers: Offers) -> NodeFacts {
+/// Probes the host. The results do not change until a reboot, so this runs once.
+pub(crate) fn probe(
+    cgroups: &CgroupSet,
+    memory_limit: Option<u64>,
+    power: IdMapMode,
+    offers: Allowlist,
+) -> HostInfo {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let is_root = power == Power::Machine;
+    let is_root = power == IdMapMode::Root;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let total = meminfo_total(&read("/proc/meminfo"));
     let landlock_abi = sys::landlock_abi();
-    // A plain user offers nothing of the host: such a user has no file that the user's own programs could not read anyway.
+    // A rootless node ignores the allowlist: its user has no file that the user's own processes could not
+    // read anyway.
     let wants_network = offers.network && is_root;
-    let mut facts = NodeFacts {
+    let mut facts = HostInfo {
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
         landlock_abi,
         cgroup: cgroups.kind().to_owned(),
@@ -30,14 +36,17 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
         memory_bytes: memory_limit.map_or(total, |limit| limit.min(total)),
         cpu_millis: cpus as u64 * 1_000,
         first_port: match power {
-            Power::Machine => 1,
-            Power::Namespace => first_port(&read("/proc/sys/net/ipv4/ip_unprivileged_port_start")),
+            IdMapMode::Root => 1,
+            IdMapMode::Rootless => {
+                first_unprivileged_port(&read("/proc/sys/net/ipv4/ip_unprivileged_port_start"))
+            }
         },
         volume_sizes: is_root && disk::supported(),
         calls: is_root && network::supported(),
         offers: if is_root { offers.paths } else { Vec::new() },
-        // Services of the host listen on abstract sockets, which are of its network, and ask nobody who is root in a namespace.
-        offers_network: wants_network && landlock_abi >= ABSTRACT_SOCKETS,
+        // Host services listen on abstract sockets in the host's network namespace, and do not check whether
+        // root is only root of a namespace.
+        offers_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
         resources: offers.resources,
         fallbacks: Vec::new(),
         sandbox_error: None,
@@ -46,15 +55,15 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
     facts
 }
 
-/// Says for each feature that is absent what is done instead.
-fn note_fallbacks(facts: &mut NodeFacts, is_root: bool, wants_network: bool) {
+/// Logs and records the fallback for each missing feature.
+fn note_fallbacks(facts: &mut HostInfo, is_root: bool, wants_network: bool) {
     let mut note = |fallback: &str| {
-        tracing::warn!(%fallback, "a kernel feature is absent");
+        tracing::warn!(%fallback, "a kernel feature is missing");
         facts.fallbacks.push(fallback.to_owned());
     };
     if facts.landlock_abi == 0 {
         note("no Landlock: files are protected by mounts and ids alone");
-    } else if facts.landlock_abi < ABSTRACT_SOCKETS {
+    } else if facts.landlock_abi < ABSTRACT_SOCKET_ABI {
         note("Landlock before version 6: signals and abstract sockets are confined by namespaces alone");
     }
     if !facts.tmpfs_noswap {
@@ -67,14 +76,14 @@ fn note_fallbacks(facts: &mut NodeFacts, is_root: bool, wants_network: bool) {
             "no user xattrs on tmpfs: writable layers are stored on disk, without a size limit"
         });
     }
-    for name in WANTED {
-        if !facts.controllers.iter().any(|it| it == name) {
+    for name in LIMIT_CONTROLLERS {
+        if !facts.controllers.iter().any(|controller| controller == name) {
             note(&format!("no {name} controller: that limit is not enforced"));
         }
     }
     if !is_root {
         note(
-            "not started as root: all tasks have the same user ids outside, and are kept apart by namespaces alone",
+            "not started as root: all tasks share the same host user ids and are isolated by namespaces alone",
         );
     }
     if let port @ 2.. = facts.first_port {
@@ -83,20 +92,23 @@ fn note_fallbacks(facts: &mut NodeFacts, is_root: bool, wants_network: bool) {
         ));
     }
     if !facts.volume_sizes {
-        note("not root, or no ext4, loop devices or mke2fs: no volume can have a size");
+        note("not root, or no ext4, loop devices or mke2fs: volumes cannot have a size limit");
     }
     if !facts.calls {
-        note("not root, or no BPF for sockets: tasks cannot call services, nor be called by them");
+        note(
+            "not root, or no BPF for sockets: tasks cannot connect to services or accept connections from them",
+        );
     }
     if wants_network && !facts.offers_network {
         note(
-            "Landlock before version 6: the host's network is not offered, since its abstract sockets could be reached",
+            "Landlock before version 6: the host network is unavailable, because tasks could reach its \
+             abstract sockets",
         );
     }
 }
 
-/// The lowest port of the machine that needs no privilege, from the kernel's setting; 1,024 unless somebody changed it.
-fn first_port(setting: &str) -> u16 {
+/// Parses the sysctl `ip_unprivileged_port_start`, whose default is 1,024.
+fn first_unprivileged_port(setting: &str) -> u16 {
     setting.trim().parse().map_or(1_024, |port: u16| port.max(1))
 }
 

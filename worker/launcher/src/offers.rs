@@ -1,114 +1,137 @@
-//! Reads the file in which a host offers folders, files, devices, its network and counted resources (such as GPUs) to tasks.
+//! Reads the host's allowlist: the directories, files, devices, host network and generic resources (such as
+//! GPUs) that tasks may use.
 //!
-//! Only the host's root can write that file, and no request changes it. So an attacker who controls the cluster gets no more of a host than
-//! is offered there.
+//! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
+//! gets no more access to a host than its allowlist permits.
 
-use crate::message::{MAX_OFFER_BYTES, MAX_OFFERS, Offer, Resource};
-use crate::place::if_there;
-use crate::spec::{is_name, is_plain};
+use crate::message::{AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource};
+use crate::place::ignore_not_found;
+use crate::spec::{is_clean_path, is_name};
 use anyhow::{Context, bail};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Bytes of the file that says it.
-const FILE_BYTES: u64 = 64 << 10;
-/// What stands behind a path that tasks may only read.
+/// Maximum size of the allowlist file.
+const MAX_FILE_BYTES: u64 = 64 << 10;
+/// The suffix that marks a path as read-only.
 const READ_ONLY: &str = "read-only";
-/// The line that offers the host's network.
+/// The line that allows the host network.
 const NETWORK: &str = "network";
 
-/// All that a host offers.
+/// The parsed allowlist of a host.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Offers {
-    pub(crate) paths: Vec<Offer>,
+pub(crate) struct Allowlist {
+    pub(crate) paths: Vec<AllowedPath>,
     pub(crate) network: bool,
     pub(crate) resources: Vec<Resource>,
 }
 
-/// Reads what is offered: on each line a path, with `read-only` behind it where that is meant, the word `network`, or what there is so many of,
-/// like `gpu=2`. No file: nothing is.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Offers> {
-    let place = path.display();
-    let Some(file) = if_there(File::open(path)).with_context(|| format!("could not open {place}"))? else {
-        return Ok(Offers::default());
+/// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
+/// generic resource such as `gpu=2`. A missing file allows nothing.
+pub(crate) fn read(path: &Path) -> anyhow::Result<Allowlist> {
+    let shown_path = path.display();
+    let Some(file) =
+        ignore_not_found(File::open(path)).with_context(|| format!("could not open {shown_path}"))?
+    else {
+        return Ok(Allowlist::default());
     };
-    let facts = file.metadata()?;
-    if facts.uid() != 0 || facts.mode() & 0o022 != 0 {
+    let metadata = file.metadata()?;
+    if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
         bail!(
-            "others than root can change {place}, which says what tasks get of this host: chown root {place}; chmod 644 {place}"
+            "the allowlist {shown_path} must be writable only by root: chown root {shown_path}; chmod 644 {shown_path}"
         );
     }
     let mut text = String::new();
-    let read = file.take(FILE_BYTES + 1).read_to_string(&mut text);
-    if read.with_context(|| format!("could not read {place}"))? as u64 > FILE_BYTES {
-        bail!("{place} has more than {FILE_BYTES} bytes");
+    let read = file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text);
+    if read.with_context(|| format!("could not read {shown_path}"))? as u64 > MAX_FILE_BYTES {
+        bail!("{shown_path} is larger than {MAX_FILE_BYTES} bytes");
     }
-    let offers = parse(&text).with_context(|| format!("{place} is not understood"))?;
-    apart(&offers.paths).with_context(|| format!("{place} offers too much"))?;
-    Ok(offers)
+    let allowlist = parse(&text).with_context(|| format!("could not parse {shown_path}"))?;
+    check_no_overlap(&allowlist.paths).with_context(|| format!("{shown_path} has overlapping paths"))?;
+    Ok(allowlist)
 }
 
-fn parse(text: &str) -> anyhow::Result<Offers> {
-    let mut offers = Offers::default();
+fn parse(text: &str) -> anyhow::Result<Allowlist> {
+    let mut allowlist = Allowlist::default();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         if line == NETWORK {
-            offers.network = true;
+            allowlist.network = true;
             continue;
         }
-        if let Some(resource) = resource(line) {
-            if offers.resources.iter().any(|it| it.name == resource.name) {
-                bail!("line {number}: {} is there twice; keep one", resource.name);
+        if let Some(resource) = parse_resource(line) {
+            if allowlist
+                .resources
+                .iter()
+                .any(|existing| existing.name == resource.name)
+            {
+                bail!(
+                    "line {number}: {} is listed twice; remove the duplicate",
+                    resource.name
+                );
             }
-            offers.resources.push(resource);
+            allowlist.resources.push(resource);
             continue;
         }
         let short = line
             .strip_suffix(READ_ONLY)
-            .filter(|it| it.ends_with([' ', '\t']));
+            .filter(|rest| rest.ends_with([' ', '\t']));
         let path = short.unwrap_or(line).trim_end();
-        if !is_plain(path) {
+        if !is_clean_path(path) {
             bail!(
-                "line {number}: '{path}' is not an absolute, plain path; write one like: /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
+                "line {number}: '{path}' is not a normalized absolute path; valid lines are, for example: \
+                 /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
             );
         }
-        offers.paths.push(Offer {
+        allowlist.paths.push(AllowedPath {
             path: path.to_owned(),
             read_only: short.is_some(),
         });
     }
-    let is_long = offers.paths.iter().any(|it| it.path.len() > MAX_OFFER_BYTES);
-    if offers.paths.len().max(offers.resources.len()) > MAX_OFFERS || is_long {
-        bail!("there are at most {MAX_OFFERS} lines of a kind, with paths of {MAX_OFFER_BYTES} bytes");
+    let is_long = allowlist
+        .paths
+        .iter()
+        .any(|entry| entry.path.len() > MAX_ALLOWLIST_PATH_BYTES);
+    if allowlist.paths.len().max(allowlist.resources.len()) > MAX_ALLOWLIST_ENTRIES || is_long {
+        bail!(
+            "too many or too long entries: the limits are {MAX_ALLOWLIST_ENTRIES} lines of each kind and \
+         {MAX_ALLOWLIST_PATH_BYTES} bytes per path"
+        );
     }
-    Ok(offers)
+    Ok(allowlist)
 }
 
-/// `gpu=2`.
-fn resource(line: &str) -> Option<Resource> {
+/// Parses a generic resource such as `gpu=2`.
+fn parse_resource(line: &str) -> Option<Resource> {
     let (name, amount) = line.split_once('=')?;
-    let amount = amount.parse().ok().filter(|it| *it > 0 && is_name(name, 63))?;
+    let amount = amount
+        .parse()
+        .ok()
+        .filter(|count| *count > 0 && is_name(name, 63))?;
     let name = name.to_owned();
     Some(Resource { name, amount })
 }
 
-/// Who may write around a folder can put a link in its place, which would lead anywhere.
-fn apart(offers: &[Offer]) -> anyhow::Result<()> {
-    let real = |it: &Offer| fs::canonicalize(&it.path).unwrap_or_else(|_| it.path.clone().into());
-    let real: Vec<(PathBuf, &Offer)> = offers.iter().map(|it| (real(it), it)).collect();
+/// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
+/// replace the inner directory with a symlink to anywhere.
+fn check_no_overlap(offers: &[AllowedPath]) -> anyhow::Result<()> {
+    let real =
+        |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
+    let real: Vec<(PathBuf, &AllowedPath)> = offers.iter().map(|entry| (real(entry), entry)).collect();
     for (number, (path, offer)) in real.iter().enumerate() {
         let others = real.iter().enumerate().filter(|(other, _)| *other != number);
         let mut others = others.map(|(_, other)| other);
         if let Some((_, outer)) =
-            others.find(|(outer, it)| path == outer || !it.read_only && path.starts_with(outer))
+            others.find(|(outer, entry)| path == outer || !entry.read_only && path.starts_with(outer))
         {
             bail!(
-                "{} is in {}, where tasks may write, or is the same: offer one of them, or the outer one {READ_ONLY}",
+                "{} is inside the writable path {}, or is the same path: list only one of them, or make \
+                 the outer one {READ_ONLY}",
                 offer.path,
                 outer.path
             );
@@ -121,15 +144,15 @@ fn apart(offers: &[Offer]) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    fn offer(path: &str, read_only: bool) -> Offer {
-        Offer {
+    fn offer(path: &str, read_only: bool) -> AllowedPath {
+        AllowedPath {
             path: path.to_owned(),
             read_only,
         }
     }
 
     #[test]
-    fn a_line_is_a_path_and_whether_it_is_only_read() {
+    fn allowlist_is_parsed_and_validated() {
         let text = "# of this host\n/srv/media read-only\n\n  /srv/my data\t\n/read-only\n/srv/a b\tread-only\nnetwork\ngpu=2\n";
         let offers = parse(text).expect("good lines");
         let gpus = Resource {
@@ -144,7 +167,7 @@ mod tests {
             offer("/srv/a b", true),
         ];
         assert_eq!(offers.paths, expected);
-        let many = "/a\n".repeat(MAX_OFFERS + 1);
+        let many = "/a\n".repeat(MAX_ALLOWLIST_ENTRIES + 1);
         for bad in [
             "srv",
             "/srv/",
@@ -166,7 +189,7 @@ mod tests {
             ("/srv/m\n/srv/m read-only", false),
         ] {
             let offers = parse(text).expect("good lines");
-            assert_eq!(apart(&offers.paths).is_ok(), are_apart, "{text}");
+            assert_eq!(check_no_overlap(&offers.paths).is_ok(), are_apart, "{text}");
         }
     }
 }

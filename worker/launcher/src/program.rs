@@ -1,11 +1,12 @@
-//! The launcher's two long-lived children, worker and proxy. Each is started with one socket and almost no privileges. The worker is
-//! restarted whenever it ends. The proxy is started, also after it ended, only when the worker asks for it.
+//! The launcher's two long-lived children, the worker and the proxy. Each starts with one socket and almost
+//! no privileges. The worker is restarted whenever it exits. The proxy is started or restarted only when the
+//! worker requests it.
 
 use crate::clock;
 use crate::connection::Connection;
 use crate::detached_proxy::DetachedProxy;
 use crate::message::{Envelope, FromLauncher, Request};
-use crate::role::{self, Roles};
+use crate::role::{self, RoleSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
 use anyhow::Context;
@@ -21,57 +22,61 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-/// First and longest wait before a program is started again.
-const WAITS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// A program that ran this long had started well.
-const RAN_WELL: Duration = Duration::from_secs(10);
-/// Messages waiting for a program that does not read; after that it is beyond help and restarted.
+/// The initial and the maximum delay before a restart.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The uptime after which the restart backoff is reset.
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
+/// Maximum number of queued messages for a child that is not reading. Beyond that the child is restarted.
 const MAX_OUTGOING: usize = 4_096;
 
-/// What worker and proxy get of the environment. Nothing else of it is their business. Those of proxies say how places outside are reached.
-const ENVIRONMENT: &[&str] = &[
+/// The only environment variables that the worker and the proxy inherit. The proxy variables configure the
+/// forward proxy for egress.
+const INHERITED_ENV_VARS: &[&str] = &[
     "RUST_LOG",
     "RUST_BACKTRACE",
     "HTTPS_PROXY",
     "NO_PROXY",
-    #[cfg(feature = "planted")]
-    "BULKHEAD_PLANTED",
+    #[cfg(feature = "mutants")]
+    "BULKHEAD_MUTANT",
 ];
 
-/// The current folder by an absolute name, which the worker's libraries want, and which no closed folder above is in the way of.
-const HERE: &str = "/proc/self/cwd/.";
+/// An absolute path to the working directory, as the worker's libraries require. It works even if a parent
+/// directory is inaccessible.
+const CWD_PATH: &str = "/proc/self/cwd/.";
 
-/// The option that names a program's folder.
-pub(crate) const DATA: &str = "--data";
+/// The flag that gives a child's data directory.
+pub(crate) const DATA_FLAG: &str = "--data";
 
-/// Which of the programs.
+/// The kind of a long-lived child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Program {
-    /// Has the node's key, and runs tasks.
+pub(crate) enum ChildKind {
+    /// Holds the node's key and runs tasks.
     Worker,
-    /// Has the tasks' keys, and carries their calls.
+    /// Holds the tasks' keys and handles their traffic.
     Proxy,
-    /// The outdated proxy of an earlier launcher. It serves until [`Program::Proxy`] has taken over, and is never restarted.
+    /// The outdated proxy of an earlier launcher. It serves until [`ChildKind::Proxy`] has taken over, and is
+    /// never restarted.
     PreviousProxy,
 }
 
-impl Program {
+impl ChildKind {
     /// All variants, in the order of their discriminants.
     pub(crate) const ALL: [Self; 3] = [Self::Worker, Self::Proxy, Self::PreviousProxy];
 }
 
-/// Who waits for an answer.
+/// The origin of a request, to which its reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asker {
-    pub program: Program,
-    /// Which of the program's runs asked: answers to an earlier one are dropped.
+pub(crate) struct Requester {
+    pub program: ChildKind,
+    /// The run of the child that sent the request. Replies to an earlier run are dropped.
     pub run: u64,
-    /// Its number for the request.
+    /// The id of the request.
     pub request: u64,
 }
 
-/// The stage between launcher and program: gives up all privileges but those `kept`, then becomes the program. It returns only when that failed.
-pub(crate) fn become_program(kept: CapabilitySet) -> io::Result<()> {
+/// The first stage of a child: drops all privileges except `kept`, then executes the worker or proxy. Returns
+/// only on failure.
+pub(crate) fn drop_privileges_and_exec(kept: CapabilitySet) -> io::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
     let uid = arguments.next().and_then(|uid| uid.to_str()?.parse().ok());
     let (Some(uid), Some(path)) = (uid, arguments.next()) else {
@@ -79,25 +84,28 @@ pub(crate) fn become_program(kept: CapabilitySet) -> io::Result<()> {
     };
     let mut arguments: Vec<OsString> = arguments.collect();
     let data = match &mut arguments[..] {
-        [option, data, ..] if option == DATA => Some(data),
+        [option, data, ..] if option == DATA_FLAG => Some(data),
         _ => None,
     };
-    // Both may lie below a folder that is closed to the program's user, as a home is: they are opened before.
+    // The binary and the data directory may be under a directory that the child's user cannot enter, such as
+    // a home directory, so open them first.
     let opened = openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    // A launcher with few capabilities, as in a container, may not enter it; there the program finds it by its path.
+    // A launcher with few capabilities, as in a container, may be unable to enter the directory. The child
+    // then uses its path.
     let _ = std::env::set_current_dir(data.as_deref().map_or(OsStr::new("/"), OsString::as_os_str));
     capabilities::become_user(uid, kept).map_err(|error| {
-        let what = format!("could not become user {uid}, which takes CAP_SETUID and CAP_SETGID: {error}");
-        io::Error::new(error.kind(), what)
+        let message = format!("could not switch to user {uid} (requires CAP_SETUID and CAP_SETGID): {error}");
+        io::Error::new(error.kind(), message)
     })?;
-    // Without its launcher a program is in the way of the next one, unless that one can connect to it.
+    // An orphaned child would conflict with the next launcher's, unless that launcher can connect to it and
+    // adopt it.
     if !rustix::net::sockopt::socket_acceptconn(io::stdin())? {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     }
     if let Some(data) = data
         && access(data.as_os_str(), Access::EXEC_OK).is_err()
     {
-        *data = HERE.into();
+        *data = CWD_PATH.into();
     }
     let error = Command::new(&path).args(&arguments).exec();
     if error.kind() != io::ErrorKind::PermissionDenied {
@@ -107,33 +115,34 @@ pub(crate) fn become_program(kept: CapabilitySet) -> io::Result<()> {
     Err(Command::new(opened).arg0(path).args(arguments).exec())
 }
 
-/// Worker or proxy as a child of the launcher: its process, and the connection to it.
+/// The worker or the proxy as a child of the launcher: its process and the connection to it.
 #[derive(Debug)]
 pub(crate) struct Child {
-    pub program: Program,
-    /// Those of its first stage: the user, the program, and its own.
+    pub program: ChildKind,
+    /// The arguments of the first stage: the uid, the binary, and the binary's own arguments.
     arguments: Vec<OsString>,
-    /// Its process, and when that started.
+    /// The process and its start time.
     running: Option<(Process, Duration)>,
     /// Set for a proxy that outlives the launcher.
     pub detached: Option<DetachedProxy>,
     /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
     adopted: bool,
-    /// How often it was started.
+    /// The number of starts so far.
     pub runs: u64,
-    wait: Duration,
+    restart_delay: Duration,
     start_at: Duration,
     connection: Option<Connection>,
     outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
-    /// Its request for a socket to the other program, until that one wants one too.
-    pub meeting: Option<Asker>,
+    /// The child's pending request for a socket between worker and proxy, until the other side requests one
+    /// too.
+    pub peer_request: Option<Requester>,
     /// A proxy's pending request for a socket to its predecessor or successor.
-    pub handover: Option<Asker>,
+    pub handover: Option<Requester>,
 }
 
 impl Child {
-    /// A program that is to be started at once, by a first stage with these arguments.
-    pub(crate) fn new(program: Program, arguments: Vec<OsString>) -> Child {
+    /// Creates a child that is due to start immediately. `arguments` are those of the first stage.
+    pub(crate) fn new(program: ChildKind, arguments: Vec<OsString>) -> Child {
         Child {
             program,
             arguments,
@@ -141,25 +150,26 @@ impl Child {
             detached: None,
             adopted: false,
             runs: 0,
-            wait: WAITS.0,
+            restart_delay: RESTART_BACKOFF.0,
             start_at: Duration::ZERO,
             connection: None,
             outgoing: VecDeque::new(),
-            meeting: None,
+            peer_request: None,
             handover: None,
         }
     }
 
     fn name(&self) -> &'static str {
         match self.program {
-            Program::Worker => "worker",
-            Program::Proxy => "proxy",
-            Program::PreviousProxy => "previous proxy",
+            ChildKind::Worker => "worker",
+            ChildKind::Proxy => "proxy",
+            ChildKind::PreviousProxy => "previous proxy",
         }
     }
 
-    /// Starts the program if it is wanted and due, and kills one that closed its socket or sent nonsense.
-    pub(crate) fn look_after(&mut self, is_wanted: bool, roles: &Roles) -> anyhow::Result<()> {
+    /// Starts the child if it is wanted and due. Kills a child that has closed its socket or sent an invalid
+    /// message.
+    pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> anyhow::Result<()> {
         let program = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
@@ -197,9 +207,9 @@ impl Child {
     /// Notices the exit of an adopted process.
     pub(crate) fn check_adopted(&mut self) -> io::Result<()> {
         if let Some(process) = self.adopted_process()
-            && process.ends_within(Duration::ZERO)?
+            && process.exits_within(Duration::ZERO)?
         {
-            self.ended(process.pid);
+            self.handle_exit(process.pid);
         }
         Ok(())
     }
@@ -217,61 +227,64 @@ impl Child {
         }
     }
 
-    /// When it may be started; `None` while it runs.
+    /// Returns the earliest time at which the child may start, or `None` while it is running.
     pub(crate) fn due_at(&self) -> Option<Duration> {
         self.running.is_none().then_some(self.start_at)
     }
 
-    /// A child of the launcher ended, which may be this one.
-    pub(crate) fn ended(&mut self, pid: u32) {
+    /// Handles the exit of process `pid` if it is this child.
+    pub(crate) fn handle_exit(&mut self, pid: u32) {
         if let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) {
             let now = clock::monotonic();
-            (self.wait, self.start_at) = next_start(self.wait, now.saturating_sub(since), now);
+            (self.restart_delay, self.start_at) =
+                next_start(self.restart_delay, now.saturating_sub(since), now);
             match self.program {
-                Program::Worker | Program::Proxy => tracing::warn!(program = %self.name(), pid, "ended"),
-                Program::PreviousProxy => tracing::info!(pid, "the previous proxy has exited"),
+                ChildKind::Worker | ChildKind::Proxy => tracing::warn!(program = %self.name(), pid, "exited"),
+                ChildKind::PreviousProxy => tracing::info!(pid, "the previous proxy has exited"),
             }
             self.disconnect();
         }
     }
 
-    /// Sends the program a signal, if it runs. A launcher in a container may not signal another user's process; then closing its socket has to do.
+    /// Signals the child if it is running. A launcher in a container may be unable to signal another user's
+    /// process, and then closes the socket instead.
     pub(crate) fn signal(&mut self, signal: Signal) {
         if let Some((process, _)) = &self.running
-            && pidfd_send_signal(&process.handle, signal) == Err(rustix::io::Errno::PERM)
+            && pidfd_send_signal(&process.pidfd, signal) == Err(rustix::io::Errno::PERM)
         {
             self.disconnect();
         }
     }
 
-    /// Closes its socket, and forgets what it was still to hear.
+    /// Closes the socket, and drops pending requests and unsent messages.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
-        self.meeting = None;
+        self.peer_request = None;
         self.handover = None;
         self.outgoing.clear();
     }
 
-    /// What to wait for: its requests, and room for what it has not read yet. After that, the exit of an adopted process.
-    pub(crate) fn source(&self) -> Option<PollFd<'_>> {
+    /// Returns the descriptor to poll: the socket, for requests and for space for unsent messages. After a
+    /// disconnect, returns the pidfd of an adopted process.
+    pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         let Some(connection) = &self.connection else {
-            return Some(PollFd::new(&self.adopted_process()?.handle, PollFlags::IN));
+            return Some(PollFd::new(&self.adopted_process()?.pidfd, PollFlags::IN));
         };
         let mut flags = PollFlags::IN;
         flags.set(PollFlags::OUT, !self.outgoing.is_empty());
         Some(PollFd::new(connection, flags))
     }
 
-    /// Its next request, if one is there.
-    pub(crate) fn receive(&mut self) -> Option<(Asker, Request, Vec<OwnedFd>)> {
+    /// Returns the child's next request, if there is one.
+    pub(crate) fn receive(&mut self) -> Option<(Requester, Request, Vec<OwnedFd>)> {
         match self.connection.as_ref()?.receive() {
             Ok(Some((Envelope { id, request }, descriptors))) => {
-                let asker = Asker {
+                let requester = Requester {
                     program: self.program,
                     run: self.runs,
                     request: id,
                 };
-                return Some((asker, request, descriptors));
+                return Some((requester, request, descriptors));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
             Err(error) => {
@@ -283,14 +296,14 @@ impl Child {
         None
     }
 
-    /// Queues a message, if the program is connected.
-    pub(crate) fn tell(&mut self, message: FromLauncher, descriptors: Vec<OwnedFd>) {
+    /// Queues a message, if the child is connected.
+    pub(crate) fn enqueue(&mut self, message: FromLauncher, descriptors: Vec<OwnedFd>) {
         if self.connection.is_some() {
             self.outgoing.push_back((message, descriptors));
         }
     }
 
-    /// Sends what the program takes now.
+    /// Sends as many queued messages as the socket accepts.
     pub(crate) fn flush(&mut self) {
         while let (Some(connection), Some((message, descriptors))) = (&self.connection, self.outgoing.front())
         {
@@ -299,7 +312,7 @@ impl Child {
                 Ok(()) => drop(self.outgoing.pop_front()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
                 Err(error) => {
-                    tracing::warn!(program = %self.name(), %error, "the program does not take messages; it will be restarted");
+                    tracing::warn!(program = %self.name(), %error, "the process is not accepting messages and will be restarted");
                     self.disconnect();
                 }
             }
@@ -309,15 +322,20 @@ impl Child {
 
 /// Returns the environment variables that the worker and the proxy inherit.
 pub(crate) fn environment() -> impl Iterator<Item = (&'static str, OsString)> {
-    ENVIRONMENT
+    INHERITED_ENV_VARS
         .iter()
         .filter_map(|&name| Some((name, std::env::var_os(name)?)))
 }
 
-/// The next wait and the time to start at: doubling while it keeps failing.
-fn next_start(wait: Duration, ran: Duration, now: Duration) -> (Duration, Duration) {
-    let wait = if ran >= RAN_WELL { WAITS.0 } else { wait };
-    ((wait * 2).min(WAITS.1), now + wait)
+/// Returns the next restart delay and the time of the next start. The delay doubles while the child keeps
+/// failing.
+fn next_start(wait: Duration, uptime: Duration, now: Duration) -> (Duration, Duration) {
+    let wait = if uptime >= STABLE_UPTIME {
+        RESTART_BACKOFF.0
+    } else {
+        wait
+    };
+    ((wait * 2).min(RESTART_BACKOFF.1), now + wait)
 }
 
 #[cfg(test)]
@@ -325,8 +343,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_until_it_runs_well() {
-        let (mut wait, mut at) = (WAITS.0, Duration::ZERO);
+    fn restart_delay_doubles_and_resets_after_stable_run() {
+        let (mut wait, mut at) = (RESTART_BACKOFF.0, Duration::ZERO);
         let mut waits = Vec::new();
         for _ in 0..8 {
             let now = at;
@@ -334,7 +352,7 @@ mod tests {
             waits.push((at - now).as_millis());
         }
         assert_eq!(waits, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
-        let (_, at) = next_start(wait, RAN_WELL, Duration::ZERO);
-        assert_eq!(at, WAITS.0);
+        let (_, at) = next_start(wait, STABLE_UPTIME, Duration::ZERO);
+        assert_eq!(at, RESTART_BACKOFF.0);
     }
 }

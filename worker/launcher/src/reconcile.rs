@@ -1,58 +1,60 @@
-//! After a restart the launcher compares its records with the processes and control groups that exist.
+//! Reconciles the launcher's records with the existing processes and cgroups after a restart.
 //!
-//! It adopts a task whose supervisor still runs, and records a task without one as ended. It kills and removes whatever has no record, before
-//! it starts anything new.
+//! A task whose supervisor is still running is adopted; a task without one is recorded as exited. Anything
+//! without a record is killed and removed before new tasks start.
 
 use crate::connection::Connection;
 use crate::message::TaskState;
-use crate::server::{Server, Task, lost};
+use crate::server::{Server, Task, lost_exit_record};
 use crate::tasks::{ProcessId, TaskRecord};
 use crate::volumes;
 use std::io;
 
-/// Whether a task runs on: its end is not recorded, and its own supervisor answered, of this boot of the machine.
-fn runs_on(record: &TaskRecord, boot_id: &str, ended: bool, answered_by: Option<ProcessId>) -> bool {
-    // A launcher may have died between starting a supervisor and writing down which: the socket in the root-only folder tells.
-    let is_its = |answered| record.supervisor.is_none_or(|supervisor| supervisor == answered);
-    !ended && record.boot_id == boot_id && answered_by.is_some_and(is_its)
+/// Returns whether a task is still running: it has no exit record, it is from this boot, and its own
+/// supervisor accepted the connection.
+fn is_still_running(record: &TaskRecord, boot_id: &str, ended: bool, peer: Option<ProcessId>) -> bool {
+    // A launcher may have died between starting a supervisor and recording it. The socket in the root-only
+    // directory then identifies it.
+    let is_own_supervisor = |process| record.supervisor.is_none_or(|supervisor| supervisor == process);
+    !ended && record.boot_id == boot_id && peer.is_some_and(is_own_supervisor)
 }
 
-/// Fills the server with the tasks that there are.
+/// Restores the server's tasks from `records`, and cleans up orphaned volumes and cgroups.
 pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Result<()> {
     for mut record in records {
         let id = record.task.clone();
-        let (socket, pid) = server.folders.connect(&id).ok().unzip();
-        let answered_by = pid.and_then(|pid| ProcessId::of(pid).ok());
-        let ended = server.folders.exit(&id);
-        if runs_on(&record, &server.boot_id, ended.is_some(), answered_by) {
+        let (socket, pid) = server.directories.connect(&id).ok().unzip();
+        let peer = pid.and_then(|pid| ProcessId::from_pid(pid).ok());
+        let ended = server.directories.load_exit(&id);
+        if is_still_running(&record, &server.boot_id, ended.is_some(), peer) {
             tracing::info!(task.id = %id, "task adopted");
-            record.supervisor = answered_by;
+            record.supervisor = peer;
             let control = socket.map(Connection::from_descriptor).transpose()?;
             let task = Task::new(record, TaskState::Running, control);
             server.tasks.insert(id, task);
             continue;
         }
         let end = ended.unwrap_or_else(|| match record.boot_id == server.boot_id {
-            true => lost("its supervisor ended without a record"),
-            false => lost("the machine was restarted"),
+            true => lost_exit_record("its supervisor exited without recording the exit status"),
+            false => lost_exit_record("the machine was restarted"),
         });
         record.kill()?;
-        server.folders.save_exit(&id, &end)?;
+        server.directories.save_exit(&id, &end)?;
         let task = Task::new(record, TaskState::Running, None);
         server.tasks.insert(id.clone(), task);
-        server.ended(&id, end);
+        server.handle_task_exit(&id, end);
     }
-    // Of tasks that ended while no launcher was there.
+    // Remove the anonymous volumes of tasks that exited while no launcher was running.
     for name in server.volumes.existing()? {
-        let lives = |id| server.tasks.get(&id).is_some_and(Task::lives);
+        let lives = |id| server.tasks.get(&id).is_some_and(Task::is_alive);
         if volumes::task_of(&name).is_some_and(|id| !lives(id)) {
             server.discard_volume(&name, None).map_err(io::Error::other)?;
         }
     }
-    for group in server.cgroups.existing()? {
+    for group in server.cgroups.child_names()? {
         if !server.tasks.keys().any(|id| id.as_str() == group) {
-            tracing::warn!(%group, "removing a group that belongs to no task");
-            let groups = server.cgroups.of_task(&group);
+            tracing::warn!(%group, "removing an orphaned cgroup");
+            let groups = server.cgroups.for_task(&group);
             groups.kill()?;
             groups.remove()?;
         }
@@ -65,7 +67,7 @@ mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
     use crate::message::TaskId;
-    use crate::sandbox::cgroup::Groups;
+    use crate::sandbox::cgroup::CgroupSet;
 
     #[test]
     fn only_the_same_process_of_the_same_boot_is_adopted() {
@@ -79,7 +81,7 @@ mod tests {
             layers: Vec::new(),
             volumes: Vec::new(),
             range: IMAGE_RANGE,
-            groups: Groups::default(),
+            groups: CgroupSet::default(),
             boot_id: "b1".into(),
             started_at_ms: 0,
             supervisor: Some(supervisor),
@@ -89,15 +91,15 @@ mod tests {
             pid: 10,
             started: 200,
         };
-        assert!(runs_on(&record, "b1", false, Some(supervisor)));
-        assert!(!runs_on(&record, "b1", false, Some(reused)));
-        assert!(!runs_on(&record, "b1", false, None));
-        assert!(!runs_on(&record, "b2", false, Some(supervisor)));
-        assert!(!runs_on(&record, "b1", true, Some(supervisor)));
+        assert!(is_still_running(&record, "b1", false, Some(supervisor)));
+        assert!(!is_still_running(&record, "b1", false, Some(reused)));
+        assert!(!is_still_running(&record, "b1", false, None));
+        assert!(!is_still_running(&record, "b2", false, Some(supervisor)));
+        assert!(!is_still_running(&record, "b1", true, Some(supervisor)));
         let unwritten = TaskRecord {
             supervisor: None,
             ..record
         };
-        assert!(runs_on(&unwritten, "b1", false, Some(supervisor)));
+        assert!(is_still_running(&unwritten, "b1", false, Some(supervisor)));
     }
 }

@@ -1,13 +1,15 @@
-//! The roles that this program plays under other names: supervisor, unpacker, watcher of an exec, and first stage of worker and proxy.
+//! The roles in which the launcher binary runs under other names: supervisor, unpacker, exec monitor, and
+//! first stage of the worker and the proxy.
 //!
-//! The launcher starts each from a sealed copy of itself in memory, with an empty environment and one socket, over which it sends the order.
+//! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
+//! socket, over which it sends the request.
 
 use crate::connection::{Connection, take_channel};
-use crate::message::Refusal;
-use crate::program::become_program;
-use crate::sandbox::Step;
+use crate::message::LauncherError;
+use crate::program::drop_privileges_and_exec;
+use crate::sandbox::StepContext;
 use crate::sandbox::process::Process;
-use crate::sandbox::seccomp::Filters;
+use crate::sandbox::seccomp::SeccompFilters;
 use crate::{exec, supervisor, unpack};
 use anyhow::Context;
 use nix::sys::signal::SigSet;
@@ -21,57 +23,58 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// This program and the system call filters of its roles, as files in memory that nobody, root included, can change: supervisors run in
-/// reach of hostile tasks (CVE-2019-5736).
+/// The launcher binary and the seccomp filters of its roles, as sealed memfds that not even root can modify.
+/// Supervisors run within reach of hostile tasks (CVE-2019-5736).
 #[derive(Debug)]
-pub(crate) struct Roles {
-    program: OwnedFd,
-    /// A task's filters.
+pub(crate) struct RoleSpawner {
+    binary: OwnedFd,
+    /// The filters for tasks.
     pub task_filters: OwnedFd,
-    /// A supervisor's.
+    /// The filters for supervisors.
     pub supervisor_filters: OwnedFd,
-    /// An unpacker's.
+    /// The filters for unpackers.
     pub unpacker_filters: OwnedFd,
-    /// Those of what watches a program beside a task.
+    /// The filters for exec monitors.
     pub exec_filters: OwnedFd,
 }
 
-impl Roles {
-    /// Copies the program and compiles the filters.
-    pub(crate) fn new() -> anyhow::Result<Roles> {
-        let filters = |name, calls: &str| sealed(name, &Filters::from_list(calls)?.to_bytes());
-        let program = fs::read("/proc/self/exe").and_then(|it| sealed("bulkhead", &it));
-        Ok(Roles {
-            program: program.context("could not copy this program into memory")?,
-            task_filters: sealed("task-filters", &Filters::for_tasks()?.to_bytes())?,
+impl RoleSpawner {
+    /// Copies the binary into memory and compiles the filters.
+    pub(crate) fn new() -> anyhow::Result<RoleSpawner> {
+        let filters = |name, calls: &str| sealed_memfd(name, &SeccompFilters::from_list(calls)?.to_bytes());
+        let program = fs::read("/proc/self/exe").and_then(|bytes| sealed_memfd("bulkhead", &bytes));
+        Ok(RoleSpawner {
+            binary: program.context("could not copy the launcher binary into memory")?,
+            task_filters: sealed_memfd("task-filters", &SeccompFilters::for_tasks()?.to_bytes())?,
             supervisor_filters: filters("supervisor-filters", supervisor::SYSTEM_CALLS)?,
             unpacker_filters: filters("unpacker-filters", unpack::SYSTEM_CALLS)?,
             exec_filters: filters("exec-filters", &format!("{} kill", supervisor::SYSTEM_CALLS))?,
         })
     }
 
-    /// The command that runs this program as `name`, without an environment.
+    /// Returns a command that runs the launcher binary as `name`, with an empty environment.
     pub(crate) fn command(&self, name: &str) -> Command {
-        let mut command = Command::new(format!("/proc/self/fd/{}", self.program.as_raw_fd()));
+        let mut command = Command::new(format!("/proc/self/fd/{}", self.binary.as_raw_fd()));
         command.arg0(name).env_clear();
         command
     }
 
-    /// Starts the role `name` and sends it its order, with descriptors beside it. `label` is for people who list the processes.
-    pub(crate) fn order<'a>(
+    /// Starts the role `name` and sends it `request` with `descriptors` attached. `label` appears in process
+    /// listings.
+    pub(crate) fn spawn<'a>(
         &self,
         name: &str,
         label: Option<&str>,
-        order: &impl Serialize,
-        beside: impl IntoIterator<Item = &'a OwnedFd>,
+        request: &impl Serialize,
+        descriptors: impl IntoIterator<Item = &'a OwnedFd>,
     ) -> io::Result<(Connection, Process)> {
         let (channel, process) = start(self.command(name).args(label))?;
-        channel.send(order, &Vec::from_iter(beside.into_iter().map(AsFd::as_fd)))?;
+        channel.send(request, &Vec::from_iter(descriptors.into_iter().map(AsFd::as_fd)))?;
         Ok((channel, process))
     }
 }
 
-fn sealed(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
+fn sealed_memfd(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
     let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     let mut file = File::from(file);
     file.write_all(content)?;
@@ -80,40 +83,44 @@ fn sealed(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Starts a command whose standard input is the other end of the socket. The command holds that end until it is dropped.
+/// Starts `command` with one end of a new socket pair as its stdin. `command` holds that end until it is
+/// dropped.
 pub(crate) fn start(command: &mut Command) -> io::Result<(Connection, Process)> {
     let (ours, theirs) = Connection::pair()?;
     let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
-    // It was not waited for yet: the number is its own.
+    // The child has not been reaped, so its pid cannot have been reused.
     Ok((ours, Process::open(child.id())?))
 }
 
-/// The next descriptor that came beside an order.
-pub(crate) fn next(beside: &mut impl Iterator<Item = OwnedFd>) -> Result<OwnedFd, Refusal> {
-    let descriptor = beside.next().ok_or(io::ErrorKind::InvalidInput);
-    descriptor.step("receive the descriptors of its order")
+/// Returns the next descriptor that was attached to a request.
+pub(crate) fn next_descriptor(
+    descriptors: &mut impl Iterator<Item = OwnedFd>,
+) -> Result<OwnedFd, LauncherError> {
+    let descriptor = descriptors.next().ok_or(io::ErrorKind::InvalidInput);
+    descriptor.step("receive the descriptors of the request")
 }
 
-/// Does what this process was started for. `None` where its name is that of the launcher itself.
-pub fn play(name: &OsStr) -> Option<io::Result<()>> {
+/// Runs the role that `name` selects. Returns `None` if `name` is not a role, so that the launcher itself
+/// runs.
+pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
     let role: fn() -> io::Result<()> = match name.as_encoded_bytes() {
         b"bulkhead-supervisor" => || supervisor::run(channel()?),
         b"bulkhead-exec" => || exec::run(channel()?),
         b"bulkhead-unpacker" => || unpack::run(channel()?),
-        b"bulkhead-run-worker" => || become_program(CapabilitySet::empty()),
-        // It opens published ports.
-        b"bulkhead-run-proxy" => || become_program(CapabilitySet::NET_BIND_SERVICE),
+        b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
+        // The proxy binds published ports.
+        b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
         _ => return None,
     };
     // The kernel names a process after its executable, which is /proc/self/fd/N here. It keeps the first 15 bytes.
     if let Ok(name) = CString::new(name.as_encoded_bytes()) {
         let _ = rustix::thread::set_name(&name); // only process listings and logs use the name
     }
-    // The launcher blocks those of which it hears by a descriptor.
+    // The launcher blocks the signals that it receives through a signalfd, and children inherit the mask.
     let unblocked = SigSet::empty().thread_set_mask();
     Some(unblocked.map_err(io::Error::from).and_then(|()| role()))
 }
 
 fn channel() -> io::Result<Connection> {
-    take_channel().ok_or_else(|| io::Error::other("only a launcher can start this"))
+    take_channel().ok_or_else(|| io::Error::other("this role can only be started by a launcher"))
 }

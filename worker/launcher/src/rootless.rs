@@ -1,15 +1,16 @@
-//! Rootless mode: a launcher that a plain user starts is root only inside its own user namespace.
+//! Rootless mode: a launcher that a non-root user starts is root only inside its own user namespace.
 //!
-//! The ids of its worker, of images and of tasks are the user's subordinate ids, as distributions set them up in `/etc/subuid` and
-//! `/etc/subgid`. Only `newuidmap` and `newgidmap` may map them, which belong to the system. There are too few for a range of each
-//! task: all of this launcher's tasks have the same ids outside, and are kept apart by their namespaces alone.
+//! The worker, images and tasks use the user's subordinate ids from `/etc/subuid` and `/etc/subgid`, which
+//! only the system's `newuidmap` and `newgidmap` can map. There are too few for one range per task, so all
+//! tasks of this launcher share the same host ids and are isolated by their namespaces alone.
 //!
-//! A task's namespace is inside the launcher's. One that is started again goes back to where the tasks are.
+//! Each task's user namespace is nested in the launcher's. A restarted launcher rejoins the namespace of its
+//! running tasks.
 
-use crate::id_range::{IDS, IMAGE_RANGE, subordinate_ranges};
-use crate::message::Refusal;
-use crate::sandbox::mounts::leave_mounts;
-use crate::sandbox::user::line_with;
+use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, subordinate_ranges};
+use crate::message::LauncherError;
+use crate::sandbox::mounts::unshare_mounts;
+use crate::sandbox::user::find_entry;
 use crate::sandbox::{child, sys};
 use crate::tasks::{ProcessId, read_record};
 use anyhow::{Context, bail};
@@ -20,35 +21,36 @@ use std::process::Command;
 
 const APPARMOR_RESTRICTION: &str = "/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
 
-/// Where the ids of tasks come from.
+/// The source of the tasks' host ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Power {
-    /// Root of the machine: each task has ids of its own.
-    Machine,
-    /// Root of a user's namespace: tasks share ids.
-    Namespace,
+pub(crate) enum IdMapMode {
+    /// The launcher is root on the host, and each task has its own id range.
+    Root,
+    /// The launcher is root only in a user namespace, and all tasks share one id range.
+    Rootless,
 }
 
-/// Makes a plain user root of a namespace, which this process and all that it starts are in from then on.
-pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<Power> {
+/// Moves a non-root process into a user namespace in which it is root. Its children inherit the namespace.
+/// Does nothing for root.
+pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<IdMapMode> {
     if rustix::process::geteuid().is_root() {
-        return Ok(Power::Machine);
+        return Ok(IdMapMode::Root);
     }
-    match of_tasks(data) {
+    match find_existing_namespace(data) {
         Some(namespace) => setns(&namespace, CloneFlags::CLONE_NEWUSER)
-            .context("could not go back to the namespace of the tasks that run")?,
-        None => make(worker_uid)?,
+            .context("could not rejoin the user namespace of the running tasks")?,
+        None => create_namespace(worker_uid)?,
     }
     use_capabilities().map_err(|error| {
         let setting = fs::read_to_string(APPARMOR_RESTRICTION).unwrap_or_default(); // only Ubuntu's kernels have it
         add_apparmor_hint(error, &setting)
     })?;
-    Ok(Power::Namespace)
+    Ok(IdMapMode::Rootless)
 }
 
 /// Makes the first system calls that need capabilities in the user namespace.
 fn use_capabilities() -> anyhow::Result<()> {
-    leave_mounts().context("could not make a mount namespace")?;
+    unshare_mounts().context("could not create a mount namespace")?;
     rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")
 }
 
@@ -63,22 +65,23 @@ fn add_apparmor_hint(error: anyhow::Error, setting: &str) -> anyhow::Error {
     )
 }
 
-/// The namespace that the launcher before this one had, if a supervisor is left in it.
-fn of_tasks(data: &Path) -> Option<File> {
-    let folders = fs::read_dir(data.join("launcher/tasks")).ok()?.flatten();
-    let mut supervisors = folders.filter_map(|folder| read_record(&folder.path())?.live_supervisor());
+/// Opens the user namespace of the previous launcher, if a supervisor is still running in it.
+fn find_existing_namespace(data: &Path) -> Option<File> {
+    let directories = fs::read_dir(data.join("launcher/tasks")).ok()?.flatten();
+    let mut supervisors =
+        directories.filter_map(|directory| read_record(&directory.path())?.live_supervisor());
     supervisors.find_map(|ProcessId { pid, .. }| File::open(format!("/proc/{pid}/ns/user")).ok())
 }
 
-/// Makes a user namespace. The ids are mapped from outside, by a copy of this process.
-fn make(worker_uid: u32) -> anyhow::Result<()> {
+/// Creates a user namespace. A forked child maps the ids from outside.
+fn create_namespace(worker_uid: u32) -> anyhow::Result<()> {
     let target = std::process::id();
-    let refused = |error: anyhow::Error| Refusal::invalid(format!("{error:#}"));
-    let hint = "this user may not make a user namespace: start it as root, or see the kernel's settings user.max_user_namespaces \
-                and kernel.unprivileged_userns_clone";
-    let leave = |_: &_| unshare(CloneFlags::CLONE_NEWUSER).context(hint).map_err(refused);
+    let invalid = |error: anyhow::Error| LauncherError::invalid(format!("{error:#}"));
+    let hint = "this user cannot create a user namespace: start the launcher as root, or check the sysctls \
+     user.max_user_namespaces and kernel.unprivileged_userns_clone";
+    let leave = |_: &_| unshare(CloneFlags::CLONE_NEWUSER).context(hint).map_err(invalid);
     child::start(0, None, leave, |_| {
-        map_ids(target, worker_uid).map_err(refused)?;
+        map_ids(target, worker_uid).map_err(invalid)?;
         sys::exit_now(0)
     })?;
     Ok(())
@@ -87,62 +90,80 @@ fn make(worker_uid: u32) -> anyhow::Result<()> {
 fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
     let uid = rustix::process::getuid().as_raw();
     let gid = rustix::process::getgid().as_raw();
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default(); // a system without the file has none of them
-    let name = name_of(&read("/etc/passwd"), uid);
-    let (count, free) = (IDS + 1, after_all(&(read("/etc/subuid") + &read("/etc/subgid"))));
+    let read = |file: &str| fs::read_to_string(file).unwrap_or_default(); // a missing file has no entries
+    let name = user_name(&read("/etc/passwd"), uid);
+    let (count, free) = (
+        IDS_PER_TASK + 1,
+        next_free_subordinate_id(&(read("/etc/subuid") + &read("/etc/subgid"))),
+    );
     for (program, file, own) in [
         ("newuidmap", "/etc/subuid", uid),
         ("newgidmap", "/etc/subgid", gid),
     ] {
-        let Some(first) = subordinate(&read(file), &name, uid) else {
+        let Some(first) = find_subordinate_range(&read(file), &name, uid) else {
             bail!(
-                "{file} does not give user {name} {count} subordinate ids, which images need: start it as root, or add them with \
-                 'sudo usermod --add-subuids {free}-{last} --add-subgids {free}-{last} {name}'",
+                "{file} does not give user {name} {count} subordinate ids, which images need: start the \
+                 launcher as root, or add them with 'sudo usermod --add-subuids {free}-{last} \
+                 --add-subgids {free}-{last} {name}'",
                 last = free.saturating_add(count - 1)
             );
         };
         let map = id_map(own, first, worker_uid).map(|id| id.to_string());
-        let done = Command::new(program).arg(process.to_string()).args(map).output();
-        let done = done.with_context(|| {
+        let output = Command::new(program).arg(process.to_string()).args(map).output();
+        let output = output.with_context(|| {
             format!(
-                "could not run {program}: install it (package uidmap, or shadow-utils), or start this as root"
+                "could not run {program}: install it (package uidmap or shadow-utils), or start the \
+                 launcher as root"
             )
         })?;
-        if !done.status.success() {
+        if !output.status.success() {
             bail!(
-                "{program} refuses: {}",
-                String::from_utf8_lossy(&done.stderr).trim()
+                "{program} failed: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
             );
         }
     }
     Ok(())
 }
 
-/// Inside, outside and count of each part: the user as root, the ids of images and tasks, the worker's.
+/// Returns the (inside, outside, count) triples of the id map: the user as root, the range for images and
+/// tasks, and the worker's id.
 fn id_map(own: u32, first: u32, worker: u32) -> [u32; 9] {
-    [0, own, 1, IMAGE_RANGE.base(), first, IDS, worker, first + IDS, 1]
+    [
+        0,
+        own,
+        1,
+        IMAGE_RANGE.base(),
+        first,
+        IDS_PER_TASK,
+        worker,
+        first + IDS_PER_TASK,
+        1,
+    ]
 }
 
-/// A user's name; its number where the file does not have it.
-fn name_of(passwd: &str, uid: u32) -> String {
-    let line = line_with(passwd, 2, |field| field.parse() == Ok(uid));
+/// Returns a user's name, or the uid if `passwd` has no entry for it.
+fn user_name(passwd: &str, uid: u32) -> String {
+    let line = find_entry(passwd, 2, |field| field.parse() == Ok(uid));
     line.map_or_else(|| uid.to_string(), |fields| fields[0].to_owned())
 }
 
-/// The ranges of subuid(5) that end within 32 bits.
+/// Returns the ranges of subuid(5) that fit in 32 bits.
 fn ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
     subordinate_ranges(text).filter(|(_, first, count)| first.checked_add(*count).is_some())
 }
 
-/// The first of enough subordinate ids of a user, by its name or number.
-fn subordinate(text: &str, name: &str, uid: u32) -> Option<u32> {
-    let its = |owner: &str| owner == name || owner.parse() == Ok(uid);
-    let mut ranges = ranges(text).filter(|(owner, _, count)| its(owner) && *count > IDS);
+/// Returns the start of the first subordinate id range that belongs to the user, by name or uid, and is large
+/// enough.
+fn find_subordinate_range(text: &str, name: &str, uid: u32) -> Option<u32> {
+    let is_user = |owner: &str| owner == name || owner.parse() == Ok(uid);
+    let mut ranges = ranges(text).filter(|(owner, _, count)| is_user(owner) && *count > IDS_PER_TASK);
     ranges.next().map(|(_, first, _)| first)
 }
 
-/// The first id after all that users have, as distributions count on.
-fn after_all(text: &str) -> u32 {
+/// Returns the first id after all allocated subordinate ranges, which is where distributions allocate the
+/// next one.
+fn next_free_subordinate_id(text: &str) -> u32 {
     let ends = ranges(text).map(|(_, first, count)| first + count);
     ends.max().unwrap_or(0).max(100_000)
 }
@@ -152,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_has_the_ids_that_a_line_gives_it() {
+    fn subordinate_range_is_found_by_name_or_uid() {
         let text =
             "# made by useradd\nann:100000:65536\n1001:200000:65536\nbob:300000:1000\nbob:400000:131072\n";
         for (name, uid, wanted) in [
@@ -161,9 +182,12 @@ mod tests {
             ("bob", 1002, Some(400_000)),
             ("joe", 1003, None),
         ] {
-            assert_eq!(subordinate(text, name, uid), wanted, "{name}");
+            assert_eq!(find_subordinate_range(text, name, uid), wanted, "{name}");
         }
-        assert_eq!((after_all(text), after_all("")), (531_072, 100_000));
+        assert_eq!(
+            (next_free_subordinate_id(text), next_free_subordinate_id("")),
+            (531_072, 100_000)
+        );
     }
 
     #[test]
@@ -176,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_map_do_not_meet() {
+    fn id_map_ranges_do_not_overlap() {
         let [root, _, one, image, first, count, worker, last, _] = id_map(1000, 100_000, 0x6fff_ff00);
         assert!(root + one <= worker && worker < image);
         assert_eq!(last, first + count);

@@ -5,9 +5,9 @@
 //! record, and it takes none of the tasks' id ranges.
 
 use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
-use crate::message::{Limits, Options, Refusal, RefusalCode, Sandbox, TaskId, TaskSpec};
-use crate::sandbox::Step;
-use crate::sandbox::cgroup::Groups;
+use crate::message::{LauncherError, LauncherErrorCode, Limits, Options, Sandbox, TaskId, TaskSpec};
+use crate::sandbox::StepContext;
+use crate::sandbox::cgroup::CgroupSet;
 use crate::server::Server;
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::TaskRecord;
@@ -27,7 +27,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Returns what failed and how to fix it, or `None` if a sandbox starts. `state` is the launcher's state directory.
 pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
     let directory = state.join(NAME);
-    let cgroups = server.cgroups.of_task(NAME);
+    let cgroups = server.cgroups.for_task(NAME);
     let result = start_sandbox(server, &directory, &cgroups);
     if let Err(error) = clean_up(&directory, &cgroups) {
         tracing::warn!(%error, "could not clean up after the sandbox check");
@@ -40,10 +40,10 @@ pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
     Some(error)
 }
 
-fn start_sandbox(server: &Server, directory: &Path, cgroups: &Groups) -> Result<(), Refusal> {
+fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Result<(), LauncherError> {
     let step = "write to the data directory";
     place::remove_all(directory).step(step)?;
-    layers::make_folder(directory, &["root"], 0o755).step(step)?;
+    layers::create_image_owned_dirs(directory, &["root"], 0o755).step(step)?;
     let directory = OwnedFd::from(File::open(directory).step(step)?);
     let assignment = assignment(server, cgroups);
     cgroups.create(&assignment.spec.limits).step("create a cgroup")?;
@@ -55,9 +55,9 @@ fn start_sandbox(server: &Server, directory: &Path, cgroups: &Groups) -> Result<
         &roles.task_filters,
         &roles.supervisor_filters,
     ];
-    let started = roles.order("bulkhead-supervisor", Some(NAME), &assignment, descriptors);
+    let started = roles.spawn("bulkhead-supervisor", Some(NAME), &assignment, descriptors);
     let (connection, supervisor) = started.step("start a supervisor")?;
-    let response = match clock::readable(&connection, Some(clock::monotonic() + CHECK_TIMEOUT)) {
+    let response = match clock::wait_readable(&connection, Some(clock::monotonic() + CHECK_TIMEOUT)) {
         Ok(true) => connection.receive(),
         Ok(false) => Err(io::ErrorKind::TimedOut.into()),
         Err(error) => Err(error),
@@ -65,18 +65,20 @@ fn start_sandbox(server: &Server, directory: &Path, cgroups: &Groups) -> Result<
     // The server's loop reaps the supervisor.
     supervisor.signal(Signal::KILL);
     match response.step("receive the supervisor's response")? {
-        Some((FromSupervisor::Begun(Err(failure)), _)) if failure.code == RefusalCode::NotExecutable => {
+        Some((FromSupervisor::Begun(Err(failure)), _))
+            if failure.code == LauncherErrorCode::NotExecutable =>
+        {
             Ok(())
         }
         Some((FromSupervisor::Begun(Err(failure)), _)) => Err(failure),
-        Some(_) | None => Err(Refusal::new(
-            RefusalCode::StartFailed,
+        Some(_) | None => Err(LauncherError::new(
+            LauncherErrorCode::StartFailed,
             "the supervisor exited before the sandbox was complete",
         )),
     }
 }
 
-fn assignment(server: &Server, cgroups: &Groups) -> Assignment {
+fn assignment(server: &Server, cgroups: &CgroupSet) -> Assignment {
     let task = TaskId::try_from("sandbox-check".to_owned()).expect("the id is valid");
     let record = TaskRecord {
         task: task.clone(),
@@ -106,7 +108,7 @@ fn assignment(server: &Server, cgroups: &Groups) -> Assignment {
         workdir: String::new(),
         tmpfs: Vec::new(),
         volumes: Vec::new(),
-        host_folders: Vec::new(),
+        bind_mounts: Vec::new(),
         host_network: false,
         sandbox: Sandbox::Restricted,
         writable: false,
@@ -127,8 +129,8 @@ fn assignment(server: &Server, cgroups: &Groups) -> Assignment {
     }
 }
 
-fn clean_up(directory: &Path, cgroups: &Groups) -> io::Result<()> {
-    clock::retry(CHECK_TIMEOUT, "the cgroup still has processes", || {
+fn clean_up(directory: &Path, cgroups: &CgroupSet) -> io::Result<()> {
+    clock::poll_until(CHECK_TIMEOUT, "the cgroup still has processes", || {
         cgroups.kill()?;
         cgroups.remove()
     })?;

@@ -1,226 +1,248 @@
 //! Validates the spec of a task. The launcher checks every field before it acts on any.
 
-use crate::id_range::IDS;
-use crate::message::{FileOwner, MAX_DESTINATIONS, Network, Refusal, SecretFile, TaskSpec, WORKLOAD_API};
+use crate::id_range::IDS_PER_TASK;
+use crate::message::{
+    FileOwner, LauncherError, MAX_DESTINATIONS, Network, SecretFile, TaskSpec, WORKLOAD_API_PATH,
+};
 use crate::sandbox::user::User;
 use crate::sandbox::{mounts, options};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-/// One more than Docker stacks; the kernel's mount options hold them in one page.
+/// One more than Docker's limit. The overlay's mount options for this many layers fit in one page.
 const MAX_LAYERS: usize = 128;
-/// Arguments and environment together. With the rest of the spec below one message.
+/// Maximum size of the arguments and the environment together, so that the whole spec fits in one message.
 const MAX_ARGUMENT_BYTES: usize = 128 * 1024;
 const MAX_TMPFS: usize = 16;
 const MAX_SECRETS: usize = 128;
 const MAX_VOLUMES: usize = 32;
-const MAX_HOST_FOLDERS: usize = 16;
+const MAX_BIND_MOUNTS: usize = 16;
 const MAX_SECRET_BYTES: u32 = 1_000 * 1024;
-/// Below this not even a static program starts.
+/// Not even a static binary starts with less memory.
 const MIN_MEMORY_BYTES: u64 = 4 << 20;
 const MAX_GRACE_MS: u64 = 24 * 3_600_000;
-/// Places that a task must find as they are.
-const RESERVED: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", WORKLOAD_API];
+/// Paths that the sandbox reserves and that no mount may cover.
+const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", WORKLOAD_API_PATH];
 
-/// Checks a spec. The first mistake is told.
-pub(crate) fn validate(spec: &TaskSpec) -> Result<(), Refusal> {
-    rule(
+/// Validates a spec and returns the first error.
+pub(crate) fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
+    require(
         !spec.layers.is_empty() && spec.layers.len() <= MAX_LAYERS,
         "a task needs 1 to 128 layers",
     )?;
-    command(spec)?;
-    places(spec)?;
+    validate_command(spec)?;
+    validate_mounts(spec)?;
     options::validate(&spec.options)?;
-    rule(spec.options.shm_bytes <= 1 << 36, "/dev/shm would be over 64 GiB")?;
-    limits(spec)?;
-    secrets(&spec.secrets)?;
-    spec.network.as_ref().map_or(Ok(()), network)
+    require(
+        spec.options.shm_bytes <= 1 << 36,
+        "the size of /dev/shm exceeds 64 GiB",
+    )?;
+    validate_limits(spec)?;
+    validate_secrets(&spec.secrets)?;
+    spec.network.as_ref().map_or(Ok(()), validate_network)
 }
 
-fn rule(holds: bool, message: &str) -> Result<(), Refusal> {
+fn require(holds: bool, message: &str) -> Result<(), LauncherError> {
     match holds {
         true => Ok(()),
-        false => Err(Refusal::invalid(message)),
+        false => Err(LauncherError::invalid(message)),
     }
 }
 
-/// What is run, as whom and where.
-fn command(spec: &TaskSpec) -> Result<(), Refusal> {
+/// Validates the command, environment, user, working directory and hostname.
+fn validate_command(spec: &TaskSpec) -> Result<(), LauncherError> {
     let variables = spec.env.iter().flat_map(|(name, value)| [name, value]);
     let texts: Vec<&String> = spec.argv.iter().chain(variables).collect();
     let bytes: usize = texts.iter().map(|text| text.len() + 9).sum();
-    rule(
+    require(
         spec.argv.first().is_some_and(|program| !program.is_empty()),
         "there is no command to run",
     )?;
-    rule(
+    require(
         bytes <= MAX_ARGUMENT_BYTES,
-        "arguments and environment are over 128 KiB",
+        "the arguments and environment exceed 128 KiB",
     )?;
-    rule(
+    require(
         !texts.iter().any(|text| text.contains('\0')),
-        "a zero byte in an argument or variable",
+        "an argument or environment variable contains a NUL byte",
     )?;
     let named = |name: &str| !name.is_empty() && !name.contains('=');
-    rule(
+    require(
         spec.env.iter().all(|(name, _)| named(name)),
-        "a variable's name is empty or has a =",
+        "an environment variable's name is empty or contains '='",
     )?;
     let names: BTreeSet<&String> = spec.env.iter().map(|(name, _)| name).collect();
-    rule(names.len() == spec.env.len(), "a variable is given twice")?;
+    require(
+        names.len() == spec.env.len(),
+        "an environment variable is set twice",
+    )?;
 
     User::parse(&spec.user)?;
-    rule(
-        spec.workdir.is_empty() || is_plain(&spec.workdir),
-        "the working folder is not an absolute, plain path",
+    require(
+        spec.workdir.is_empty() || is_clean_path(&spec.workdir),
+        "the working directory is not a normalized absolute path",
     )?;
-    rule(
-        !below(&spec.workdir, "/proc"),
-        "the working folder cannot be in /proc",
+    require(
+        !is_within(&spec.workdir, "/proc"),
+        "the working directory cannot be in /proc",
     )?;
     let hostname = is_name(&spec.hostname, 63) && !spec.hostname.contains('_');
-    rule(hostname, "the host name is not 1 to 63 letters, digits, - or .")
+    require(hostname, "the hostname must be 1 to 63 letters, digits, - or .")
 }
 
-/// What is mounted, and what it has of its host.
-fn places(spec: &TaskSpec) -> Result<(), Refusal> {
-    rule(spec.tmpfs.len() <= MAX_TMPFS, "more than 16 tmpfs")?;
-    for place in &spec.tmpfs {
-        rule(
-            (4_096..=1 << 36).contains(&place.size_bytes),
+/// Validates the mounts and the use of host resources.
+fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
+    require(
+        spec.tmpfs.len() <= MAX_TMPFS,
+        "too many tmpfs mounts (the limit is 16)",
+    )?;
+    for mount in &spec.tmpfs {
+        require(
+            (4_096..=1 << 36).contains(&mount.size_bytes),
             "a tmpfs needs a size from 4 KiB to 64 GiB",
         )?;
     }
-    rule(spec.volumes.len() <= MAX_VOLUMES, "more than 32 volumes")?;
-    rule(
-        spec.host_folders.len() <= MAX_HOST_FOLDERS,
-        "more than 16 folders of the host",
+    require(
+        spec.volumes.len() <= MAX_VOLUMES,
+        "too many volumes (the limit is 32)",
     )?;
-    rule(
-        spec.host_folders.iter().all(|it| is_plain(&it.source)),
-        "a folder of the host needs an absolute, plain path",
+    require(
+        spec.bind_mounts.len() <= MAX_BIND_MOUNTS,
+        "too many bind mounts (the limit is 16)",
     )?;
-    for device in spec.host_folders.iter().filter(|it| it.is_device()) {
-        rule(
-            is_plain(&device.path) && device.path.starts_with("/dev/"),
-            "a device needs a place in /dev",
+    require(
+        spec.bind_mounts.iter().all(|mount| is_clean_path(&mount.source)),
+        "the source of a bind mount must be a normalized absolute path",
+    )?;
+    for device in spec.bind_mounts.iter().filter(|mount| mount.is_device()) {
+        require(
+            is_clean_path(&device.path) && device.path.starts_with("/dev/"),
+            "a device must be mounted under /dev",
         )?;
-        rule(
-            !mounts::is_every_tasks(&device.path),
-            "a device cannot replace what every task has in /dev",
+        require(
+            !mounts::is_standard_device(&device.path),
+            "a device cannot replace a standard entry in /dev",
         )?;
     }
-    let own_settings = spec.options.sysctls.iter();
-    let own_settings = own_settings.filter(|(name, _)| name.starts_with("net."));
-    rule(
-        !spec.host_network || (spec.network.is_none() && own_settings.count() == 0),
-        "a task in the host's network cannot have a network of its own, nor net.* settings",
+    let net_sysctls = spec.options.sysctls.iter();
+    let net_sysctls = net_sysctls.filter(|(name, _)| name.starts_with("net."));
+    require(
+        !spec.host_network || (spec.network.is_none() && net_sysctls.count() == 0),
+        "a task on the host network cannot have its own network or net.* sysctls",
     )?;
-    let files = spec.secrets.iter().map(|it| it.path.as_str());
-    let mut places = BTreeSet::new();
-    for path in spec.mount_points().chain(files.filter(|it| !it.is_empty())) {
-        rule(
-            is_plain(path) && path != "/",
-            "a tmpfs, volume, secret or config needs an absolute, plain path",
+    let files = spec.secrets.iter().map(|secret| secret.path.as_str());
+    let mut targets = BTreeSet::new();
+    for path in spec.mount_points().chain(files.filter(|file| !file.is_empty())) {
+        require(
+            is_clean_path(path) && path != "/",
+            "a tmpfs, volume, secret or config needs a normalized absolute path",
         )?;
-        rule(
-            !RESERVED.iter().any(|name| below(path, name)),
-            "nothing can be put into /proc, /sys, /dev, /run/secrets or /workload-api.sock",
+        require(
+            !RESERVED_PATHS.iter().any(|name| is_within(path, name)),
+            "nothing can be mounted in /proc, /sys, /dev, /run/secrets or /workload-api.sock",
         )?;
-        rule(places.insert(path), "two mounts or files have the same path")?;
+        require(targets.insert(path), "two mounts or files have the same path")?;
     }
     Ok(())
 }
 
-fn limits(spec: &TaskSpec) -> Result<(), Refusal> {
+fn validate_limits(spec: &TaskSpec) -> Result<(), LauncherError> {
     let limits = &spec.limits;
-    rule(
+    require(
         limits.memory_bytes >= MIN_MEMORY_BYTES,
         "the memory limit is below 4 MiB",
     )?;
-    rule(
+    require(
         limits.memory_bytes <= 1 << 48,
         "the memory limit is above 256 TiB",
     )?;
-    rule(
+    require(
         (1..=100_000).contains(&limits.pids),
-        "the process limit is not from 1 to 100000",
+        "the process limit must be from 1 to 100000",
     )?;
-    rule(
+    require(
         limits
             .cpu_millis
             .is_none_or(|millis| (10..=10_000_000).contains(&millis)),
-        "the CPU limit is below 0.01",
+        "the CPU limit must be from 0.01 to 10000",
     )?;
-    rule(
+    require(
         (1..=10_000).contains(&limits.cpu_weight),
-        "the CPU weight is not from 1 to 10000",
+        "the CPU weight must be from 1 to 10000",
     )?;
-    rule(
+    require(
         (256 << 10..=1 << 30).contains(&limits.log_bytes),
-        "the log's size is not from 256 KiB to 1 GiB",
+        "the log size must be from 256 KiB to 1 GiB",
     )?;
-    rule(spec.stop_signal <= 64, "the stop signal is above 64")?;
-    rule(
+    require(spec.stop_signal <= 64, "the stop signal is above 64")?;
+    require(
         spec.stop_grace_ms <= MAX_GRACE_MS,
-        "the grace period is over a day",
+        "the stop grace period exceeds 24 hours",
     )
 }
 
-fn secrets(secrets: &[SecretFile]) -> Result<(), Refusal> {
-    rule(secrets.len() <= MAX_SECRETS, "more than 128 secrets and configs")?;
+fn validate_secrets(secrets: &[SecretFile]) -> Result<(), LauncherError> {
+    require(
+        secrets.len() <= MAX_SECRETS,
+        "too many secrets and configs (the limit is 128)",
+    )?;
     for secret in secrets {
         let valid = is_name(&secret.name, 255) && secret.name != "." && secret.name != "..";
-        rule(valid, "a secret's name is not 1 to 255 letters, digits, . _ or -")?;
-        rule(
-            secret.size <= MAX_SECRET_BYTES,
-            "a secret or config is over 1000 KiB",
+        require(
+            valid,
+            "a secret's name must be 1 to 255 letters, digits, . _ or -",
         )?;
-        let fits = |it: FileOwner| it.uid < IDS && it.gid < IDS && it.mode <= 0o777;
-        rule(
+        require(
+            secret.size <= MAX_SECRET_BYTES,
+            "a secret or config exceeds 1000 KiB",
+        )?;
+        let fits =
+            |owner: FileOwner| owner.uid < IDS_PER_TASK && owner.gid < IDS_PER_TASK && owner.mode <= 0o777;
+        require(
             secret.owner.is_none_or(fits),
             "a secret's or config's owner or mode is out of range",
         )?;
     }
     let mut names = BTreeSet::new();
-    let mut usual = secrets.iter().filter(|it| it.path.is_empty());
-    rule(
-        usual.all(|secret| names.insert(secret.name.as_str())),
-        "a secret is given twice",
+    let mut in_default_dir = secrets.iter().filter(|secret| secret.path.is_empty());
+    require(
+        in_default_dir.all(|secret| names.insert(secret.name.as_str())),
+        "a secret is listed twice",
     )
 }
 
-/// Checks what a task can call. Names and addresses stand in a file of the task, line by line.
-fn network(network: &Network) -> Result<(), Refusal> {
-    let own = |address: &Ipv4Addr| !address.is_loopback() && !address.is_unspecified();
+/// Validates the mesh configuration. The names and addresses are written to the task's `/etc/hosts`, one per
+/// line.
+fn validate_network(network: &Network) -> Result<(), LauncherError> {
+    let is_usable = |address: &Ipv4Addr| !address.is_loopback() && !address.is_unspecified();
     let mut addresses = network.names.iter().map(|(_, address)| address);
     let fits = network.names.len() <= MAX_DESTINATIONS
         && network.open.len() <= MAX_DESTINATIONS
         && network.names.iter().all(|(name, _)| is_name(name, 253))
-        && addresses.all(|it| own(it) && *it != network.address)
-        && own(&network.address);
-    rule(
+        && addresses.all(|address| is_usable(address) && *address != network.address)
+        && is_usable(&network.address);
+    require(
         fits,
-        "a name or address to call is invalid, or there are too many",
+        "an upstream name or address is invalid, or there are too many",
     )
 }
 
-/// Whether a text is 1 to `most` letters, digits, `.`, `_` or `-`.
-pub(crate) fn is_name(text: &str, most: usize) -> bool {
+/// Returns whether `text` consists of 1 to `max_len` letters, digits, `.`, `_` or `-`.
+pub(crate) fn is_name(text: &str, max_len: usize) -> bool {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    (1..=most).contains(&text.len()) && text.bytes().all(plain)
+    (1..=max_len).contains(&text.len()) && text.bytes().all(plain)
 }
 
-/// Absolute, without empty, `.` or `..` parts, not too long.
-pub(crate) fn is_plain(path: &str) -> bool {
+/// Returns whether `path` is absolute, has no empty, `.` or `..` components, and is not too long.
+pub(crate) fn is_clean_path(path: &str) -> bool {
     let part = |part: &str| !part.is_empty() && part != "." && part != ".." && part.len() <= 255;
     let clean = !path.contains(['\0', '\n']) && path.len() < 4_096;
     let rest = path.strip_prefix('/');
     path == "/" || clean && rest.is_some_and(|rest| rest.split('/').all(part))
 }
 
-fn below(path: &str, folder: &str) -> bool {
-    path.strip_prefix(folder)
+fn is_within(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory)
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -243,7 +265,7 @@ mod tests {
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),
-            host_folders: Vec::new(),
+            bind_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
             limits: Limits::default(),
@@ -261,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usual_spec_is_fine() {
+    fn typical_spec_is_valid() {
         let mut spec = spec();
         spec.workdir = "/srv/app".into();
         spec.tmpfs = vec![Tmpfs {
@@ -277,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_and_tricks_are_refused() {
+    fn invalid_and_malicious_specs_are_rejected() {
         let tmpfs = |path: &str| {
             vec![Tmpfs {
                 path: path.into(),
@@ -302,11 +324,11 @@ mod tests {
             s.env.push(("B".into(), "x".repeat(MAX_ARGUMENT_BYTES)))
         });
         check("user over 32 bits", |s| s.user = "4294967296".into());
-        check("working folder through a descriptor", |s| {
+        check("working directory through a descriptor", |s| {
             s.workdir = "/proc/self/fd/7".into()
         });
-        check("relative working folder", |s| s.workdir = "srv".into());
-        check("working folder upwards", |s| s.workdir = "/srv/../..".into());
+        check("relative working directory", |s| s.workdir = "srv".into());
+        check("working directory with ..", |s| s.workdir = "/srv/../..".into());
         check("host name", |s| s.hostname = "a b".into());
         for path in [
             "/",

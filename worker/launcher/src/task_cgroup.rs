@@ -4,7 +4,7 @@
 //! format of `/proc/self/cgroup`. The launcher reads that file (`--task-cgroup`).
 
 use crate::launcher::find_cgroups;
-use crate::rootless::Power;
+use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
 use crate::{clock, detached_proxy, place, systemd};
@@ -14,18 +14,18 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Lists the cgroups of this process.
+/// The file that lists the cgroups of this process.
 pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 
-/// Offers this process's cgroup to a launcher through `cgroup_file`, until SIGTERM or SIGINT arrives. Then stops the tasks of the
-/// data directory and waits for them.
+/// Publishes this process's cgroup to a launcher through `cgroup_file` and waits for SIGTERM or SIGINT. Then
+/// stops the tasks of the data directory and waits for them.
 pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block().context("could not block signals")?;
     let membership = fs::read(OWN_CGROUPS).context("could not read the cgroups of this process")?;
-    let hierarchies = find_cgroups(Path::new(OWN_CGROUPS), Power::Machine)?;
+    let hierarchies = find_cgroups(Path::new(OWN_CGROUPS), IdMapMode::Root)?;
     prepare_leaves(&hierarchies).context("could not move this process into a leaf cgroup")?;
-    place::write(cgroup_file, &membership)
+    place::write_atomic(cgroup_file, &membership)
         .with_context(|| format!("could not write {}", cgroup_file.display()))?;
     systemd::notify_ready();
 
@@ -40,7 +40,7 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
 /// Stops all tasks concurrently. Each supervisor enforces the grace period of its task.
 fn stop_tasks(state: &Path) -> io::Result<()> {
     // A launcher may still run and own the state directory, so this function only reads it.
-    let directories = place::if_there(fs::read_dir(state.join("tasks")))?;
+    let directories = place::ignore_not_found(fs::read_dir(state.join("tasks")))?;
     let records = directories
         .into_iter()
         .flatten()
@@ -52,7 +52,7 @@ fn stop_tasks(state: &Path) -> io::Result<()> {
         .collect();
     tracing::info!(tasks = stopping.len(), "stopping all tasks");
     for supervisor in stopping.iter().filter_map(|record| record.supervisor?.open()) {
-        clock::readable(&supervisor.handle, None)?;
+        clock::wait_readable(&supervisor.pidfd, None)?;
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
-//! The records of tasks on disk: one folder for each task, inside the launcher's data folder.
+//! The on-disk records of tasks: one directory per task in the launcher's data directory.
 //!
-//! `record` is written before anything is made, so that after a crash whatever was made is found and
-//! removed; `exit` is the supervisor's; `current` and `previous` are the log; `control` is the
+//! `record` is written before any resource is created, so that all resources can be found and removed after a
+//! crash. The supervisor writes `exit`. `current` and `previous` are the log files, and `control` is the
 //! supervisor's socket.
 
 use crate::id_range::IdRange;
 use crate::message::{DiffId, ExitRecord, TaskId};
 use crate::place;
-use crate::sandbox::cgroup::Groups;
+use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::process::Process;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -19,45 +19,46 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What the launcher must remember of a task.
+/// The persistent state of a task.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TaskRecord {
-    /// Which task.
+    /// The task's id.
     pub task: TaskId,
     /// The fencing epoch it was started with.
     pub epoch: u64,
-    /// Its layers, base first: not to be removed while it exists.
+    /// The task's layers, base first. They must not be removed while the task exists.
     pub layers: Vec<DiffId>,
-    /// The folders of its volumes.
+    /// The directory names of the task's volumes.
     pub volumes: Vec<String>,
-    /// Its ids.
+    /// The task's host id range.
     pub range: IdRange,
-    /// Its control groups.
-    pub groups: Groups,
-    /// In which boot of the machine: in another one nothing of it is left but this folder.
+    /// The task's cgroups.
+    pub groups: CgroupSet,
+    /// The boot in which the task started. After a reboot only the task's directory remains.
     pub boot_id: String,
-    /// Milliseconds since 1970.
+    /// The start time, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
-    /// Its supervisor, once there is one.
+    /// The supervisor, once it has started.
     pub supervisor: Option<ProcessId>,
-    /// Its first process, once it runs.
+    /// The task's main process, once it is running.
     pub process: Option<ProcessId>,
 }
 
-/// A process that a reused number cannot be mistaken for.
+/// A pid and a start time, which identify a process even if the pid is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessId {
-    /// Its number.
+    /// The pid.
     pub pid: u32,
-    /// When it started, in the kernel's ticks since the boot.
+    /// The start time, in clock ticks since boot.
     pub started: u64,
 }
 
 impl ProcessId {
-    /// The process that has this number now.
-    pub(crate) fn of(pid: u32) -> io::Result<ProcessId> {
+    /// Identifies the process that currently has this pid.
+    pub(crate) fn from_pid(pid: u32) -> io::Result<ProcessId> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // The 22nd field of proc_pid_stat(5). The second is a name that may hold anything; the third follows its last bracket.
+        // The start time is field 22 of proc_pid_stat(5). Field 2 is a name that may contain anything, so
+        // count from its closing parenthesis.
         let rest = stat.rsplit(')').next();
         let started = rest.and_then(|rest| rest.split_whitespace().nth(19)?.parse().ok());
         let started = started.ok_or(io::ErrorKind::InvalidData)?;
@@ -68,25 +69,25 @@ impl ProcessId {
     pub(crate) fn open(self) -> Option<Process> {
         let process = Process::open(self.pid).ok()?;
         // A process that is alive after the handle was opened had the PID all the time.
-        (self.is_alive() && !process.ends_within(Duration::ZERO).ok()?).then_some(process)
+        (self.is_alive() && !process.exits_within(Duration::ZERO).ok()?).then_some(process)
     }
 
-    /// Whether it still exists.
+    /// Returns whether the process still exists.
     pub(crate) fn is_alive(self) -> bool {
-        ProcessId::of(self.pid).is_ok_and(|now| now == self)
+        ProcessId::from_pid(self.pid).is_ok_and(|now| now == self)
     }
 }
 
 impl TaskRecord {
-    /// The task's first process, while it runs.
+    /// Opens the task's main process, if it is running.
     pub(crate) fn process(&self) -> Option<Process> {
         self.process.filter(|_| self.is_of_this_boot())?.open()
     }
 
-    /// The supervisor, while it runs.
+    /// Returns the supervisor, if it is running.
     pub(crate) fn live_supervisor(&self) -> Option<ProcessId> {
         self.supervisor
-            .filter(|it| it.is_alive() && self.is_of_this_boot())
+            .filter(|supervisor| supervisor.is_alive() && self.is_of_this_boot())
     }
 
     /// Sends SIGTERM to the supervisor, which stops the task on behalf of the host. Returns the supervisor, unless it had exited.
@@ -96,50 +97,54 @@ impl TaskRecord {
         Some(supervisor)
     }
 
-    /// In another one, a process of the same number and start is somebody else's.
+    /// Returns whether the record is from the current boot. After a reboot, the same pid and start time
+    /// belong to an unrelated process.
     fn is_of_this_boot(&self) -> bool {
         boot_id().is_ok_and(|now| now == self.boot_id)
     }
 
-    /// Kills the task: with the first process of its namespace go all others, and its control groups have those that never became one.
-    /// Returns whether there was nothing to kill.
+    /// Kills the task. Killing PID 1 of its namespace kills all its descendants, and killing its cgroups
+    /// covers any other process. Returns whether there was nothing to kill.
     pub(crate) fn kill(&self) -> io::Result<bool> {
-        let process = self.process().inspect(|it| it.signal(Signal::KILL));
+        let process = self
+            .process()
+            .inspect(|main_process| main_process.signal(Signal::KILL));
         Ok(self.groups.kill()? && process.is_none())
     }
 }
 
-/// This boot of the machine.
+/// Returns the id of the current boot.
 pub(crate) fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
         .trim()
         .to_owned())
 }
 
-/// The folder that holds the tasks' folders.
+/// The store of per-task directories.
 #[derive(Debug)]
-pub(crate) struct TaskFolders {
-    folder: PathBuf,
+pub(crate) struct TaskStore {
+    directory: PathBuf,
 }
 
-impl TaskFolders {
-    /// Opens or makes it.
-    pub(crate) fn open(folder: PathBuf) -> io::Result<TaskFolders> {
-        place::make_folders(&folder)?;
-        Ok(TaskFolders { folder })
+impl TaskStore {
+    /// Opens the store, creating its directory if needed.
+    pub(crate) fn open(directory: PathBuf) -> io::Result<TaskStore> {
+        place::create_private_dirs(&directory)?;
+        Ok(TaskStore { directory })
     }
 
-    /// Writes a record; the first one makes the folder.
+    /// Writes a record, creating the task's directory if needed.
     pub(crate) fn save(&self, record: &TaskRecord) -> io::Result<()> {
-        let folder = self.path(&record.task);
-        place::make_folders(&folder)?;
-        place::write(&folder.join("record"), &serde_json::to_vec(record)?)
+        let directory = self.path(&record.task);
+        place::create_private_dirs(&directory)?;
+        place::write_atomic(&directory.join("record"), &serde_json::to_vec(record)?)
     }
 
-    /// All tasks written down. A folder without a readable record is of a start that had made nothing yet: it goes.
+    /// Loads all records. A directory without a readable record is from a start that had created nothing yet,
+    /// and is removed.
     pub(crate) fn load(&self) -> io::Result<Vec<TaskRecord>> {
         let mut records = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.directory)? {
             let path = entry?.path();
             match read_record(&path) {
                 Some(record) => records.push(record),
@@ -149,46 +154,49 @@ impl TaskFolders {
         Ok(records)
     }
 
-    /// How a task ended, if its supervisor wrote it down.
-    pub(crate) fn exit(&self, task: &TaskId) -> Option<ExitRecord> {
+    /// Returns a task's exit record, if one was written.
+    pub(crate) fn load_exit(&self, task: &TaskId) -> Option<ExitRecord> {
         serde_json::from_slice(&fs::read(self.path(task).join("exit")).ok()?).ok()
     }
 
-    /// Writes down an end that no supervisor saw.
+    /// Records an exit that no supervisor observed.
     pub(crate) fn save_exit(&self, task: &TaskId, exit: &ExitRecord) -> io::Result<()> {
-        place::write(&self.path(task).join("exit"), &serde_json::to_vec(exit)?)
+        place::write_atomic(&self.path(task).join("exit"), &serde_json::to_vec(exit)?)
     }
 
-    /// Forgets a task.
+    /// Removes a task's directory.
     pub(crate) fn remove(&self, task: &TaskId) -> io::Result<()> {
         place::remove_all(&self.path(task))
     }
 
-    /// A task's folder, for its supervisor.
-    pub(crate) fn descriptor(&self, task: &TaskId) -> io::Result<OwnedFd> {
+    /// Opens a task's directory for its supervisor.
+    pub(crate) fn open_task_dir(&self, task: &TaskId) -> io::Result<OwnedFd> {
         Ok(File::open(self.path(task))?.into())
     }
 
-    /// A task's log files, older first.
+    /// Opens a task's log files, older first.
     pub(crate) fn logs(&self, task: &TaskId) -> io::Result<Vec<OwnedFd>> {
-        let folder = self.descriptor(task)?;
+        let directory = self.open_task_dir(task)?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let open = |name| place::if_there(openat(&folder, name, flags, Mode::empty()).map_err(Into::into));
-        // The current one first: should it be renamed in between, then it is the one and only.
+        let open = |name| {
+            place::ignore_not_found(openat(&directory, name, flags, Mode::empty()).map_err(Into::into))
+        };
+        // Open the current file first. If the log rotates in between, both descriptors refer to that one
+        // file.
         let current = open("current")?;
         let previous = open("previous")?;
         Ok(previous.into_iter().chain(current).collect())
     }
 
-    /// Connects to a task's supervisor, and tells which process it is.
+    /// Connects to a task's supervisor, and returns the socket and the supervisor's pid.
     pub(crate) fn connect(&self, task: &TaskId) -> io::Result<(OwnedFd, u32)> {
-        let folder = self.descriptor(task)?;
+        let directory = self.open_task_dir(task)?;
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-        // By its descriptor: a link to another task's socket is none.
-        let its = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let its = openat(&folder, "control", its, Mode::empty())?;
-        connect(&socket, &SocketAddrUnix::new(through(its.as_fd()))?)?;
+        // Connect through a descriptor, so that a symlink to another task's socket is not followed.
+        let control = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let control = openat(&directory, "control", control, Mode::empty())?;
+        connect(&socket, &SocketAddrUnix::new(proc_fd_path(control.as_fd()))?)?;
         let peer = rustix::net::sockopt::socket_peercred(&socket)?;
         if !peer.uid.is_root() {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -197,21 +205,22 @@ impl TaskFolders {
     }
 
     fn path(&self, task: &TaskId) -> PathBuf {
-        self.folder.join(task.as_str())
+        self.directory.join(task.as_str())
     }
 }
 
-/// What is written down in a task's folder.
-pub(crate) fn read_record(folder: &Path) -> Option<TaskRecord> {
-    serde_json::from_slice(&fs::read(folder.join("record")).ok()?).ok()
+/// Reads the record in a task's directory.
+pub(crate) fn read_record(directory: &Path) -> Option<TaskRecord> {
+    serde_json::from_slice(&fs::read(directory.join("record")).ok()?).ok()
 }
 
-/// The name of a supervisor's socket, through a descriptor: a socket's name is at most 107 bytes.
-pub(crate) fn socket_path(folder: BorrowedFd<'_>) -> PathBuf {
-    through(folder).join("control")
+/// Returns the path of a supervisor's socket through a descriptor, because a socket path is limited to 107
+/// bytes.
+pub(crate) fn socket_path(directory: BorrowedFd<'_>) -> PathBuf {
+    proc_fd_path(directory).join("control")
 }
 
-fn through(descriptor: BorrowedFd<'_>) -> PathBuf {
+fn proc_fd_path(descriptor: BorrowedFd<'_>) -> PathBuf {
     Path::new("/proc/self/fd").join(descriptor.as_raw_fd().to_string())
 }
 
@@ -219,19 +228,19 @@ fn through(descriptor: BorrowedFd<'_>) -> PathBuf {
 mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
-    use crate::sandbox::cgroup::Groups;
+    use crate::sandbox::cgroup::CgroupSet;
 
-    /// After a restart of the machine its numbers, and even the time since the boot, are those of somebody else.
+    /// After a reboot, the same pid and start time can belong to an unrelated process.
     #[test]
-    fn a_process_of_an_earlier_boot_is_nobodys_any_more() {
-        let own = ProcessId::of(std::process::id()).expect("it runs");
+    fn process_from_earlier_boot_is_ignored() {
+        let own = ProcessId::from_pid(std::process::id()).expect("this process exists");
         let mut record = TaskRecord {
             task: TaskId::try_from("t".to_owned()).expect("an id"),
             epoch: 1,
             layers: Vec::new(),
             volumes: Vec::new(),
             range: IMAGE_RANGE,
-            groups: Groups::default(),
+            groups: CgroupSet::default(),
             boot_id: boot_id().expect("a boot"),
             started_at_ms: 0,
             supervisor: Some(own),

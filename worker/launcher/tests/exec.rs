@@ -1,11 +1,12 @@
-//! A program beside a task has the task's sandbox and no more, and ends when nobody listens to it.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! An exec command runs in its task's sandbox with no further privileges, and stops when its client
+//! disconnects.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::{
-    ExecEvent, ExecSpec, ExitCause, Refusal, RefusalCode, Request, Sandbox, TaskSpec, Window,
+    ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, Sandbox, TaskSpec, WindowSize,
 };
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
@@ -17,30 +18,30 @@ use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use support::{Layer, Node, is_root, plain};
 
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "it_sees_and_may_do_what_the_tasks_own_program_does",
-        "it_ends_with_its_listener_and_leaves_the_task_alone",
-        "its_terminal_has_a_size_and_hands_on_what_is_typed",
-        "what_cannot_run_is_refused_with_its_reason",
+        "exec_has_same_sandbox_as_main_process",
+        "exec_stops_on_disconnect_and_task_keeps_running",
+        "exec_terminal_has_size_and_forwards_input",
+        "invalid_exec_fails_with_error_code",
     ]);
 }
 
-/// A program beside a task, as a worker has it.
-struct Beside {
-    life: Connection,
-    ends: Vec<File>,
+/// A running exec command, as the worker sees it.
+struct ExecSession {
+    events: Connection,
+    streams: Vec<File>,
 }
 
-fn beside(
+fn start_exec(
     node: &mut Node,
     spec: &TaskSpec,
     arguments: &[&str],
-    terminal: Option<Window>,
-) -> Result<Beside, Refusal> {
+    terminal: Option<WindowSize>,
+) -> Result<ExecSession, LauncherError> {
     let argv = ["/probe"].iter().chain(arguments);
     let program = TaskSpec {
-        argv: argv.map(|it| (*it).to_owned()).collect(),
+        argv: argv.map(|argument| (*argument).to_owned()).collect(),
         ..spec.clone()
     };
     let (life, far) = Connection::pair().unwrap();
@@ -55,34 +56,34 @@ fn beside(
     );
     drop(far);
     node.reply(id)?;
-    match next(&life) {
-        (ExecEvent::Started, ends) => Ok(Beside {
-            life,
-            ends: ends.into_iter().map(File::from).collect(),
+    match next_event(&life) {
+        (ExecEvent::Started, ends) => Ok(ExecSession {
+            events: life,
+            streams: ends.into_iter().map(File::from).collect(),
         }),
-        (ExecEvent::Failed(refusal), _) => Err(refusal),
+        (ExecEvent::Failed(error), _) => Err(error),
         (other, _) => panic!("{other:?}"),
     }
 }
 
-fn next(life: &Connection) -> (ExecEvent, Vec<OwnedFd>) {
+fn next_event(life: &Connection) -> (ExecEvent, Vec<OwnedFd>) {
     poll(&mut [PollFd::new(life, PollFlags::IN)], None).unwrap();
-    life.receive().unwrap().expect("it says how it goes")
+    life.receive().unwrap().expect("the monitor reports an event")
 }
 
-impl Beside {
-    /// Reads what it writes, and hears how it ended.
+impl ExecSession {
+    /// Reads the command's output and waits for its exit status.
     fn finish(mut self) -> (String, ExitCause) {
         let mut output = String::new();
-        self.ends[1].read_to_string(&mut output).unwrap();
-        match next(&self.life) {
+        self.streams[1].read_to_string(&mut output).unwrap();
+        match next_event(&self.events) {
             (ExecEvent::Ended(cause), _) => (output, cause),
             (other, _) => panic!("{other:?}"),
         }
     }
 }
 
-fn idle(node: &mut Node, name: &str, sandbox: Sandbox) -> TaskSpec {
+fn start_idle_task(node: &mut Node, name: &str, sandbox: Sandbox) -> TaskSpec {
     let mut spec = node.spec(name, vec![Layer::scratch()], &["sleep"]);
     spec.sandbox = sandbox;
     spec.writable = sandbox == Sandbox::Baseline;
@@ -91,27 +92,33 @@ fn idle(node: &mut Node, name: &str, sandbox: Sandbox) -> TaskSpec {
 }
 
 #[test]
-fn it_sees_and_may_do_what_the_tasks_own_program_does() {
+fn exec_has_same_sandbox_as_main_process() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     for sandbox in [Sandbox::Restricted, Sandbox::Baseline] {
-        let task = idle(&mut node, &format!("idle-{sandbox:?}"), sandbox);
-        for asked in ["inspect", "syscalls"] {
-            let mut own = node.spec(&format!("{asked}-{sandbox:?}"), vec![Layer::scratch()], &[asked]);
+        let task = start_idle_task(&mut node, &format!("idle-{sandbox:?}"), sandbox);
+        for subcommand in ["inspect", "syscalls"] {
+            let mut own = node.spec(
+                &format!("{subcommand}-{sandbox:?}"),
+                vec![Layer::scratch()],
+                &[subcommand],
+            );
             own.sandbox = sandbox;
             own.writable = task.writable;
             let (_, expected, _) = node.run(&own);
-            let (found, cause) = beside(&mut node, &task, &[asked], None).unwrap().finish();
+            let (found, cause) = start_exec(&mut node, &task, &[subcommand], None)
+                .unwrap()
+                .finish();
             assert_eq!(cause, ExitCause::Code(0), "{found}");
             let (mut expected, mut found): (Value, Value) = (
                 serde_json::from_str(&expected).unwrap(),
                 serde_json::from_str(&found).unwrap(),
             );
-            match asked {
+            match subcommand {
                 "inspect" => {
-                    // What the task's own program is, nobody beside it may even look at.
+                    // An exec command cannot even inspect the binary of the task's main process.
                     for seen in [&mut expected, &mut found] {
                         seen["write"].as_object_mut().unwrap().remove("/proc/1/exe");
                     }
@@ -135,19 +142,19 @@ fn it_sees_and_may_do_what_the_tasks_own_program_does() {
 }
 
 #[test]
-fn it_is_in_the_network_of_its_task_whatever_it_asks_for() {
+fn exec_uses_task_network_regardless_of_request() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let mut task = idle(&mut node, "apart", Sandbox::Restricted);
+    let mut task = start_idle_task(&mut node, "apart", Sandbox::Restricted);
     task.host_network = true;
-    let (seen, _) = beside(&mut node, &task, &["inspect"], None).unwrap().finish();
+    let (seen, _) = start_exec(&mut node, &task, &["inspect"], None).unwrap().finish();
     let seen: Value = serde_json::from_str(&seen).unwrap();
     assert_eq!(seen["interfaces"], serde_json::json!(["lo"]));
 
-    // Where the task has the network of its host, the abstract sockets of that stay out of reach.
-    std::fs::write(node.dir.path().join("offers"), "network\n").unwrap();
+    // A task on the host network still cannot reach the host's abstract sockets.
+    std::fs::write(node.dir.path().join("allowlist"), "network\n").unwrap();
     node.kill_and_restart();
     let name = format!("bulkhead-test-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name).unwrap();
@@ -157,27 +164,29 @@ fn it_is_in_the_network_of_its_task_whatever_it_asks_for() {
     task.host_network = true;
     if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&task).unwrap_err();
-        assert!(error.message.contains("does not offer its network"), "{error}");
+        assert!(error.message.contains("not in the host's allowlist"), "{error}");
         return;
     }
     node.start_task(&task).unwrap();
-    for asked in [true, false] {
-        task.host_network = asked;
-        let (said, _) = beside(&mut node, &task, &["dial", &name], None).unwrap().finish();
-        assert_eq!(said.trim(), "Operation not permitted (os error 1)");
+    for requested in [true, false] {
+        task.host_network = requested;
+        let (output, _) = start_exec(&mut node, &task, &["dial", &name], None)
+            .unwrap()
+            .finish();
+        assert_eq!(output.trim(), "Operation not permitted (os error 1)");
     }
 }
 
 #[test]
-fn it_ends_with_its_listener_and_leaves_the_task_alone() {
+fn exec_stops_on_disconnect_and_task_keeps_running() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let task = idle(&mut node, "kept", Sandbox::Restricted);
-    let other = beside(&mut node, &task, &["sleep"], None).unwrap();
+    let task = start_idle_task(&mut node, "kept", Sandbox::Restricted);
+    let other = start_exec(&mut node, &task, &["sleep"], None).unwrap();
     let processes = |node: &mut Node| {
-        let (seen, _) = beside(node, &task, &["inspect"], None).unwrap().finish();
+        let (seen, _) = start_exec(node, &task, &["inspect"], None).unwrap().finish();
         let seen: Value = serde_json::from_str(&seen).unwrap();
         seen["processes"].as_array().unwrap().len()
     };
@@ -188,57 +197,60 @@ fn it_ends_with_its_listener_and_leaves_the_task_alone() {
 }
 
 #[test]
-fn its_terminal_has_a_size_and_hands_on_what_is_typed() {
+fn exec_terminal_has_size_and_forwards_input() {
     if !is_root() {
         return;
     }
-    // As a script in the background does, whose programs ignore Ctrl-C.
+    // Start the launcher like a shell's background job, which ignores SIGINT.
     let mut node = Node::start_with(&["sh", "-c", "trap '' INT; exec \"$@\"", "sh"]);
-    let task = idle(&mut node, "typed", Sandbox::Restricted);
-    let window = Window {
+    let task = start_idle_task(&mut node, "typed", Sandbox::Restricted);
+    let window = WindowSize {
         rows: 24,
         columns: 80,
     };
-    let mut program = beside(&mut node, &task, &["sleep"], Some(window)).unwrap();
-    assert_eq!(program.ends.len(), 1);
-    let size = rustix::termios::tcgetwinsize(&program.ends[0]).unwrap();
+    let mut program = start_exec(&mut node, &task, &["sleep"], Some(window)).unwrap();
+    assert_eq!(program.streams.len(), 1);
+    let size = rustix::termios::tcgetwinsize(&program.streams[0]).unwrap();
     assert_eq!((size.ws_row, size.ws_col), (24, 80));
-    program.ends[0].write_all(&[3]).unwrap(); // Ctrl-C, which only a controlling terminal turns into a signal
+    program.streams[0].write_all(&[3]).unwrap(); // Ctrl-C, which only a controlling terminal turns into a signal
     assert!(matches!(
-        next(&program.life),
+        next_event(&program.events),
         (ExecEvent::Ended(ExitCause::Signal(2)), _)
     ));
 }
 
 #[test]
-fn what_cannot_run_is_refused_with_its_reason() {
+fn invalid_exec_fails_with_error_code() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let task = idle(&mut node, "refuses", Sandbox::Restricted);
-    let mut refused = |change: &dyn Fn(&mut TaskSpec), code: RefusalCode| {
+    let task = start_idle_task(&mut node, "refuses", Sandbox::Restricted);
+    let mut assert_rejected = |change: &dyn Fn(&mut TaskSpec), code: LauncherErrorCode| {
         let mut spec = task.clone();
         change(&mut spec);
-        let Err(refusal) = beside(&mut node, &spec, &["inspect"], None) else {
-            panic!("it ran: {code:?}")
+        let Err(error) = start_exec(&mut node, &spec, &["inspect"], None) else {
+            panic!("the command ran; expected {code:?}")
         };
-        assert_eq!(refusal.code, code, "{refusal}");
+        assert_eq!(error.code, code, "{error}");
     };
-    refused(&|spec| spec.user = "nobody-here".into(), RefusalCode::Invalid);
-    refused(
-        &|spec| spec.workdir = "/proc/self/fd/3".into(),
-        RefusalCode::Invalid,
+    assert_rejected(
+        &|spec| spec.user = "nobody-here".into(),
+        LauncherErrorCode::Invalid,
     );
-    refused(
+    assert_rejected(
+        &|spec| spec.workdir = "/proc/self/fd/3".into(),
+        LauncherErrorCode::Invalid,
+    );
+    assert_rejected(
         &|spec| spec.task = "unknown".to_owned().try_into().unwrap(),
-        RefusalCode::UnknownTask,
+        LauncherErrorCode::UnknownTask,
     );
     node.signal(&task.task, bulkhead_launcher::message::TaskSignal::Kill)
         .unwrap();
     node.wait_exit(&task.task);
-    let Err(refusal) = beside(&mut node, &task, &["inspect"], None) else {
-        panic!("it ran in a task that has ended")
+    let Err(error) = start_exec(&mut node, &task, &["inspect"], None) else {
+        panic!("the command ran in a task that has exited")
     };
-    assert_eq!(refusal.code, RefusalCode::WrongState);
+    assert_eq!(error.code, LauncherErrorCode::WrongState);
 }

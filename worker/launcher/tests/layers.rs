@@ -1,29 +1,29 @@
-//! Layers: what is refused, what they make together, and that they stay as they were.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Tests that invalid layers are rejected, that layers stack correctly, and that tampering is detected.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
-use bulkhead_launcher::message::{Compression, DiffId, RefusalCode, Reply, Request};
+use bulkhead_launcher::message::{Compression, DiffId, LauncherErrorCode, Reply, Request};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, diff_id, is_root, plain};
 
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "hostile_archives_are_refused_and_leave_nothing",
-        "what_other_tools_write_is_taken_as_they_mean_it",
-        "an_archive_may_end_as_its_tool_ends_it",
-        "a_bomb_is_stopped_at_its_limit",
-        "a_layer_is_what_its_digest_says_in_every_compression",
-        "a_changed_layer_is_noticed_and_not_used",
-        "upper_layers_replace_and_hide_what_is_below",
-        "a_blob_of_another_size_is_refused",
+        "hostile_archives_are_rejected_and_cleaned_up",
+        "unusual_but_valid_archives_are_unpacked",
+        "archive_with_nonstandard_trailer_is_accepted",
+        "decompression_bomb_is_rejected",
+        "layer_digest_is_verified_for_every_compression",
+        "tampered_layer_is_detected_and_not_used",
+        "upper_layers_override_and_white_out_lower_layers",
+        "blob_with_wrong_size_is_rejected",
     ]);
 }
 
 fn long_name(name: &[u8]) -> Layer {
-    // A GNU long name lets any bytes be a name.
+    // A GNU long name can contain any bytes.
     Layer::new()
         .raw(b"././@LongLink", name, |header| {
             header.set_entry_type(tar::EntryType::GNULongName)
@@ -47,7 +47,7 @@ fn pax(records: &str) -> Layer {
 }
 
 #[test]
-fn hostile_archives_are_refused_and_leave_nothing() {
+fn hostile_archives_are_rejected_and_cleaned_up() {
     if !is_root() {
         return;
     }
@@ -109,11 +109,11 @@ fn hostile_archives_are_refused_and_leave_nothing() {
         ("not an archive", vec![b'x'; 4_096]),
     ];
     for (name, bytes) in cases {
-        let refusal = node
+        let error = node
             .unpack_as(&bytes, diff_id(&bytes), Compression::None)
             .expect_err(name);
-        assert_eq!(refusal.code, RefusalCode::HostileLayer, "{name}: {refusal}");
-        assert!(!refusal.message.contains("/tmp/"), "{name}: {refusal}");
+        assert_eq!(error.code, LauncherErrorCode::HostileLayer, "{name}: {error}");
+        assert!(!error.message.contains("/tmp/"), "{name}: {error}");
     }
     let left: Vec<_> = std::fs::read_dir(node.data().join("launcher/layers"))
         .unwrap()
@@ -122,7 +122,7 @@ fn hostile_archives_are_refused_and_leave_nothing() {
 }
 
 #[test]
-fn what_other_tools_write_is_taken_as_they_mean_it() {
+fn unusual_but_valid_archives_are_unpacked() {
     if !is_root() {
         return;
     }
@@ -136,7 +136,7 @@ fn what_other_tools_write_is_taken_as_they_mean_it() {
             Some("22"),
         ),
         (
-            "file over a folder",
+            "file over a directory",
             Layer::new().file("a/b", b"1", 0o644).file("a", b"22", 0o644),
             Some("22"),
         ),
@@ -146,15 +146,15 @@ fn what_other_tools_write_is_taken_as_they_mean_it() {
             Some("22"),
         ),
         (
-            "folder over a link",
+            "directory over a link",
             Layer::new()
                 .symlink("b", "/")
-                .folder("b/", 0o755)
+                .directory("b/", 0o755)
                 .file("a", b"22", 0o644),
             Some("22"),
         ),
         (
-            "through a link to a folder that the layer has",
+            "through a link to a directory of the layer",
             Layer::new().symlink("lib", "/").file("lib/a", b"22", 0o644),
             Some("22"),
         ),
@@ -191,7 +191,7 @@ fn what_other_tools_write_is_taken_as_they_mean_it() {
 }
 
 #[test]
-fn an_archive_may_end_as_its_tool_ends_it() {
+fn archive_with_nonstandard_trailer_is_accepted() {
     if !is_root() {
         return;
     }
@@ -218,7 +218,7 @@ fn an_archive_may_end_as_its_tool_ends_it() {
 }
 
 #[test]
-fn a_bomb_is_stopped_at_its_limit() {
+fn decompression_bomb_is_rejected() {
     if !is_root() {
         return;
     }
@@ -232,14 +232,14 @@ fn a_bomb_is_stopped_at_its_limit() {
     bomb.write_all(&vec![0; 64 << 20]).unwrap();
     let bomb = bomb.finish().unwrap();
     assert!(bomb.len() < 1 << 20);
-    let refusal = node
+    let error = node
         .unpack_as(&bomb, diff_id(b""), Compression::Zstd)
         .unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::HostileLayer, "{refusal}");
+    assert_eq!(error.code, LauncherErrorCode::HostileLayer, "{error}");
 }
 
 #[test]
-fn a_layer_is_what_its_digest_says_in_every_compression() {
+fn layer_digest_is_verified_for_every_compression() {
     if !is_root() {
         return;
     }
@@ -250,8 +250,8 @@ fn a_layer_is_what_its_digest_says_in_every_compression() {
     let gzip = gzip.finish().unwrap();
     let zstd = zstd::encode_all(&tar[..], 1).unwrap();
     let wrong = diff_id(b"something else");
-    let refusal = node.unpack_as(&gzip, wrong, Compression::Gzip).unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::DigestMismatch);
+    let error = node.unpack_as(&gzip, wrong, Compression::Gzip).unwrap_err();
+    assert_eq!(error.code, LauncherErrorCode::DigestMismatch);
     let mut digests = Vec::new();
     for (blob, compression) in [
         (&tar, Compression::None),
@@ -263,13 +263,13 @@ fn a_layer_is_what_its_digest_says_in_every_compression() {
         digests.push(record.tree_digest);
         let layers = node.data().join("launcher/layers");
         let file = layers.join(diff_id(&tar).hex()).join("root/a");
-        let facts = std::fs::metadata(file).unwrap();
+        let metadata = std::fs::metadata(file).unwrap();
         assert_eq!(
-            (facts.uid(), facts.mode() & 0o7777),
+            (metadata.uid(), metadata.mode() & 0o7777),
             (support::image_uid(), 0o755)
         );
         assert_eq!(
-            node.ask(Request::RemoveLayer {
+            node.request(Request::RemoveLayer {
                 diff_id: diff_id(&tar)
             })
             .unwrap()
@@ -281,7 +281,7 @@ fn a_layer_is_what_its_digest_says_in_every_compression() {
 }
 
 #[test]
-fn a_changed_layer_is_noticed_and_not_used() {
+fn tampered_layer_is_detected_and_not_used() {
     if !is_root() {
         return;
     }
@@ -297,33 +297,33 @@ fn a_changed_layer_is_noticed_and_not_used() {
         .join(spec.layers[0].hex())
         .join("root/data");
     std::fs::write(file, b"evil").unwrap();
-    // A launcher compares each layer before it uses it for the first time.
+    // A launcher verifies each layer before its first use.
     node.kill_and_restart();
     assert_eq!(
         node.start_task(&spec).unwrap_err().code,
-        RefusalCode::DigestMismatch
+        LauncherErrorCode::DigestMismatch
     );
 }
 
 #[test]
-fn upper_layers_replace_and_hide_what_is_below() {
+fn upper_layers_override_and_white_out_lower_layers() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let base = Layer::scratch()
-        .folder("etc", 0o755)
+        .directory("etc", 0o755)
         .file("etc/passwd", b"old:x:1:1::/:/\n", 0o644)
         .file("gone", b"", 0o644)
-        .folder("opaque", 0o755)
+        .directory("opaque", 0o755)
         .file("opaque/below", b"", 0o644);
     let top = Layer::new()
-        .folder("etc", 0o755)
+        .directory("etc", 0o755)
         .file("etc/passwd", b"new:x:2:2::/:/\n", 0o644)
         .file(".wh.gone", b"", 0o644)
-        .folder("opaque", 0o755)
+        .directory("opaque", 0o755)
         .file("opaque/.wh..wh..opq", b"", 0o644)
-        .folder("opaque/inside", 0o755);
+        .directory("opaque/inside", 0o755);
     let mut spec = node.spec("stack", vec![base, top], &["inspect"]);
     spec.user = "new".into();
     spec.workdir = "/opaque/inside".into();
@@ -334,14 +334,14 @@ fn upper_layers_replace_and_hide_what_is_below() {
         (spec.user, spec.workdir) = (user.into(), workdir.into());
         assert_eq!(
             node.start_task(&spec).unwrap_err().code,
-            RefusalCode::Invalid,
+            LauncherErrorCode::Invalid,
             "{user} {workdir}"
         );
     }
 }
 
 #[test]
-fn a_blob_of_another_size_is_refused() {
+fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
@@ -354,6 +354,9 @@ fn a_blob_of_another_size_is_refused() {
         compression: Compression::None,
         size: 5,
     };
-    let asked = node.send(Request::UnpackLayer(layer), &[&file.into()]);
-    assert_eq!(node.reply(asked).unwrap_err().code, RefusalCode::Invalid);
+    let request_id = node.send(Request::UnpackLayer(layer), &[&file.into()]);
+    assert_eq!(
+        node.reply(request_id).unwrap_err().code,
+        LauncherErrorCode::Invalid
+    );
 }

@@ -1,5 +1,5 @@
 //! The launcher under a service manager: readiness, a separate cgroup for tasks, and the shutdown of the host.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
@@ -126,7 +126,7 @@ fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
     let notify_path = directory.path().join("notify");
     let notifications = UnixDatagram::bind(&notify_path).unwrap();
     let mut node = Node::start_with(&["env", &format!("NOTIFY_SOCKET={}", notify_path.display())]);
-    node.ask(Request::Probe).unwrap();
+    node.request(Request::Probe).unwrap();
     expect_ready(&notifications);
 }
 

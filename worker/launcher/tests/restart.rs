@@ -1,5 +1,5 @@
-//! Launcher and worker may go and come back; tasks do not notice.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Restarting the launcher or the worker does not affect tasks.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
@@ -8,17 +8,17 @@ use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, is_root, launcher_command, plain};
 
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "a_task_survives_the_launchers_death_and_is_adopted",
-        "an_end_that_nobody_watched_is_not_lost",
-        "the_worker_is_unprivileged_and_a_new_one_finds_the_tasks",
-        "what_a_dead_launcher_left_can_be_forgotten",
+        "task_survives_launcher_crash_and_is_adopted",
+        "exit_while_launcher_is_down_is_recorded",
+        "worker_is_unprivileged_and_finds_tasks_after_restart",
+        "forget_cleans_up_after_crashed_launcher",
     ]);
 }
 
 #[test]
-fn a_task_survives_the_launchers_death_and_is_adopted() {
+fn task_survives_launcher_crash_and_is_adopted() {
     if !is_root() {
         return;
     }
@@ -30,9 +30,9 @@ fn a_task_survives_the_launchers_death_and_is_adopted() {
     node.kill_and_restart();
     let after = node.tasks();
     assert!(after.contains(&before), "{after:?}");
-    // Its supervisor still answers, and its end is still heard.
+    // The supervisor still responds, and the task's exit is still reported.
     let sockets = node
-        .ask(Request::Sockets {
+        .request(Request::Sockets {
             task: spec.task.clone(),
             count: 1,
             datagrams: false,
@@ -42,7 +42,7 @@ fn a_task_survives_the_launchers_death_and_is_adopted() {
     node.signal(&spec.task, TaskSignal::Kill).unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert_eq!(node.log(&spec.task).0, "ready\n");
-    // One that ends by itself after the adoption.
+    // A task that exits on its own after the adoption.
     let ended = |node: &mut Node| {
         node.tasks()
             .into_iter()
@@ -54,7 +54,7 @@ fn a_task_survives_the_launchers_death_and_is_adopted() {
 }
 
 #[test]
-fn an_end_that_nobody_watched_is_not_lost() {
+fn exit_while_launcher_is_down_is_recorded() {
     if !is_root() {
         return;
     }
@@ -76,7 +76,7 @@ fn an_end_that_nobody_watched_is_not_lost() {
 }
 
 #[test]
-fn the_worker_is_unprivileged_and_a_new_one_finds_the_tasks() {
+fn worker_is_unprivileged_and_finds_tasks_after_restart() {
     if !is_root() {
         return;
     }
@@ -127,7 +127,7 @@ fn worker_of(launcher: u32) -> u32 {
 }
 
 #[test]
-fn two_launchers_on_one_folder_are_refused() {
+fn second_launcher_on_same_data_directory_fails() {
     if !is_root() {
         return;
     }
@@ -135,11 +135,11 @@ fn two_launchers_on_one_folder_are_refused() {
     let second = launcher_command(&node.data()).output().unwrap();
     assert!(!second.status.success());
     let error = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(error.contains("another launcher uses"), "{error}");
+    assert!(error.contains("another launcher is using"), "{error}");
 }
 
 #[test]
-fn what_a_dead_launcher_left_can_be_forgotten() {
+fn forget_cleans_up_after_crashed_launcher() {
     if !is_root() {
         return;
     }
@@ -147,10 +147,10 @@ fn what_a_dead_launcher_left_can_be_forgotten() {
     let spec = node.spec("left", vec![Layer::scratch()], &["ignore-term"]);
     let task = node.start_task(&spec).unwrap();
     let forget = || launcher_command(&node.data()).arg("--forget").output().unwrap();
-    let refused = forget();
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let failed = forget();
+    let error = String::from_utf8_lossy(&failed.stderr).into_owned();
     assert!(
-        !refused.status.success() && error.contains("another launcher uses"),
+        !failed.status.success() && error.contains("another launcher is using"),
         "{error}"
     );
     node.kill();
@@ -160,19 +160,19 @@ fn what_a_dead_launcher_left_can_be_forgotten() {
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
         assert!(
             !std::path::Path::new(&format!("/proc/{}", task.pid)).exists(),
-            "its task is gone"
+            "the task is killed"
         );
         assert_eq!(support::traces_of(&node.data()), Vec::<std::path::PathBuf>::new());
     }
-    // A mistyped folder is no success, and stays as it is.
+    // A mistyped directory is an error, and is left unchanged.
     let other = node.dir.path().join("other");
     std::fs::create_dir(&other).unwrap();
     let before = std::fs::metadata(&other).unwrap();
     for wrong in [&other, &other.join("none")] {
-        let refused = launcher_command(wrong).arg("--forget").output().unwrap();
-        let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let failed = launcher_command(wrong).arg("--forget").output().unwrap();
+        let error = String::from_utf8_lossy(&failed.stderr).into_owned();
         assert!(
-            !refused.status.success() && error.contains("no launcher's data folder"),
+            !failed.status.success() && error.contains("not a launcher's data directory"),
             "{error}"
         );
     }
@@ -183,7 +183,7 @@ fn what_a_dead_launcher_left_can_be_forgotten() {
 }
 
 #[test]
-fn ids_are_unique_while_used_and_free_after() {
+fn running_tasks_have_distinct_id_ranges() {
     if !is_root() {
         return;
     }
@@ -195,7 +195,7 @@ fn ids_are_unique_while_used_and_free_after() {
     for spec in [&spec, &other] {
         node.start_task(spec).unwrap();
         let Reply::Profile(profile) = node
-            .ask(Request::Inspect {
+            .request(Request::Inspect {
                 task: spec.task.clone(),
             })
             .unwrap()

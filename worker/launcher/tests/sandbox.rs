@@ -1,11 +1,11 @@
-//! What a task sees, and what it is refused, told by the probe from inside.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Tests what a task can see and what it is denied, as reported by the probe from inside the sandbox.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
 use bulkhead_launcher::message::{
-    Destination, ExitCause, FileOwner, Network, RefusalCode, Reply, Request, Sandbox, SecretFile, TaskSpec,
-    Tmpfs, Volume, WORKLOAD_API,
+    Destination, ExitCause, FileOwner, LauncherErrorCode, Network, Reply, Request, Sandbox, SecretFile,
+    TaskSpec, Tmpfs, Volume, WORKLOAD_API_PATH,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -13,57 +13,61 @@ use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
 use support::{Layer, Node, is_root, plain};
 
-/// What a task cannot do to the host, it can do to no user of it either.
+/// A task under a rootless launcher is isolated from the host's users in the same way.
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "the_first_instruction_sees_exactly_what_was_given",
-        "mounts_and_devices_are_the_tasks_own_and_name_no_host_path",
-        "writes_go_only_where_they_are_declared",
-        "root_of_the_sandbox_baseline_rules_over_the_task_alone",
-        "every_dangerous_system_call_is_refused_in_every_sandbox",
-        "secrets_are_files_of_the_tasks_user_that_nobody_can_change",
-        "files_of_the_cluster_are_where_they_are_asked_for_and_nobody_can_change_them",
-        "too_few_or_too_many_bytes_of_secrets_start_nothing",
-        "links_where_mounts_go_are_hidden",
-        "users_and_working_folders_that_lead_outside_are_refused",
-        "a_memory_hog_and_a_fork_bomb_end_alone_and_their_flags_are_named",
-        "streams_can_be_opened_again_and_logs_stay_bounded",
-        "the_kernel_confirms_the_profile_from_outside",
-        "sockets_reach_the_task_and_nothing_else",
+        "task_starts_with_exactly_the_specified_environment",
+        "mounts_and_devices_leak_no_host_path",
+        "only_declared_paths_are_writable",
+        "baseline_root_has_privileges_only_inside_task",
+        "dangerous_system_calls_are_denied_in_every_sandbox",
+        "secrets_are_read_only_files_owned_by_task_user",
+        "configs_are_mounted_read_only_at_requested_paths",
+        "secret_stream_of_wrong_length_fails_the_start",
+        "image_symlinks_at_mount_points_are_hidden",
+        "escaping_user_or_workdir_is_rejected",
+        "memory_hog_and_fork_bomb_are_contained_and_name_the_flag",
+        "streams_can_be_reopened_and_logs_stay_bounded",
+        "inspect_reports_effective_sandbox_profile",
+        "sockets_connect_inside_task_network",
     ]);
 }
 
 #[test]
-fn the_first_instruction_sees_exactly_what_was_given() {
+fn task_starts_with_exactly_the_specified_environment() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let mut spec = node.spec("view", vec![Layer::scratch().folder("srv", 0o755)], &["inspect"]);
+    let mut spec = node.spec(
+        "view",
+        vec![Layer::scratch().directory("srv", 0o755)],
+        &["inspect"],
+    );
     spec.env = vec![("GREETING".into(), "hello world".into())];
     spec.workdir = "/srv".into();
     spec.user = "1000:1001".into();
-    let seen = node.inspect_inside(&spec);
+    let report = node.inspect_inside(&spec);
 
-    let numbers: Vec<&Value> = seen["descriptors"]
+    let numbers: Vec<&Value> = report["descriptors"]
         .as_array()
         .unwrap()
         .iter()
         .map(|d| &d["number"])
         .collect();
     assert_eq!(numbers, [&json!(0), &json!(1), &json!(2)]);
-    assert_eq!(seen["descriptors"][0]["target"], "/dev/null");
-    assert_eq!(seen["env"], json!(["PATH", "HOSTNAME", "HOME", "GREETING"]));
-    assert_eq!(seen["args"], json!(["/probe", "inspect"]));
+    assert_eq!(report["descriptors"][0]["target"], "/dev/null");
+    assert_eq!(report["env"], json!(["PATH", "HOSTNAME", "HOME", "GREETING"]));
+    assert_eq!(report["args"], json!(["/probe", "inspect"]));
     assert_eq!(
-        (&seen["cwd"], &seen["hostname"], &seen["pid"]),
+        (&report["cwd"], &report["hostname"], &report["pid"]),
         (&json!("/srv"), &json!("probe-host"), &json!(1))
     );
-    assert_eq!(seen["processes"], json!([1]));
-    assert_eq!(seen["interfaces"], json!(["lo"]));
-    assert_eq!(seen["groups"], json!([]));
-    let status = &seen["status"];
+    assert_eq!(report["processes"], json!([1]));
+    assert_eq!(report["interfaces"], json!(["lo"]));
+    assert_eq!(report["groups"], json!([]));
+    let status = &report["status"];
     for set in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
         assert_eq!(status[set], "0000000000000000", "{set}");
     }
@@ -75,14 +79,14 @@ fn the_first_instruction_sees_exactly_what_was_given() {
         (&status["Uid"], &status["Gid"]),
         (&json!("1000 1000 1000 1000"), &json!("1001 1001 1001 1001"))
     );
-    // As many as the launcher may have, up to what container engines give.
-    let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
-    let files = most.unwrap_or(u64::MAX).min(1 << 20);
+    // The launcher's own hard limit, capped at the default of container engines.
+    let hard_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
+    let files = hard_limit.unwrap_or(u64::MAX).min(1 << 20);
     let limits = json!({"core": [0, 0], "open_files": [files, files], "locked_bytes": [65_536, 65_536]});
-    assert_eq!(seen["limits"], limits);
-    assert_eq!(seen["memory_limit"], spec.limits.memory_bytes.to_string());
+    assert_eq!(report["limits"], limits);
+    assert_eq!(report["memory_limit"], spec.limits.memory_bytes.to_string());
     assert!(
-        seen["cgroup"]
+        report["cgroup"]
             .as_array()
             .unwrap()
             .iter()
@@ -92,14 +96,14 @@ fn the_first_instruction_sees_exactly_what_was_given() {
 }
 
 #[test]
-fn mounts_and_devices_are_the_tasks_own_and_name_no_host_path() {
+fn mounts_and_devices_leak_no_host_path() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let spec = node.spec("mounts", vec![Layer::scratch()], &["inspect"]);
-    let seen = node.inspect_inside(&spec);
-    let mounts: Vec<String> = seen["mounts"]
+    let report = node.inspect_inside(&spec);
+    let mounts: Vec<String> = report["mounts"]
         .as_array()
         .unwrap()
         .iter()
@@ -109,13 +113,13 @@ fn mounts_and_devices_are_the_tasks_own_and_name_no_host_path() {
     for line in &mounts {
         assert!(!line.contains(&data) && !line.contains("bulkhead"), "{line}");
     }
-    let places: BTreeSet<&str> = mounts.iter().filter_map(|line| line.split(' ').nth(4)).collect();
-    for place in &places {
-        let known = ["/", "/dev", "/proc", "/tmp"].contains(place)
-            || place.starts_with("/dev/")
-            || place.starts_with("/sys/fs/cgroup")
-            || place.starts_with("/proc/");
-        assert!(known, "{place}");
+    let mount_points: BTreeSet<&str> = mounts.iter().filter_map(|line| line.split(' ').nth(4)).collect();
+    for path in &mount_points {
+        let known = ["/", "/dev", "/proc", "/tmp"].contains(path)
+            || path.starts_with("/dev/")
+            || path.starts_with("/sys/fs/cgroup")
+            || path.starts_with("/proc/");
+        assert!(known, "{path}");
     }
     let devices = [
         "fd",
@@ -132,63 +136,64 @@ fn mounts_and_devices_are_the_tasks_own_and_name_no_host_path() {
         "urandom c1:9",
         "zero c1:5",
     ];
-    assert_eq!(seen["devices"], json!(devices));
+    assert_eq!(report["devices"], json!(devices));
 }
 
 #[test]
-fn writes_go_only_where_they_are_declared() {
+fn only_declared_paths_are_writable() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let mut spec = node.spec(
         "writes",
-        vec![Layer::scratch().folder("etc", 0o777).folder("bin", 0o777)],
+        vec![Layer::scratch().directory("etc", 0o777).directory("bin", 0o777)],
         &["inspect"],
     );
     spec.tmpfs = vec![Tmpfs {
         path: "/run".into(),
         size_bytes: 1 << 20,
     }];
-    let seen = node.inspect_inside(&spec);
-    for place in ["/tmp", "/dev/shm", "/run", "/dev/null"] {
-        assert_eq!(seen["write"][place], "ok", "{place}");
+    let report = node.inspect_inside(&spec);
+    for path in ["/tmp", "/dev/shm", "/run", "/dev/null"] {
+        assert_eq!(report["write"][path], "ok", "{path}");
     }
-    for place in ["/", "/etc", "/bin"] {
+    for path in ["/", "/etc", "/bin"] {
         assert!(
-            seen["write"][place]
+            report["write"][path]
                 .as_str()
                 .unwrap()
                 .starts_with("Read-only file system"),
-            "{place}: {}",
-            seen["write"][place]
+            "{path}: {}",
+            report["write"][path]
         );
     }
-    leads_nowhere(&seen, &["/tmp", "/dev/shm", "/run", "/dev/null", "/run/secrets"]);
+    assert_isolated(
+        &report,
+        &["/tmp", "/dev/shm", "/run", "/dev/null", "/run/secrets"],
+    );
 }
 
-/// Holds in every sandbox: only these places can be written, nothing of the host can be read, and no network is reached.
+/// Asserts what holds in every sandbox: only these paths are writable, nothing of the host is readable, and
+/// no network is reachable.
 #[track_caller]
-fn leads_nowhere(seen: &Value, writable: &[&str]) {
-    for (place, outcome) in seen["write"].as_object().unwrap() {
-        assert!(writable.contains(&place.as_str()) || outcome != "ok", "{place}");
+fn assert_isolated(report: &Value, writable: &[&str]) {
+    for (path, outcome) in report["write"].as_object().unwrap() {
+        assert!(writable.contains(&path.as_str()) || outcome != "ok", "{path}");
     }
-    for (place, outcome) in seen["read"].as_object().unwrap() {
-        assert!(
-            outcome != "ok" || place == "/proc/1/environ",
-            "{place} can be read"
-        );
+    for (path, outcome) in report["read"].as_object().unwrap() {
+        assert!(outcome != "ok" || path == "/proc/1/environ", "{path} can be read");
     }
-    assert_eq!(seen["bind_80"], "ok");
+    assert_eq!(report["bind_80"], "ok");
     assert!(
-        seen["connect"]["127.0.0.1:1"]
+        report["connect"]["127.0.0.1:1"]
             .as_str()
             .unwrap()
             .starts_with("Connection refused")
     );
     for outside in ["10.0.0.1:80", "169.254.169.254:80"] {
         assert!(
-            seen["connect"][outside]
+            report["connect"][outside]
                 .as_str()
                 .unwrap()
                 .starts_with("Network is unreachable")
@@ -197,26 +202,26 @@ fn leads_nowhere(seen: &Value, writable: &[&str]) {
 }
 
 #[test]
-fn root_of_the_sandbox_baseline_rules_over_the_task_alone() {
+fn baseline_root_has_privileges_only_inside_task() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let image = Layer::scratch().folder("etc", 0o755).folder("bin", 0o755);
+    let image = Layer::scratch().directory("etc", 0o755).directory("bin", 0o755);
     let mut spec = node.spec("baseline", vec![image], &["inspect"]);
     (spec.sandbox, spec.writable) = (Sandbox::Baseline, true);
-    let seen = node.inspect_inside(&spec);
+    let report = node.inspect_inside(&spec);
     // CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, NET_BIND_SERVICE, SYS_CHROOT.
-    let sets = ["CapPrm", "CapEff", "CapBnd", "CapInh", "CapAmb"].map(|set| seen["status"][set].clone());
+    let sets = ["CapPrm", "CapEff", "CapBnd", "CapInh", "CapAmb"].map(|set| report["status"][set].clone());
     let (some, none) = (json!("00000000000404fb"), json!("0000000000000000"));
     assert_eq!(sets, [some.clone(), some.clone(), some, none.clone(), none]);
-    assert_eq!(seen["status"]["NoNewPrivs"], "1");
-    for place in ["/", "/etc", "/bin"] {
-        assert_eq!(seen["write"][place], "ok", "{place}");
+    assert_eq!(report["status"]["NoNewPrivs"], "1");
+    for path in ["/", "/etc", "/bin"] {
+        assert_eq!(report["write"][path], "ok", "{path}");
     }
     let system = ["/", "/etc", "/etc/hosts", "/bin", "/run", "/run/secrets"];
     let own = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
-    leads_nowhere(&seen, &own);
+    assert_isolated(&report, &own);
 
     spec = node.spec("user", vec![Layer::scratch()], &["inspect"]);
     (spec.sandbox, spec.user) = (Sandbox::Baseline, "7".into());
@@ -224,31 +229,32 @@ fn root_of_the_sandbox_baseline_rules_over_the_task_alone() {
 }
 
 #[test]
-fn every_dangerous_system_call_is_refused_in_every_sandbox() {
+fn dangerous_system_calls_are_denied_in_every_sandbox() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     for sandbox in [Sandbox::Restricted, Sandbox::Baseline] {
-        // As the sandbox's root: what is refused here is refused to everyone.
+        // Run as the sandbox's root: a call that is denied to root is denied to every user.
         let mut spec = node.spec(
             &format!("calls-{sandbox:?}"),
             vec![Layer::scratch()],
             &["syscalls"],
         );
         spec.sandbox = sandbox;
-        refuses_calls(&mut node, &spec);
+        assert_system_calls_denied(&mut node, &spec);
     }
 }
 
-fn refuses_calls(node: &mut Node, spec: &TaskSpec) {
+fn assert_system_calls_denied(node: &mut Node, spec: &TaskSpec) {
     let (_, output, error) = node.run(spec);
     let results: Value = serde_json::from_str(&output).unwrap_or_else(|_| panic!("{output} {error}"));
     for (name, outcome) in results.as_object().unwrap() {
         let expected = match name.as_str() {
             "clone3" | "unknown" => "ENOSYS",
             "abi_x32" | "abi_i386" => "signal 31",
-            // Within its own root; and setpriv asks for the second before it changes the user.
+            // `chroot` stays within the task's root, and setpriv needs `keep_capabilities` before it changes
+            // user.
             "chroot" | "keep_capabilities" if spec.sandbox == Sandbox::Baseline => "allowed",
             _ => "EPERM",
         };
@@ -258,7 +264,7 @@ fn refuses_calls(node: &mut Node, spec: &TaskSpec) {
 }
 
 #[test]
-fn secrets_are_files_of_the_tasks_user_that_nobody_can_change() {
+fn secrets_are_read_only_files_owned_by_task_user() {
     if !is_root() {
         return;
     }
@@ -273,8 +279,8 @@ fn secrets_are_files_of_the_tasks_user_that_nobody_can_change() {
     node.start_with_secrets(&spec, &[("db-password", b"hunter2"), ("large", &large)])
         .unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Code(0));
-    let seen: Value = serde_json::from_str(&node.log(&spec.task).0).unwrap();
-    let mut secrets = seen["secrets"].as_array().unwrap().clone();
+    let report: Value = serde_json::from_str(&node.log(&spec.task).0).unwrap();
+    let mut secrets = report["secrets"].as_array().unwrap().clone();
     secrets.sort_by_key(|secret| secret["name"].to_string());
     assert_eq!(secrets.len(), 2);
     let digest = "f52fbd32b2b3b86ff88ef6c490628285f482af15ddcb29541f94bcf526a3f6c7";
@@ -282,8 +288,8 @@ fn secrets_are_files_of_the_tasks_user_that_nobody_can_change() {
         json!({"name": "db-password", "mode": "0400", "uid": 33, "gid": 34, "length": 7, "sha256": digest});
     assert_eq!(secrets[0], expected);
     assert_eq!(secrets[1]["length"], 512_000);
-    assert_ne!(seen["write"]["/run/secrets"], "ok");
-    let line = seen["mounts"]
+    assert_ne!(report["write"]["/run/secrets"], "ok");
+    let line = report["mounts"]
         .as_array()
         .unwrap()
         .iter()
@@ -292,7 +298,7 @@ fn secrets_are_files_of_the_tasks_user_that_nobody_can_change() {
     let unswapped = line.contains("noswap") || line.contains(" - ramfs ");
     assert!(line.contains(" ro,nosuid,nodev,noexec") && unswapped, "{line}");
 
-    // Of a program that starts as root, and reads them as whom it becomes.
+    // An application that starts as root must be able to read its secrets after switching user.
     spec = TaskSpec {
         task: support::task("root"),
         sandbox: Sandbox::Baseline,
@@ -302,25 +308,25 @@ fn secrets_are_files_of_the_tasks_user_that_nobody_can_change() {
     node.start_with_secrets(&spec, &[("db-password", b"hunter2")])
         .unwrap();
     node.wait_exit(&spec.task);
-    let seen: Value = serde_json::from_str(&node.log(&spec.task).0).unwrap();
-    assert_eq!(seen["secrets"][0]["mode"], "0444");
-    assert_ne!(seen["write"]["/run/secrets"], "ok");
+    let report: Value = serde_json::from_str(&node.log(&spec.task).0).unwrap();
+    assert_eq!(report["secrets"][0]["mode"], "0444");
+    assert_ne!(report["write"]["/run/secrets"], "ok");
 }
 
 #[test]
-fn files_of_the_cluster_are_where_they_are_asked_for_and_nobody_can_change_them() {
+fn configs_are_mounted_read_only_at_requested_paths() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let layer = Layer::scratch()
-        .folder("run", 0o755)
-        .folder("var", 0o755)
+        .directory("run", 0o755)
+        .directory("var", 0o755)
         .symlink("var/run", "/run")
         .file("etc/app.conf", b"the image's", 0o644);
     let paths = [
         "/etc/app.conf",
-        "/new/folder/x",
+        "/new/directory/x",
         "/var/run/y",
         "/tmp/z",
         "/data/w",
@@ -355,19 +361,19 @@ fn files_of_the_cluster_are_where_they_are_asked_for_and_nobody_can_change_them(
     node.start_with_values(&spec, &[b"1", b"2", b"3", b"4", b"5"])
         .unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Code(0));
-    let seen = node.log(&spec.task).0;
+    let report = node.log(&spec.task).0;
     let expected = [
         "/etc/app.conf 444 0:0 sealed 1",
-        "/new/folder/x 440 33:34 sealed 2",
+        "/new/directory/x 440 33:34 sealed 2",
         "/var/run/y 444 0:0 sealed 3",
         "/tmp/z 444 0:0 sealed 4",
         "/data/w 444 0:0 sealed 5",
     ];
-    assert_eq!(seen.lines().collect::<Vec<_>>(), expected);
+    assert_eq!(report.lines().collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn too_few_or_too_many_bytes_of_secrets_start_nothing() {
+fn secret_stream_of_wrong_length_fails_the_start() {
     if !is_root() {
         return;
     }
@@ -387,13 +393,13 @@ fn too_few_or_too_many_bytes_of_secrets_start_nothing() {
         let id = node.send(Request::Start(Box::new(spec)), &[&theirs.into()]);
         ours.write_all(value).unwrap();
         drop(ours);
-        assert_eq!(node.reply(id).unwrap_err().code, RefusalCode::StartFailed);
+        assert_eq!(node.reply(id).unwrap_err().code, LauncherErrorCode::StartFailed);
     }
     assert!(node.tasks().is_empty());
 }
 
 #[test]
-fn links_where_mounts_go_are_hidden() {
+fn image_symlinks_at_mount_points_are_hidden() {
     if !is_root() {
         return;
     }
@@ -406,16 +412,16 @@ fn links_where_mounts_go_are_hidden() {
         .symlink("etc", "/tmp")
         .symlink("tmp", "/");
     let spec = node.spec("links", vec![image], &["inspect"]);
-    let seen = node.inspect_inside(&spec);
-    assert_eq!(seen["pid"], 1);
-    assert_eq!(seen["hostname"], "probe-host");
-    assert_eq!(seen["write"]["/dev/null"], "ok");
-    assert_eq!(seen["memory_limit"], spec.limits.memory_bytes.to_string());
-    assert_ne!(seen["write"]["/"], "ok");
+    let report = node.inspect_inside(&spec);
+    assert_eq!(report["pid"], 1);
+    assert_eq!(report["hostname"], "probe-host");
+    assert_eq!(report["write"]["/dev/null"], "ok");
+    assert_eq!(report["memory_limit"], spec.limits.memory_bytes.to_string());
+    assert_ne!(report["write"]["/"], "ok");
 }
 
 #[test]
-fn users_and_working_folders_that_lead_outside_are_refused() {
+fn escaping_user_or_workdir_is_rejected() {
     if !is_root() {
         return;
     }
@@ -425,18 +431,18 @@ fn users_and_working_folders_that_lead_outside_are_refused() {
             .symlink("fd", "/proc/self/fd/7")
             .file("etc/passwd", b"web:x:33:34::/:/\n", 0o644);
     let spec = node.spec("users", vec![image], &["inspect"]);
-    let mut refused = |change: &dyn Fn(&mut TaskSpec)| {
+    let mut assert_rejected = |change: &dyn Fn(&mut TaskSpec)| {
         let mut spec = spec.clone();
         change(&mut spec);
-        let refusal = node.start_task(&spec).unwrap_err();
-        assert_eq!(refusal.code, RefusalCode::Invalid, "{refusal}");
-        assert!(!refusal.message.contains("/tmp/"), "{refusal}");
+        let error = node.start_task(&spec).unwrap_err();
+        assert_eq!(error.code, LauncherErrorCode::Invalid, "{error}");
+        assert!(!error.message.contains("/tmp/"), "{error}");
     };
     for user in ["4294967296", "-1", "65535", "0 ", "nobody-here"] {
-        refused(&|spec| spec.user = user.to_owned());
+        assert_rejected(&|spec| spec.user = user.to_owned());
     }
-    for folder in ["/proc/self/fd/3", "/fd", "/probe"] {
-        refused(&|spec| spec.workdir = folder.to_owned());
+    for directory in ["/proc/self/fd/3", "/fd", "/probe"] {
+        assert_rejected(&|spec| spec.workdir = directory.to_owned());
     }
     let named = TaskSpec {
         user: "web".into(),
@@ -452,7 +458,7 @@ fn users_and_working_folders_that_lead_outside_are_refused() {
 }
 
 #[test]
-fn a_memory_hog_and_a_fork_bomb_end_alone_and_their_flags_are_named() {
+fn memory_hog_and_fork_bomb_are_contained_and_name_the_flag() {
     if !is_root() {
         return;
     }
@@ -475,7 +481,7 @@ fn a_memory_hog_and_a_fork_bomb_end_alone_and_their_flags_are_named() {
 }
 
 #[test]
-fn streams_can_be_opened_again_and_logs_stay_bounded() {
+fn streams_can_be_reopened_and_logs_stay_bounded() {
     if !is_root() {
         return;
     }
@@ -500,7 +506,7 @@ fn streams_can_be_opened_again_and_logs_stay_bounded() {
 }
 
 #[test]
-fn the_kernel_confirms_the_profile_from_outside() {
+fn inspect_reports_effective_sandbox_profile() {
     if !is_root() {
         return;
     }
@@ -508,7 +514,7 @@ fn the_kernel_confirms_the_profile_from_outside() {
     let spec = node.spec("profile", vec![Layer::scratch()], &["sleep"]);
     let status = node.start_task(&spec).unwrap();
     let Reply::Profile(profile) = node
-        .ask(Request::Inspect {
+        .request(Request::Inspect {
             task: spec.task.clone(),
         })
         .unwrap()
@@ -526,8 +532,8 @@ fn the_kernel_confirms_the_profile_from_outside() {
     assert_eq!(line("CapEff"), Some("0000000000000000"));
     assert_eq!((line("NoNewPrivs"), line("Seccomp")), (Some("1"), Some("2")));
     let [inside, outside, count] = profile.uid_map[0];
-    let own = match plain::is_chosen() {
-        true => outside == 0x7000_0000, // the only ones that its launcher has
+    let own = match plain::is_rootless() {
+        true => outside == 0x7000_0000, // the only range that a rootless launcher has
         false => outside >= 0x7001_0000,
     };
     assert!(inside == 0 && own && count == 65_535);
@@ -549,18 +555,18 @@ fn the_kernel_confirms_the_profile_from_outside() {
 }
 
 #[test]
-fn sockets_reach_the_task_and_nothing_else() {
+fn sockets_connect_inside_task_network() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let spec = node.spec("web", vec![Layer::scratch()], &["serve"]);
     node.start_task(&spec).unwrap();
-    let mut answer = String::new();
-    // The program listens a moment after it was executed.
-    while answer.is_empty() {
+    let mut response = String::new();
+    // The application starts listening shortly after `execve`.
+    while response.is_empty() {
         let (_, sockets) = node
-            .ask(Request::Sockets {
+            .request(Request::Sockets {
                 task: spec.task.clone(),
                 count: 2,
                 datagrams: false,
@@ -569,21 +575,21 @@ fn sockets_reach_the_task_and_nothing_else() {
         assert_eq!(sockets.len(), 2);
         let socket = sockets.into_iter().next().unwrap();
         rustix::io::ioctl_fionbio(&socket, false).unwrap();
-        // It is one of IPv6, which reaches both.
+        // The socket is dual-stack IPv6.
         let address = std::net::SocketAddr::new(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(), 80);
         if rustix::net::connect(&socket, &address).is_ok() {
             use std::io::{Read, Write};
             let mut stream = std::net::TcpStream::from(socket);
             stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-            stream.read_to_string(&mut answer).unwrap();
+            stream.read_to_string(&mut response).unwrap();
         }
     }
-    assert!(answer.contains("hello from probe-host"), "{answer}");
+    assert!(response.contains("hello from probe-host"), "{response}");
 }
 
 #[test]
-fn a_task_calls_where_somebody_answers_and_nowhere_else() {
-    if !is_root() || plain::is_chosen() {
+fn task_connects_only_to_allowed_destinations() {
+    if !is_root() || plain::is_rootless() {
         return;
     }
     let mut node = Node::start();
@@ -599,7 +605,7 @@ fn a_task_calls_where_somebody_answers_and_nowhere_else() {
         "10.64.0.1:80",
         "8.8.8.8:53",
         "any:9",
-        WORKLOAD_API,
+        WORKLOAD_API_PATH,
     ];
     let mut spec = node.spec("caller", vec![Layer::scratch()], &calls);
     let names = [("api", 1), ("any", 2), ("other", 3)];
@@ -615,29 +621,34 @@ fn a_task_calls_where_somebody_answers_and_nowhere_else() {
     });
     node.start_task(&spec).unwrap();
     let task = spec.task.clone();
-    let (_, sockets) = node.ask(Request::Calls { task: task.clone() }).unwrap();
+    let (_, sockets) = node.request(Request::Calls { task: task.clone() }).unwrap();
     let [listener, _questions, _answers, _answers_v6, workload_api] = <[_; 5]>::try_from(sockets).unwrap();
     let listener = std::net::TcpListener::from(listener);
     listener.set_nonblocking(false).unwrap();
-    // Who accepts hears what was called, and by which address the task calls itself.
-    for called in ["10.72.0.1:80", "10.72.0.2:9"] {
+    // An accepted connection shows the original destination and the task's own address.
+    for destination in ["10.72.0.1:80", "10.72.0.2:9"] {
         let (mut stream, from) = listener.accept().unwrap();
-        let place = stream.local_addr().unwrap();
-        assert_eq!(format!("{}:{}", place.ip().to_canonical(), place.port()), called);
+        let local = stream.local_addr().unwrap();
+        assert_eq!(
+            format!("{}:{}", local.ip().to_canonical(), local.port()),
+            destination
+        );
         assert_eq!(from.ip().to_canonical().to_string(), "10.64.0.7");
-        let asked = stream.read(&mut [0; 64]).unwrap(); // or closing would break the call off
-        assert!(asked > 0);
-        if called == "10.72.0.2:9" {
-            let Reply::RefusedCalls(refused) =
-                node.ask(Request::RefusedCalls { task: task.clone() }).unwrap().0
+        let bytes_read = stream.read(&mut [0; 64]).unwrap(); // closing with unread data would reset the connection
+        assert!(bytes_read > 0);
+        if destination == "10.72.0.2:9" {
+            let Reply::RefusedCalls(denied) = node
+                .request(Request::RefusedCalls { task: task.clone() })
+                .unwrap()
+                .0
             else {
-                panic!("another answer");
+                panic!("unexpected reply");
             };
-            let mut places: Vec<_> = refused
+            let mut entries: Vec<_> = denied
                 .iter()
-                .map(|it| (it.place, it.datagrams, it.count))
+                .map(|entry| (entry.place, entry.datagrams, entry.count))
                 .collect();
-            places.sort();
+            entries.sort();
             let once = |address: [u8; 4], port| {
                 let address = address.into();
                 (Destination { address, port }, false, 1)
@@ -648,7 +659,7 @@ fn a_task_calls_where_somebody_answers_and_nowhere_else() {
                 once([10, 72, 0, 1], 81),
                 once([10, 72, 0, 3], 80),
             ];
-            assert_eq!(places, expected);
+            assert_eq!(entries, expected);
         }
         stream.write_all(b"welcome\n").unwrap();
     }
@@ -659,7 +670,7 @@ fn a_task_calls_where_somebody_answers_and_nowhere_else() {
     stream.write_all(b"certified\n").unwrap();
     drop(stream);
     node.wait_exit(&task);
-    let (said, _) = node.log(&task);
+    let (output, _) = node.log(&task);
     let expected = [
         "api:80 welcome",
         "api:81 connection refused",
@@ -669,5 +680,5 @@ fn a_task_calls_where_somebody_answers_and_nowhere_else() {
         "any:9 welcome",
         "/workload-api.sock certified",
     ];
-    assert_eq!(said.lines().collect::<Vec<_>>(), expected);
+    assert_eq!(output.lines().collect::<Vec<_>>(), expected);
 }

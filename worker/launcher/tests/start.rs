@@ -1,29 +1,29 @@
-//! Starting, ending, listing, removing.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Tests for starting, stopping, listing and removing tasks.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 #![allow(
     clippy::disallowed_methods,
-    reason = "a deadline of the test itself; real programs run here, no simulation"
+    reason = "the test's own deadline applies to real processes, not to a simulation"
 )]
 
 mod support;
 
 use std::time::{Duration, Instant};
 
-use bulkhead_launcher::message::{ExitCause, RefusalCode, Reply, Request, TaskSignal, TaskState};
+use bulkhead_launcher::message::{ExitCause, LauncherErrorCode, Reply, Request, TaskSignal, TaskState};
 use support::{Layer, Node, is_root, plain, task};
 
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "a_scratch_image_with_one_file_runs_and_its_output_is_kept",
+        "scratch_image_runs_and_output_is_logged",
         "exit_codes_and_signals_are_reported",
-        "a_task_is_listed_stopped_and_removed",
-        "what_cannot_be_executed_is_told_and_leaves_nothing",
+        "task_is_listed_stopped_and_removed",
+        "exec_failure_is_explained_and_cleaned_up",
     ]);
 }
 
 #[test]
-fn a_scratch_image_with_one_file_runs_and_its_output_is_kept() {
+fn scratch_image_runs_and_output_is_logged() {
     if !is_root() {
         return;
     }
@@ -55,7 +55,7 @@ fn exit_codes_and_signals_are_reported() {
 }
 
 #[test]
-fn a_task_is_listed_stopped_and_removed() {
+fn task_is_listed_stopped_and_removed() {
     if !is_root() {
         return;
     }
@@ -66,28 +66,34 @@ fn a_task_is_listed_stopped_and_removed() {
     assert_eq!(node.tasks(), [status]);
 
     let again = node.start_task(&spec).unwrap_err();
-    assert_eq!(again.code, RefusalCode::TaskExists);
-    assert_eq!(node.remove(&spec.task).unwrap_err().code, RefusalCode::WrongState);
+    assert_eq!(again.code, LauncherErrorCode::TaskExists);
+    assert_eq!(
+        node.remove(&spec.task).unwrap_err().code,
+        LauncherErrorCode::WrongState
+    );
     let layer = Request::RemoveLayer {
         diff_id: spec.layers[0].clone(),
     };
-    assert_eq!(node.ask(layer.clone()).unwrap_err().code, RefusalCode::Busy);
+    assert_eq!(
+        node.request(layer.clone()).unwrap_err().code,
+        LauncherErrorCode::Busy
+    );
 
-    // It does not heed SIGTERM, so that the grace period ends it.
+    // The task ignores SIGTERM, so it is killed after the grace period.
     node.signal(&spec.task, TaskSignal::Term).unwrap();
     assert_eq!(node.wait_exit(&spec.task).cause, ExitCause::Signal(9));
     assert!(matches!(node.tasks()[0].state, TaskState::Exited(_)));
     node.remove(&spec.task).unwrap();
     assert!(node.tasks().is_empty());
-    assert_eq!(node.ask(layer).unwrap().0, Reply::Done);
+    assert_eq!(node.request(layer).unwrap().0, Reply::Done);
     assert_eq!(
         node.start_task(&spec).unwrap_err().code,
-        RefusalCode::UnknownLayer
+        LauncherErrorCode::UnknownLayer
     );
 }
 
 #[test]
-fn what_cannot_be_executed_is_told_and_leaves_nothing() {
+fn exec_failure_is_explained_and_cleaned_up() {
     if !is_root() {
         return;
     }
@@ -99,29 +105,32 @@ fn what_cannot_be_executed_is_told_and_leaves_nothing() {
         .file("plain", b"echo here\n", 0o755)
         .file("arm", b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\xb7\0", 0o755)
         .file("bad", b"\x7fELFnonsense", 0o755)
-        .folder("folder", 0o755);
+        .directory("directory", 0o755);
     let spec = node.spec("n1", vec![image], &[]);
     for (program, why) in [
         ("/missing", "No such file"),
         ("missing", "No such file"),
-        ("/text", "nobody may execute it"),
-        ("/folder", "it is a folder"),
-        ("/script", "it needs \"/bin/bash\", which the image does not have"),
-        ("/windows", "line ends of Windows"),
-        ("/plain", "no script whose first line names its shell"),
-        ("/arm", "for other processors: arm64"),
+        ("/text", "the file is not executable"),
+        ("/directory", "the path is a directory"),
+        (
+            "/script",
+            "the file needs \"/bin/bash\", which is missing from the image",
+        ),
+        ("/windows", "Windows line endings"),
+        ("/plain", "nor a script with a shebang line"),
+        ("/arm", "for another architecture: arm64"),
         ("/bad", "Exec format error"),
     ] {
         let mut spec = spec.clone();
         spec.argv = vec![program.to_owned()];
-        let refusal = node.start_task(&spec).unwrap_err();
-        assert_eq!(refusal.code, RefusalCode::NotExecutable, "{program}: {refusal}");
-        assert!(refusal.message.contains(why), "{program}: {refusal}");
+        let error = node.start_task(&spec).unwrap_err();
+        assert_eq!(error.code, LauncherErrorCode::NotExecutable, "{program}: {error}");
+        assert!(error.message.contains(why), "{program}: {error}");
     }
     assert!(node.tasks().is_empty());
     assert_eq!(
-        node.ask(Request::Logs { task: task("n1") }).unwrap_err().code,
-        RefusalCode::UnknownTask
+        node.request(Request::Logs { task: task("n1") }).unwrap_err().code,
+        LauncherErrorCode::UnknownTask
     );
 }
 
@@ -131,23 +140,27 @@ fn three_capabilities_are_enough_for_the_launcher() {
     if !is_root() {
         return;
     }
-    // As in a container: control groups of its own, below the root group, whose folder nobody may write to.
+    // As in a container: the launcher has its own cgroups below the root cgroup, whose directory is not
+    // writable.
     let own = format!("few-{}", std::process::id());
-    let place = |hierarchy: &str| std::path::Path::new("/sys/fs/cgroup").join(hierarchy).join(&own);
-    let places = ["memory", "pids", "cpu", "unified", ""].map(place);
-    let places: Vec<_> = places
+    let cgroup_path = |hierarchy: &str| std::path::Path::new("/sys/fs/cgroup").join(hierarchy).join(&own);
+    let cgroup_paths = ["memory", "pids", "cpu", "unified", ""].map(cgroup_path);
+    let cgroup_paths: Vec<_> = cgroup_paths
         .iter()
-        .filter(|place| std::fs::create_dir(place).is_ok())
+        .filter(|cgroup_path| std::fs::create_dir(cgroup_path).is_ok())
         .collect();
     let mut script = String::new();
-    for place in places.iter().filter(|place| place.join("cgroup.procs").exists()) {
-        script += &format!("echo $$ > {}/cgroup.procs; ", place.display());
+    for cgroup_path in cgroup_paths
+        .iter()
+        .filter(|cgroup_path| cgroup_path.join("cgroup.procs").exists())
+    {
+        script += &format!("echo $$ > {}/cgroup.procs; ", cgroup_path.display());
     }
     script +=
         "exec setpriv --no-new-privs --inh-caps=-all --bounding-set=-all,+sys_admin,+setuid,+setgid \"$@\"";
     let mut node = Node::start_with(&["sh", "-c", &script, "sh"]);
     // Files that only their owner may read, and a user who is not root of the sandbox.
-    let image = Layer::scratch().folder("private", 0o700);
+    let image = Layer::scratch().directory("private", 0o700);
     let mut spec = node.spec("few", vec![image], &["inspect"]);
     spec.workdir = "/private".into();
     spec.hostname = "few".into();
@@ -158,18 +171,25 @@ fn three_capabilities_are_enough_for_the_launcher() {
     assert!(output.contains("\"length\":5"), "{output}");
     let diff_id = spec.layers[0].clone();
     node.remove(&spec.task).unwrap();
-    assert_eq!(node.ask(Request::RemoveLayer { diff_id }).unwrap().0, Reply::Done);
+    assert_eq!(
+        node.request(Request::RemoveLayer { diff_id }).unwrap().0,
+        Reply::Done
+    );
     drop(node);
-    // A killed process leaves its group when the kernel is done with it, shortly after its end was seen.
+    // A killed process leaves its cgroup shortly after its exit is reported.
     let deadline = Instant::now() + Duration::from_secs(10);
     // On cgroup v2 the launcher moves itself into a leaf.
-    let cgroups = places
+    let cgroups = cgroup_paths
         .into_iter()
-        .flat_map(|place| [place.join("launcher"), place.clone()]);
-    for place in cgroups.filter(|cgroup| cgroup.exists()) {
-        while let Err(error) = std::fs::remove_dir(&place) {
+        .flat_map(|cgroup_path| [cgroup_path.join("launcher"), cgroup_path.clone()]);
+    for cgroup_path in cgroups.filter(|cgroup| cgroup.exists()) {
+        while let Err(error) = std::fs::remove_dir(&cgroup_path) {
             let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
-            assert!(busy && Instant::now() < deadline, "{}: {error}", place.display());
+            assert!(
+                busy && Instant::now() < deadline,
+                "{}: {error}",
+                cgroup_path.display()
+            );
             std::thread::yield_now();
         }
     }

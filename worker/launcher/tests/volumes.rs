@@ -1,23 +1,23 @@
-//! Volumes: what a new one begins with, who sees it, and that it stays.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+//! Tests for the initialization, persistence and isolation of volumes and bind mounts.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 mod support;
 
 use bulkhead_launcher::message::{
-    HostFolder, RefusalCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
+    BindMount, LauncherErrorCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
 };
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use support::{Layer, Node, is_root, plain};
 
 #[test]
-fn all_of_it_holds_without_root() {
+fn rootless_launcher_passes_the_same_tests() {
     plain::repeat(&[
-        "a_new_volume_begins_as_the_image_has_it_and_outlives_everything",
-        "a_volume_finds_its_place_whatever_the_image_has_there",
-        "mounts_lie_inside_each_other",
-        "a_volume_goes_when_it_is_told_and_not_while_it_is_used",
-        "no_link_of_an_image_brings_a_volume_over_what_is_ours",
+        "new_volume_is_initialized_from_image_and_persists",
+        "volume_mounts_over_any_image_content",
+        "mounts_can_be_nested",
+        "volume_is_removed_on_request_unless_in_use",
+        "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
 }
 
@@ -34,23 +34,23 @@ fn at(name: Option<&str>, path: &str) -> Volume {
     }
 }
 
-/// What the probe prints of a folder, after it added a word.
-fn keep(
+/// Runs a probe that appends a word to a file in a directory, and returns its listing of that directory.
+fn append_and_list(
     node: &mut Node,
     task: &str,
     layers: Vec<Layer>,
     line: [&str; 2],
     change: impl FnOnce(&mut TaskSpec),
 ) -> String {
-    let [folder, word] = line;
-    let mut spec = node.spec(task, layers, &["keep", folder, word]);
+    let [directory, word] = line;
+    let mut spec = node.spec(task, layers, &["keep", directory, word]);
     spec.user = "1000:1001".into();
     change(&mut spec);
     node.run(&spec).1
 }
 
 #[test]
-fn a_new_volume_begins_as_the_image_has_it_and_outlives_everything() {
+fn new_volume_is_initialized_from_image_and_persists() {
     if !is_root() {
         return;
     }
@@ -68,21 +68,21 @@ fn a_new_volume_begins_as_the_image_has_it_and_outlives_everything() {
                 .file("srv/first", b"from the image", 0o644),
             Layer::new()
                 .raw(b"srv/", b"", owned)
-                .folder("srv/inner", 0o755)
+                .directory("srv/inner", 0o755)
                 .symlink("srv/inner/link", "../first"),
         ]
     };
     let data = |spec: &mut TaskSpec| spec.volumes = vec![at(Some("data"), "/srv")];
-    let first = keep(&mut node, "a", image(), ["/srv", "one"], data);
+    let first = append_and_list(&mut node, "a", image(), ["/srv", "one"], data);
     assert_eq!(
         first,
         "1000:1001 750\nfirst 0:0 644 from the image\ninner 0:0 755 \nkept 1000:1001 644 one \n"
     );
     node.kill_and_restart();
-    let again = keep(&mut node, "b", image(), ["/srv", "two"], data);
+    let again = append_and_list(&mut node, "b", image(), ["/srv", "two"], data);
     assert!(again.contains("kept 1000:1001 644 one two \n"), "{again}");
 
-    // Another image, another place, to be read only; what it has there itself is not asked.
+    // Mount it read-only at another path in another image. That image's content at the path is ignored.
     let other = || vec![Layer::scratch().file("data/other", b"", 0o644)];
     let read_only = |spec: &mut TaskSpec| {
         spec.volumes = vec![Volume {
@@ -90,14 +90,14 @@ fn a_new_volume_begins_as_the_image_has_it_and_outlives_everything() {
             ..at(Some("data"), "/data")
         }];
     };
-    let seen = keep(&mut node, "c", other(), ["/data", ""], read_only);
+    let seen = append_and_list(&mut node, "c", other(), ["/data", ""], read_only);
     assert!(seen.contains("one two") && !seen.contains("other"), "{seen}");
-    let refused = keep(&mut node, "d", other(), ["/data", "three"], read_only);
+    let refused = append_and_list(&mut node, "d", other(), ["/data", "three"], read_only);
     assert!(refused.starts_with("Read-only file system"), "{refused}");
 }
 
 #[test]
-fn a_volume_finds_its_place_whatever_the_image_has_there() {
+fn volume_mounts_over_any_image_content() {
     if !is_root() {
         return;
     }
@@ -107,18 +107,18 @@ fn a_volume_finds_its_place_whatever_the_image_has_there() {
         number += 1;
         let name = format!("v{number}");
         let mounts = |spec: &mut TaskSpec| spec.volumes = vec![at(Some(&name), path)];
-        let seen = keep(&mut node, &name, image, [path, "x"], mounts);
+        let seen = append_and_list(&mut node, &name, image, [path, "x"], mounts);
         assert_eq!(seen, expected, "{what}");
     };
     let users = "1000:1001 755\nkept 1000:1001 644 x \n";
     check(
-        "nothing: it is the user's",
+        "no directory in the image: the task's user owns the volume",
         vec![Layer::scratch()],
         "/var/lib/new",
         users,
     );
     let linked = Layer::scratch()
-        .folder("run/app", 0o777)
+        .directory("run/app", 0o777)
         .symlink("var/run", "/run");
     let image_s = "0:0 777\nkept 1000:1001 644 x \n";
     check("a link on the way", vec![linked], "/var/run/app", image_s);
@@ -126,13 +126,13 @@ fn a_volume_finds_its_place_whatever_the_image_has_there() {
     check("a link to nowhere", vec![nowhere], "/var/run/app", users);
     let deleted = Layer::new().file(".wh.data", b"", 0o644);
     let deletes = vec![Layer::scratch().file("data/old", b"", 0o644), deleted];
-    check("a folder that a later layer deletes", deletes, "/data", users);
-    let within = Layer::scratch().folder("etc", 0o755);
-    check("a folder of ours", vec![within], "/etc/app", users);
+    check("a directory that a later layer deletes", deletes, "/data", users);
+    let within = Layer::scratch().directory("etc", 0o755);
+    check("a directory of the skeleton", vec![within], "/etc/app", users);
     let file = Layer::scratch().file("data", b"", 0o644);
     check("a file", vec![file], "/data", users);
     check(
-        "the place of a tmpfs of ours",
+        "the path of a default tmpfs",
         vec![Layer::scratch()],
         "/tmp",
         users,
@@ -140,7 +140,7 @@ fn a_volume_finds_its_place_whatever_the_image_has_there() {
 }
 
 #[test]
-fn mounts_lie_inside_each_other() {
+fn mounts_can_be_nested() {
     if !is_root() {
         return;
     }
@@ -156,25 +156,25 @@ fn mounts_lie_inside_each_other() {
             at(None, "/data/cache"),
         ];
     };
-    keep(
+    append_and_list(
         &mut node,
         "a",
         vec![Layer::scratch()],
         ["/data/fast/kept", "deep"],
         mounts,
     );
-    keep(
+    append_and_list(
         &mut node,
         "b",
         vec![Layer::scratch()],
         ["/data/fast", "lost"],
         mounts,
     );
-    let outer = keep(&mut node, "c", vec![Layer::scratch()], ["/data", "wide"], mounts);
+    let outer = append_and_list(&mut node, "c", vec![Layer::scratch()], ["/data", "wide"], mounts);
     assert!(outer.contains("kept 1000:1001 644 wide \n"), "{outer}");
-    let fast = keep(&mut node, "d", vec![Layer::scratch()], ["/data/fast", ""], mounts);
+    let fast = append_and_list(&mut node, "d", vec![Layer::scratch()], ["/data/fast", ""], mounts);
     assert!(!fast.contains("lost"), "{fast}");
-    let inner = keep(
+    let inner = append_and_list(
         &mut node,
         "e",
         vec![Layer::scratch()],
@@ -185,12 +185,12 @@ fn mounts_lie_inside_each_other() {
 }
 
 #[test]
-fn a_volume_goes_when_it_is_told_and_not_while_it_is_used() {
+fn volume_is_removed_on_request_unless_in_use() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let folders = |node: &Node| {
+    let directories = |node: &Node| {
         std::fs::read_dir(node.data().join("launcher/volumes"))
             .unwrap()
             .count()
@@ -205,16 +205,20 @@ fn a_volume_goes_when_it_is_told_and_not_while_it_is_used() {
     let remove = || Request::RemoveVolume {
         volume: volume("data"),
     };
-    assert_eq!(node.ask(remove()).unwrap_err().code, RefusalCode::Busy);
+    assert_eq!(node.request(remove()).unwrap_err().code, LauncherErrorCode::Busy);
     node.clear();
-    assert_eq!(node.ask(remove()).unwrap().0, Reply::Done);
-    assert_eq!(node.ask(remove()).unwrap().0, Reply::Done, "also when it is gone");
-    // Those that went with their tasks were asked before.
-    assert_eq!(folders(&node), 0);
+    assert_eq!(node.request(remove()).unwrap().0, Reply::Done);
+    assert_eq!(
+        node.request(remove()).unwrap().0,
+        Reply::Done,
+        "removal is idempotent"
+    );
+    // The removal of the anonymous volumes was queued earlier.
+    assert_eq!(directories(&node), 0);
 }
 
 #[test]
-fn no_link_of_an_image_brings_a_volume_over_what_is_ours() {
+fn image_symlink_cannot_redirect_volume_over_sandbox_mounts() {
     if !is_root() {
         return;
     }
@@ -239,13 +243,13 @@ fn no_link_of_an_image_brings_a_volume_over_what_is_ours() {
 }
 
 #[test]
-fn a_volume_with_a_size_holds_no_more_and_keeps_what_it_has() {
+fn sized_volume_is_limited_encrypted_and_persistent() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let Reply::Node(facts) = node.ask(Request::Probe).unwrap().0 else {
-        panic!("it tells of the node");
+    let Reply::Node(facts) = node.request(Request::Probe).unwrap().0 else {
+        panic!("Probe returns the host information");
     };
     if !facts.volume_sizes {
         eprintln!("not run: {:?}", facts.fallbacks);
@@ -256,10 +260,10 @@ fn a_volume_with_a_size_holds_no_more_and_keeps_what_it_has() {
         ..at(Some("data"), path)
     };
     let mounts = |spec: &mut TaskSpec| spec.volumes = vec![sized("/data"), sized("/again")];
-    let first = keep(&mut node, "a", vec![Layer::scratch()], ["/data", "one"], mounts);
+    let first = append_and_list(&mut node, "a", vec![Layer::scratch()], ["/data", "one"], mounts);
     assert_eq!(first, "1000:1001 755\nkept 1000:1001 644 one \n");
     node.kill_and_restart();
-    let again = keep(&mut node, "b", vec![Layer::scratch()], ["/again", "two"], mounts);
+    let again = append_and_list(&mut node, "b", vec![Layer::scratch()], ["/again", "two"], mounts);
     assert!(again.contains("kept 1000:1001 644 one two \n"), "{again}");
 
     let file = node.data().join("launcher/volumes/data/disk");
@@ -267,7 +271,7 @@ fn a_volume_with_a_size_holds_no_more_and_keeps_what_it_has() {
         std::fs::read(&file)
             .unwrap()
             .windows(text.len())
-            .any(|it| it == text)
+            .any(|window| window == text)
     };
     assert!(
         holds(b"lost+found") && !holds(b"one\ntwo") && !holds(b"kept"),
@@ -277,7 +281,7 @@ fn a_volume_with_a_size_holds_no_more_and_keeps_what_it_has() {
     let mut other = node.spec("other", vec![Layer::scratch()], &["keep", "/data", ""]);
     other.volumes = vec![sized("/data")];
     let refusal = node.start_task(&other).unwrap_err();
-    assert!(refusal.message.contains("another key"), "{refusal}");
+    assert!(refusal.message.contains("a different key"), "{refusal}");
     node.volume_key -= 1;
 
     let mut full = node.spec("full", vec![Layer::scratch()], &["fill", "/data/more"]);
@@ -296,21 +300,21 @@ fn a_volume_with_a_size_holds_no_more_and_keeps_what_it_has() {
     let remove = Request::RemoveVolume {
         volume: volume("data"),
     };
-    assert_eq!(node.ask(remove).unwrap().0, Reply::Done);
+    assert_eq!(node.request(remove).unwrap().0, Reply::Done);
     assert!(!file.exists());
 }
 
 #[test]
-fn a_task_has_of_its_host_what_that_offers_and_writes_there_as_its_owner() {
+fn bind_mount_follows_allowlist_and_maps_owner() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
     let root = node.dir.path().canonicalize().unwrap();
     let at = |name: &str| root.join(name);
-    for (folder, owner) in [("own", 1000), ("roots", 0), ("own/inner", 1000)] {
-        fs::create_dir(at(folder)).unwrap();
-        chown(at(folder), Some(owner), Some(owner)).unwrap();
+    for (directory, owner) in [("own", 1000), ("roots", 0), ("own/inner", 1000)] {
+        fs::create_dir(at(directory)).unwrap();
+        chown(at(directory), Some(owner), Some(owner)).unwrap();
     }
     fs::write(at("roots/zone"), "UTC").unwrap();
     symlink("/etc", at("own/link")).unwrap();
@@ -320,9 +324,9 @@ fn a_task_has_of_its_host_what_that_offers_and_writes_there_as_its_owner() {
         at("roots").display(),
         at("roots/open").display()
     );
-    fs::write(at("offers"), offers).unwrap();
+    fs::write(at("allowlist"), offers).unwrap();
     node.kill_and_restart();
-    let host = |source: &str, read_only| HostFolder {
+    let host = |source: &str, read_only| BindMount {
         source: at(source).display().to_string(),
         path: "/srv/host".into(),
         read_only,
@@ -331,67 +335,67 @@ fn a_task_has_of_its_host_what_that_offers_and_writes_there_as_its_owner() {
     let line = |word| ["/srv/host", word];
 
     let own =
-        |spec: &mut TaskSpec| (spec.user, spec.host_folders) = ("1000:1000".into(), vec![host("own", false)]);
-    let seen = keep(&mut node, "a", image(), line("one"), own);
+        |spec: &mut TaskSpec| (spec.user, spec.bind_mounts) = ("1000:1000".into(), vec![host("own", false)]);
+    let seen = append_and_list(&mut node, "a", image(), line("one"), own);
     assert!(
         seen.starts_with("1000:1000 755\n") && seen.contains("kept 1000:1000 644 one"),
         "{seen}"
     );
-    let facts = fs::metadata(at("own/kept")).unwrap();
+    let metadata = fs::metadata(at("own/kept")).unwrap();
     assert_eq!(
-        (facts.uid(), facts.gid()),
+        (metadata.uid(), metadata.gid()),
         (1000, 1000),
-        "it is its owner's on the host"
+        "the file belongs to the directory's owner on the host"
     );
 
-    // Root of a task is nobody on the host, and another user may read what others may.
+    // The task's root maps to `nobody` on the host, and any other user has only the permissions of "others".
     let as_root = |spec: &mut TaskSpec| {
         (spec.user, spec.sandbox) = (String::new(), Sandbox::Baseline);
-        spec.host_folders = vec![host("own/inner", false)];
+        spec.bind_mounts = vec![host("own/inner", false)];
     };
-    let seen = keep(&mut node, "b", image(), line("two"), as_root);
+    let seen = append_and_list(&mut node, "b", image(), line("two"), as_root);
     assert!(seen.contains("kept 0:0 644 two"), "{seen}");
     assert_eq!(fs::metadata(at("own/inner/kept")).unwrap().uid(), 65_534);
     let other =
-        |spec: &mut TaskSpec| (spec.user, spec.host_folders) = ("7:7".into(), vec![host("own", false)]);
-    let refused = keep(&mut node, "c", image(), line("three"), other);
+        |spec: &mut TaskSpec| (spec.user, spec.bind_mounts) = ("7:7".into(), vec![host("own", false)]);
+    let refused = append_and_list(&mut node, "c", image(), line("three"), other);
     assert!(refused.contains("Permission denied"), "{refused}");
 
-    let read = |spec: &mut TaskSpec| spec.host_folders = vec![host("own", true)];
-    assert!(keep(&mut node, "d", image(), line("four"), read).contains("Read-only file system"));
+    let read = |spec: &mut TaskSpec| spec.bind_mounts = vec![host("own", true)];
+    assert!(append_and_list(&mut node, "d", image(), line("four"), read).contains("Read-only file system"));
     let mut file = node.spec("e", image(), &["show", "/srv/host"]);
-    file.host_folders = vec![host("roots/zone", true)];
+    file.bind_mounts = vec![host("roots/zone", true)];
     let seen = node.run(&file).1;
     assert!(seen.contains("sealed UTC"), "{seen}");
 
-    for (number, (folder, part)) in [
-        (host("own/link", true), "a link is on the way"),
-        (host("node", true), "does not offer it"),
-        (host("roots", false), "to be read only"),
-        (host("own/none", true), "not there"),
+    for (number, (directory, part)) in [
+        (host("own/link", true), "contains a symlink"),
+        (host("node", true), "not in the host's allowlist"),
+        (host("roots", false), "only read-only"),
+        (host("own/none", true), "not found"),
     ]
     .into_iter()
     .enumerate()
     {
         let mut spec = node.spec(&format!("f{number}"), image(), &["keep", "/srv/host", ""]);
-        spec.host_folders = vec![folder];
-        let refusal = node.start_task(&spec).unwrap_err();
-        assert!(refusal.message.contains(part), "{refusal}");
+        spec.bind_mounts = vec![directory];
+        let error = node.start_task(&spec).unwrap_err();
+        assert!(error.message.contains(part), "{error}");
     }
     fs::create_dir(at("roots/open")).unwrap();
     let mut spec = node.spec("g", image(), &["keep", "/srv/host", ""]);
-    spec.host_folders = vec![host("roots/open", false)];
-    let refusal = node.start_task(&spec).unwrap_err();
-    assert!(refusal.message.contains("chown USER:GROUP"), "{refusal}");
+    spec.bind_mounts = vec![host("roots/open", false)];
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains("chown USER:GROUP"), "{error}");
 }
 
 #[test]
-fn what_a_task_has_in_a_folder_of_its_host_is_seen_by_nobody_else() {
+fn mount_inside_bind_mount_does_not_propagate_to_host() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let own_folder = node
+    let own_directory = node
         .dir
         .path()
         .canonicalize()
@@ -399,64 +403,61 @@ fn what_a_task_has_in_a_folder_of_its_host_is_seen_by_nobody_else() {
         .join("own")
         .display()
         .to_string();
-    fs::create_dir(&own_folder).unwrap();
-    chown(&own_folder, Some(1000), Some(1000)).unwrap();
-    fs::create_dir(format!("{own_folder}/inner")).unwrap();
-    fs::write(node.dir.path().join("offers"), format!("{own_folder}\n")).unwrap();
+    fs::create_dir(&own_directory).unwrap();
+    chown(&own_directory, Some(1000), Some(1000)).unwrap();
+    fs::create_dir(format!("{own_directory}/inner")).unwrap();
+    fs::write(node.dir.path().join("allowlist"), format!("{own_directory}\n")).unwrap();
     node.kill_and_restart();
     // The host's mounts are shared on most machines.
-    for arguments in [["--bind", &own_folder], ["--make-shared", ""]] {
-        let arguments = arguments.iter().filter(|it| !it.is_empty());
+    for arguments in [["--bind", &own_directory], ["--make-shared", ""]] {
+        let arguments = arguments.iter().filter(|argument| !argument.is_empty());
         let done = std::process::Command::new("mount")
             .args(arguments)
-            .arg(&own_folder)
+            .arg(&own_directory)
             .status();
         assert!(done.unwrap().success());
     }
-    let mut beside = node.spec("h", vec![Layer::scratch()], &["sleep"]);
-    beside.host_folders = vec![HostFolder {
-        source: own_folder.clone(),
+    let mut spec = node.spec("h", vec![Layer::scratch()], &["sleep"]);
+    spec.bind_mounts = vec![BindMount {
+        source: own_directory.clone(),
         path: "/srv/host".into(),
         read_only: true,
     }];
-    beside.tmpfs = vec![Tmpfs {
+    spec.tmpfs = vec![Tmpfs {
         path: "/srv/host/inner".into(),
         size_bytes: 4_096,
     }];
-    let started = node.start_task(&beside);
+    let started = node.start_task(&spec);
     let seen = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let done = std::process::Command::new("umount").arg(&own_folder).status();
+    let done = std::process::Command::new("umount").arg(&own_directory).status();
     assert!(done.unwrap().success() && started.is_ok(), "{started:?}");
     assert!(!seen.contains("own/inner"), "{seen}");
 }
 
 #[test]
-fn devices_and_the_network_of_the_host_are_for_those_who_ask_where_they_are_offered() {
+fn host_devices_and_network_require_request_and_allowlist() {
     if !is_root() {
         return;
     }
     let mut node = Node::start();
-    let device = |source: &str, path: &str, read_only| HostFolder {
+    let device = |source: &str, path: &str, read_only| BindMount {
         source: source.to_owned(),
         path: path.to_owned(),
         read_only,
     };
     let mut spec = node.spec("none", vec![Layer::scratch()], &["inspect"]);
     spec.host_network = true;
-    let refusal = node.start_task(&spec).unwrap_err();
-    assert!(
-        refusal.message.contains("does not offer its network"),
-        "{refusal}"
-    );
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains("not in the host's allowlist"), "{error}");
 
     fs::write(
-        node.dir.path().join("offers"),
+        node.dir.path().join("allowlist"),
         "/dev/null\n/dev/full read-only\nnetwork\n",
     )
     .unwrap();
     node.kill_and_restart();
     let mut spec = node.spec("has", vec![Layer::scratch()], &["inspect"]);
-    spec.host_folders = vec![
+    spec.bind_mounts = vec![
         device("/dev/null", "/dev/own/nothing", false),
         device("/dev/full", "/dev/other", true),
     ];
@@ -465,54 +466,55 @@ fn devices_and_the_network_of_the_host_are_for_those_who_ask_where_they_are_offe
         .as_array()
         .unwrap()
         .iter()
-        .filter_map(|it| it.as_str())
+        .filter_map(|entry| entry.as_str())
         .collect();
     assert!(
         devices.contains(&"other c1:7") && devices.contains(&"own"),
         "{devices:?}"
     );
     assert_eq!(seen["interfaces"], serde_json::json!(["lo"]));
-    // It can be opened and read, which a node of a file system of the task's own could not.
+    // The device can be opened and read, which a device node on a file system that the task mounted could
+    // not.
     let mut spec = node.spec("reads", vec![Layer::scratch()], &["show", "/dev/own/nothing"]);
-    spec.host_folders = vec![device("/dev/null", "/dev/own/nothing", false)];
+    spec.bind_mounts = vec![device("/dev/null", "/dev/own/nothing", false)];
     let (exit, output, errors) = node.run(&spec);
     assert!(
         errors.is_empty() && !output.contains("denied"),
         "{exit:?} {output} {errors}"
     );
 
-    // Nor does a place lead out of the task's /dev, where links to what a process has open are.
-    for (number, place) in ["/dev/fd/4/node", "/dev/stdin", "/dev/shm/node", "/dev/null"]
+    // A device path cannot escape the task's /dev through its symlinks to open descriptors.
+    for (number, target) in ["/dev/fd/4/node", "/dev/stdin", "/dev/shm/node", "/dev/null"]
         .iter()
         .enumerate()
     {
         let mut spec = node.spec(&format!("away{number}"), vec![Layer::scratch()], &["inspect"]);
-        spec.host_folders = vec![device("/dev/null", place, false)];
-        let refusal = node.start_task(&spec).unwrap_err();
-        assert!(refusal.message.contains("every task has"), "{refusal}");
+        spec.bind_mounts = vec![device("/dev/null", target, false)];
+        let error = node.start_task(&spec).unwrap_err();
+        assert!(error.message.contains("a standard entry in /dev"), "{error}");
     }
 
     let mut spec = node.spec("beside", vec![Layer::scratch()], &["inspect"]);
     spec.host_network = true;
     if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
         let error = node.start_task(&spec).unwrap_err();
-        assert!(error.message.contains("does not offer its network"), "{error}");
+        assert!(error.message.contains("not in the host's allowlist"), "{error}");
         return;
     }
     let seen = node.inspect_inside(&spec);
     let mut own: Vec<String> = fs::read_dir("/sys/class/net")
         .unwrap()
-        .map(|it| it.unwrap().file_name().into_string().unwrap())
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     own.sort_unstable();
     let mut shown: Vec<&str> = seen["interfaces"]
         .as_array()
         .unwrap()
         .iter()
-        .filter_map(|it| it.as_str())
+        .filter_map(|entry| entry.as_str())
         .collect();
     shown.sort_unstable();
-    assert_eq!(shown, own, "those of the host");
+    assert_eq!(shown, own, "the host's interfaces");
     for set in ["CapPrm", "CapEff", "CapBnd"] {
         assert_eq!(seen["status"][set], "0000000000000000", "{set}");
     }

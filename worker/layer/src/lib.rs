@@ -1,7 +1,8 @@
-//! Reads image layers: it turns each entry of an archive into a step to carry out, or refuses it.
+//! Parses image layers. Each entry of an archive is either converted to an extraction step or rejected.
 //!
-//! Nothing is written here. The launcher carries out each [`Step`] in a sandbox of its own; the command line only looks whether there
-//! is one for each entry, before it sends an image. So what a worker cannot unpack is refused when it is loaded, with the same words.
+//! This crate writes nothing. The launcher performs each [`ExtractStep`] in a sandbox, and the CLI only
+//! validates the entries before it uploads an image. A layer that a worker cannot unpack is therefore
+//! rejected at load time, with the same message.
 
 mod source;
 pub mod tar;
@@ -16,20 +17,20 @@ use source::Source;
 use tar::{Archive, Entry};
 use tree::Tree;
 
-/// What a layer may be. Far above what images are, far below what fills a node unnoticed.
+/// The limits on a layer. They are far above real images, and far below what could fill a node unnoticed.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Sum of file sizes.
     pub bytes: u64,
-    /// The archive itself, uncompressed.
+    /// The size of the uncompressed archive.
     pub archive_bytes: u64,
-    /// Entries, implied folders included.
+    /// The number of entries, including implied directories.
     pub entries: u64,
-    /// Folders inside each other.
+    /// The nesting depth of directories.
     pub depth: usize,
-    /// A name with its folders.
+    /// The length of one path.
     pub path_bytes: usize,
-    /// All names and targets of links together, which are kept in memory.
+    /// The total length of all names and link targets, which are kept in memory.
     pub name_bytes: usize,
 }
 
@@ -46,7 +47,7 @@ impl Default for Limits {
     }
 }
 
-/// How a layer's blob is compressed.
+/// The compression of a layer's blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Compression {
     /// A plain tar archive.
@@ -60,41 +61,41 @@ pub enum Compression {
 /// Whether the digest of the archive is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hash {
-    /// SHA-256, which takes longer than all the rest.
+    /// Computes SHA-256, which takes longer than all other work.
     Sha256,
-    /// Not here: somebody else does.
-    Elsewhere,
+    /// Skips the digest, because another component verifies it.
+    Skip,
 }
 
-/// Why a layer is refused.
+/// The reason why a layer is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// It cannot be read, or decompressed, or written.
-    #[error("the archive cannot be read: {0}")]
+    /// Reading, decompressing or writing failed.
+    #[error("could not read the archive: {0}")]
     Read(#[from] io::Error),
-    /// It is malformed or ambiguous.
-    #[error("the archive is refused: {0}")]
+    /// The archive is malformed or ambiguous.
+    #[error("invalid archive: {0}")]
     Malformed(&'static str),
-    /// An entry cannot be taken.
-    #[error("the archive is refused: {what}: {name}")]
+    /// An entry is invalid.
+    #[error("invalid archive: {what}: {name}")]
     Entry {
-        /// What is wrong with it.
+        /// The problem with the entry.
         what: &'static str,
-        /// Its name, as far as it can be shown.
+        /// The entry's name, escaped and truncated.
         name: String,
     },
 }
 
 impl LayerError {
-    /// Says of which entry this is.
+    /// Adds the path of the offending entry to the error.
     #[must_use]
-    pub fn of(self, path: &[u8]) -> Self {
-        /// Characters of a name in an error.
-        const SHOWN_CHARS: usize = 200;
+    pub fn with_path(self, path: &[u8]) -> Self {
+        /// Maximum length of a name in an error.
+        const MAX_NAME_CHARS: usize = 200;
         match self {
             LayerError::Malformed(what) => {
                 let name = String::from_utf8_lossy(path);
-                let name = name.escape_debug().take(SHOWN_CHARS).collect();
+                let name = name.escape_debug().take(MAX_NAME_CHARS).collect();
                 LayerError::Entry { what, name }
             }
             other => other,
@@ -102,65 +103,66 @@ impl LayerError {
     }
 }
 
-/// What an entry comes to. Paths begin at the layer's root, without a slash, and lead through no link.
+/// The file system operation for one entry. Paths are relative to the layer's root, have no leading slash,
+/// and contain no symlinks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
-    /// Folders that no entry made, outermost first.
+pub struct ExtractStep {
+    /// Missing parent directories to create, outermost first.
     pub implied: Vec<Vec<u8>>,
-    /// What is made; empty: the root itself, which is there.
+    /// The path to create. An empty path is the root, which already exists.
     pub path: Vec<u8>,
-    /// What is by that name before.
-    pub before: Before,
-    /// What it becomes.
-    pub make: Make,
-    /// Permission bits, as written.
+    /// The entry that already exists at this path.
+    pub existing: ExistingEntry,
+    /// The kind of entry to create.
+    pub kind: EntryKind,
+    /// The permission bits from the archive.
     pub mode: u32,
-    /// Owner and group, as written.
+    /// The uid and gid from the archive.
     pub owner: (u64, u64),
-    /// Seconds since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub modified: u64,
 }
 
-/// What an earlier entry made by the same name.
+/// The earlier entry at the same path, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Before {
-    /// Nothing.
+pub enum ExistingEntry {
+    /// No entry exists.
     Nothing,
-    /// A folder, which stays with what is in it, and gets this owner and mode.
-    Folder,
-    /// Something that gives way, with all that is in it.
+    /// A directory, which keeps its contents and gets the new owner and mode.
+    Directory,
+    /// An entry that is replaced, including its contents.
     Other,
 }
 
-/// What is made.
+/// The kind of entry to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Make {
-    /// A folder.
-    Folder,
-    /// A file, whose content [`Layer::read_content`] gives now.
+pub enum EntryKind {
+    /// A directory.
+    Directory,
+    /// A regular file. Read its content next, with [`Layer::read_content`].
     File,
-    /// A symbolic link to this.
+    /// A symlink to this target.
     Symlink(Vec<u8>),
-    /// Another name for what is at this path.
+    /// A hard link to this path.
     Hardlink(Vec<u8>),
 }
 
-/// What a whole layer comes to.
+/// The totals of a whole layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Entries, implied folders included.
+    /// The number of entries, including implied directories.
     pub entries: u64,
     /// Sum of file sizes.
     pub bytes: u64,
-    /// Devices and pipes, which are left out: a task has a `/dev` of its own.
-    pub left_out: u64,
-    /// What it hides of the layers below, by whiteouts.
+    /// The number of devices and pipes, which are skipped because a task has its own `/dev`.
+    pub skipped: u64,
+    /// The paths of lower layers that this layer hides with whiteouts.
     pub masked: BTreeSet<Vec<u8>>,
-    /// SHA-256 of the uncompressed archive in hexadecimal, where it was asked for.
+    /// The hex SHA-256 of the uncompressed archive, if requested.
     pub digest: Option<String>,
 }
 
-/// A layer that is read, entry by entry.
+/// A streaming reader for the entries of a layer.
 #[derive(Debug)]
 pub struct Layer<'a> {
     archive: Archive<Source<'a>>,
@@ -170,10 +172,10 @@ pub struct Layer<'a> {
 }
 
 impl<'a> Layer<'a> {
-    /// Begins at the start of a blob.
+    /// Starts reading a blob.
     ///
     /// # Errors
-    /// Where the decompressor does not start.
+    /// Fails if the decompressor cannot be initialized.
     pub fn open(
         blob: impl Read + 'a,
         compression: Compression,
@@ -188,28 +190,28 @@ impl<'a> Layer<'a> {
         })
     }
 
-    /// The next thing to do; `None` after the last.
+    /// Returns the next step, or `None` after the last entry.
     ///
     /// # Errors
-    /// What no layer may have, with the name of the entry.
-    pub fn next_step(&mut self) -> Result<Option<Step>, LayerError> {
+    /// Fails on an invalid entry. The error includes the entry's name.
+    pub fn next_step(&mut self) -> Result<Option<ExtractStep>, LayerError> {
         while let Some(entry) = self.archive.next_entry()? {
-            if let Some(step) = self.step(&entry).map_err(|error| error.of(&entry.path))? {
+            if let Some(step) = self.step(&entry).map_err(|error| error.with_path(&entry.path))? {
                 return Ok(Some(step));
             }
         }
         Ok(None)
     }
 
-    /// Content of the file that the last step makes; nothing at its end.
+    /// Reads content of the file from the last step. Returns 0 at the end of the file.
     ///
     /// # Errors
-    /// Where the archive cannot be read, or ends too soon.
+    /// Fails if the archive cannot be read or is truncated.
     pub fn read_content(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.archive.read_content(buffer)
     }
 
-    /// What it all came to, after the last step.
+    /// Returns the totals. Call this after the last step.
     pub fn finish(self) -> Summary {
         Summary {
             digest: self.archive.into_source().digest(),
@@ -217,43 +219,45 @@ impl<'a> Layer<'a> {
         }
     }
 
-    fn step(&mut self, entry: &Entry) -> Result<Option<Step>, LayerError> {
+    fn step(&mut self, entry: &Entry) -> Result<Option<ExtractStep>, LayerError> {
         self.count(1)?;
-        let path = normalise(&entry.path, self.limits)?;
-        if is_bookkeeping(&path) {
+        let path = normalize(&entry.path, self.limits)?;
+        if is_aufs_metadata(&path) {
             return Ok(None);
         }
         if let Some(hidden) = whiteout(&path)? {
-            self.tree.keep(hidden.len())?;
+            self.tree.charge_name(hidden.len())?;
             self.summary.masked.insert(hidden);
             return Ok(None);
         }
-        let make = match &entry.make {
+        let make = match &entry.kind {
             None => {
-                self.summary.left_out += 1;
+                self.summary.skipped += 1;
                 return Ok(None);
             }
-            Some(Make::Symlink(target))
+            Some(EntryKind::Symlink(target))
                 if target.is_empty() || target.len() > self.limits.path_bytes || target.contains(&0) =>
             {
-                return Err(REFUSED_NAME);
+                return Err(INVALID_NAME);
             }
-            Some(Make::Hardlink(target)) => Make::Hardlink(normalise(target, self.limits)?),
+            Some(EntryKind::Hardlink(target)) => EntryKind::Hardlink(normalize(target, self.limits)?),
             Some(make) => make.clone(),
         };
         self.summary.bytes = self.summary.bytes.saturating_add(entry.size);
         if self.summary.bytes > self.limits.bytes {
-            return Err(LayerError::Malformed("more bytes than a layer may have"));
+            return Err(LayerError::Malformed(
+                "the files exceed the size limit of a layer",
+            ));
         }
-        let Some((implied, path, before, make)) = self.tree.take(&path, make)? else {
-            return Ok(None); // a name of itself
+        let Some((implied, path, before, make)) = self.tree.insert(&path, make)? else {
+            return Ok(None); // a hard link to itself
         };
         self.count(implied.len() as u64)?;
-        Ok(Some(Step {
+        Ok(Some(ExtractStep {
             implied,
             path,
-            before,
-            make,
+            existing: before,
+            kind: make,
             mode: entry.mode,
             owner: entry.owner,
             modified: entry.modified,
@@ -269,10 +273,10 @@ impl<'a> Layer<'a> {
     }
 }
 
-/// Reads a layer to its end, as whoever unpacks it does, and makes nothing.
+/// Validates a whole layer as the unpacker would, without writing anything.
 ///
 /// # Errors
-/// What would be refused then.
+/// Returns the error that unpacking would produce.
 pub fn check(blob: impl Read, compression: Compression, hash: Hash) -> Result<Summary, LayerError> {
     let limits = Limits::default();
     let mut layer = Layer::open(blob, compression, hash, &limits)?;
@@ -280,21 +284,21 @@ pub fn check(blob: impl Read, compression: Compression, hash: Hash) -> Result<Su
     Ok(layer.finish())
 }
 
-const REFUSED_NAME: LayerError = LayerError::Malformed("a name that has .., or is over its limits");
+const INVALID_NAME: LayerError = LayerError::Malformed("a name that contains .. or exceeds the limits");
 
-/// A name as it is from the layer's root: `/x`, `./x` and `x/` are `x`. Empty for the root itself.
-fn normalise(path: &[u8], limits: &Limits) -> Result<Vec<u8>, LayerError> {
+/// Makes a path relative to the layer's root: `/x`, `./x` and `x/` become `x`. The root becomes empty.
+fn normalize(path: &[u8], limits: &Limits) -> Result<Vec<u8>, LayerError> {
     let parts = path.split(|byte| *byte == b'/');
     let parts: Vec<&[u8]> = parts.filter(|part| !part.is_empty() && *part != b".").collect();
     let fine = |part: &&[u8]| part.len() <= 255 && *part != b"..";
     let clean = !path.iter().any(|byte| matches!(byte, 0 | b'\n'));
     if path.len() > limits.path_bytes || !clean || parts.len() > limits.depth || !parts.iter().all(fine) {
-        return Err(REFUSED_NAME);
+        return Err(INVALID_NAME);
     }
     Ok(parts.join(&b'/'))
 }
 
-/// The folder that something is in, and its name there.
+/// Splits a path into its parent directory and its file name.
 pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(at) => (&path[..at], &path[at + 1..]),
@@ -302,33 +306,34 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    match folder {
+fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    match directory {
         [] => name.to_vec(),
-        folder => [folder, name].join(&b'/'),
+        directory => [directory, name].join(&b'/'),
     }
 }
 
-/// What the file system AUFS kept for itself at the top of each layer, in images of its time.
-fn is_bookkeeping(path: &[u8]) -> bool {
+/// Returns whether `path` is AUFS metadata, which old images have at the top of each layer.
+fn is_aufs_metadata(path: &[u8]) -> bool {
     path.starts_with(b".wh..wh.") && path != b".wh..wh..opq"
 }
 
-/// What a whiteout hides (image specification, layer.md, "Whiteouts").
+/// Returns the path that a whiteout hides, or `None` if `path` is not a whiteout (image specification,
+/// layer.md, "Whiteouts").
 fn whiteout(path: &[u8]) -> Result<Option<Vec<u8>>, LayerError> {
     let (parent, name) = split(path);
     let Some(hidden) = name.strip_prefix(b".wh.") else {
         return Ok(None);
     };
     if name == b".wh..wh..opq" {
-        // The root cannot be hidden by a mark inside it; an image that wants that has one layer less.
+        // A marker inside the root cannot hide the root. An image can drop the lower layers instead.
         return match parent {
             [] => Err(LayerError::Malformed("an opaque root")),
             parent => Ok(Some(parent.to_vec())),
         };
     }
     if hidden.is_empty() || hidden == b"." || hidden == b".." || hidden.starts_with(b".wh.") {
-        return Err(LayerError::Malformed("a whiteout of nothing"));
+        return Err(LayerError::Malformed("a whiteout with an invalid target"));
     }
     Ok(Some(join(parent, hidden)))
 }

@@ -1,4 +1,4 @@
-//! The archive inside a blob: decompressed, bounded, and hashed where that is asked for.
+//! Reads the archive inside a blob: decompresses it, limits its size, and optionally hashes it.
 
 use std::io::{self, BufReader, Read};
 
@@ -6,9 +6,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{Compression, Hash, LayerError};
 
-/// 128 MiB, what the format asks decoders to support (RFC 8878, section 3.1.1.1.2).
+/// 128 MiB, the window size that decoders should support (RFC 8878, section 3.1.1.1.2).
 const ZSTD_WINDOW_LOG: u32 = 27;
-/// Read ahead, so that headers do not take a system call each.
+/// The read buffer size, which avoids one system call per header.
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) struct Source<'a> {
@@ -30,7 +30,7 @@ impl<'a> Source<'a> {
         blob: impl Read + 'a,
         compression: Compression,
         hash: Hash,
-        most: u64,
+        max_bytes: u64,
     ) -> Result<Self, LayerError> {
         let archive: Box<dyn Read + 'a> = match compression {
             Compression::None => Box::new(blob),
@@ -44,11 +44,11 @@ impl<'a> Source<'a> {
         Ok(Source {
             reader: BufReader::with_capacity(BUFFER_BYTES, archive),
             hash: (hash == Hash::Sha256).then(Sha256::new),
-            left: most,
+            left: max_bytes,
         })
     }
 
-    /// The digest of all that was read.
+    /// Returns the digest of everything read so far.
     pub(crate) fn digest(self) -> Option<String> {
         Some(format!("{:x}", self.hash?.finalize()))
     }
@@ -58,7 +58,8 @@ impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read(buffer)?;
         let left = self.left.checked_sub(read as u64);
-        self.left = left.ok_or_else(|| io::Error::other("it grows beyond what a layer may be"))?;
+        self.left = left
+            .ok_or_else(|| io::Error::other("the uncompressed archive exceeds the size limit of a layer"))?;
         if let Some(hash) = &mut self.hash {
             hash.update(&buffer[..read]);
         }

@@ -1,34 +1,36 @@
-//! A strict tar reader, which refuses archives that could be read in more than one way.
+//! A strict tar reader that rejects ambiguous archives.
 //!
-//! Archives are parsed differently by different programs (CVE-2025-62518 and its kind): what one
-//! scans, another extracts. Here whatever has two readings is refused: a PAX size that disagrees with the
-//! header, a property given twice, sparse files, damaged numbers, data after the end.
+//! Different tools can parse the same archive differently (CVE-2025-62518 and similar), so that a scanner
+//! sees other files than an extractor. This reader rejects anything with two interpretations: a PAX size that
+//! disagrees with the header, a repeated property, sparse files, corrupt numbers, and entries after an
+//! end-of-archive block.
 
 use std::io::{self, Read};
 
-use crate::{LayerError, Make};
+use crate::{EntryKind, LayerError};
 
 const BLOCK: usize = 512;
-/// A PAX or long-name record; names are at most 4 KiB, extended attributes are ignored but must be skipped over.
+/// Maximum size of a PAX or long-name record. Names are at most 4 KiB; extended attributes are ignored but
+/// must be skipped.
 const MAX_EXTENSION_BYTES: u64 = 1 << 20;
 const SPARSE: LayerError = LayerError::Malformed(
-    "a sparse file; write the archive again without them, as 'tar' does without --sparse",
+    "a sparse file; recreate the archive without sparse files, as 'tar' does without --sparse",
 );
 
-/// One entry, its names as they are written.
+/// One archive entry, with unnormalized names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The name.
     pub path: Vec<u8>,
-    /// What it makes; nothing for a device or pipe.
-    pub make: Option<Make>,
-    /// Bytes of a file's content, which follows.
+    /// The kind of entry, or `None` for a device or pipe.
+    pub kind: Option<EntryKind>,
+    /// The size of the file content that follows.
     pub size: u64,
     /// Permission bits, as written.
     pub mode: u32,
     /// Owner and group.
     pub owner: (u64, u64),
-    /// Seconds since 1970, never before.
+    /// The modification time in seconds since the Unix epoch, clamped at zero.
     pub modified: u64,
 }
 
@@ -44,12 +46,12 @@ struct Pending {
     sparse: bool,
 }
 
-/// Reads entries one after the other.
+/// A sequential reader for tar entries.
 #[derive(Debug)]
 pub struct Archive<R> {
     source: R,
-    /// Content of the current entry not read yet, and the padding after it.
-    left: u64,
+    /// The unread bytes of the current entry, and the padding after it.
+    remaining: u64,
     padding: usize,
 }
 
@@ -58,17 +60,17 @@ impl<R: Read> Archive<R> {
     pub fn new(source: R) -> Self {
         Archive {
             source,
-            left: 0,
+            remaining: 0,
             padding: 0,
         }
     }
 
-    /// What it was read from.
+    /// Returns the underlying reader.
     pub(crate) fn into_source(self) -> R {
         self.source
     }
 
-    /// The next entry; `None` after the last. What follows the end is read, and means nothing.
+    /// Returns the next entry, or `None` after the last. Data after the end marker is read and ignored.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, LayerError> {
         let mut pending = Pending::default();
         loop {
@@ -76,7 +78,7 @@ impl<R: Read> Archive<R> {
             let Some(header) = self.header()? else {
                 return Ok(None);
             };
-            let size = number(&header[124..136])?;
+            let size = parse_number(&header[124..136])?;
             match header[156] {
                 b'x' => parse_pax(&self.extension(size)?, &mut pending)?,
                 b'g' => parse_global(&self.extension(size)?)?,
@@ -89,15 +91,17 @@ impl<R: Read> Archive<R> {
 
     /// Reads content of the current entry.
     pub fn read_content(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let wanted = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
+        let wanted = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
         if wanted == 0 {
-            return Ok(0); // a decompressor takes an empty buffer for a mistake
+            return Ok(0); // a decompressor treats an empty buffer as an error
         }
         let read = self.source.read(&mut buffer[..wanted])?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.left -= read as u64;
+        self.remaining -= read as u64;
         Ok(read)
     }
 
@@ -112,14 +116,15 @@ impl<R: Read> Archive<R> {
             Some(path) => path,
             None => header_path(header)?,
         };
-        let mut entry = Self::named(&path, header, kind, size, pending).map_err(|error| error.of(&path))?;
-        self.expect(entry.size);
+        let mut entry =
+            Self::parse_fields(&path, header, kind, size, pending).map_err(|error| error.with_path(&path))?;
+        self.begin_content(entry.size);
         entry.path = path;
         Ok(entry)
     }
 
-    /// All but the name.
-    fn named(
+    /// Parses everything except the entry's path.
+    fn parse_fields(
         path: &[u8],
         header: &[u8; BLOCK],
         kind: u8,
@@ -136,23 +141,26 @@ impl<R: Read> Archive<R> {
             .link
             .unwrap_or_else(|| until_zero(&header[157..257]).to_vec());
         let make = match kind {
-            // How archives before POSIX said it.
-            b'0' | 0 if path.ends_with(b"/") && size == 0 => Some(Make::Folder),
-            b'0' | b'7' | 0 => Some(Make::File),
-            b'1' => Some(Make::Hardlink(link)),
-            b'2' => Some(Make::Symlink(link)),
-            b'5' => Some(Make::Folder),
+            // Pre-POSIX archives mark a directory with a trailing slash.
+            b'0' | 0 if path.ends_with(b"/") && size == 0 => Some(EntryKind::Directory),
+            b'0' | b'7' | 0 => Some(EntryKind::File),
+            b'1' => Some(EntryKind::Hardlink(link)),
+            b'2' => Some(EntryKind::Symlink(link)),
+            b'5' => Some(EntryKind::Directory),
             b'3' | b'4' | b'6' => None,
             b'S' => return Err(SPARSE),
-            _ => return Err(LayerError::Malformed("an unknown kind of entry")),
+            _ => return Err(LayerError::Malformed("an unknown entry type")),
         };
-        let number_or = |said: Option<u64>, field| said.map_or_else(|| number(&header[field]), Ok);
+        let number_or =
+            |pax_value: Option<u64>, field| pax_value.map_or_else(|| parse_number(&header[field]), Ok);
         Ok(Entry {
             path: Vec::new(),
-            // Of all others the size means something else, or nothing: no content follows.
-            size: if make == Some(Make::File) { size } else { 0 },
-            make,
-            mode: u32::try_from(number(&header[100..108])?).map_err(|_| LayerError::Malformed("a mode"))?,
+            // Only regular files have content. For other types the size field means something else or
+            // nothing.
+            size: if make == Some(EntryKind::File) { size } else { 0 },
+            kind: make,
+            mode: u32::try_from(parse_number(&header[100..108])?)
+                .map_err(|_| LayerError::Malformed("an invalid mode"))?,
             owner: (
                 number_or(pending.uid, 108..116)?,
                 number_or(pending.gid, 116..124)?,
@@ -161,59 +169,61 @@ impl<R: Read> Archive<R> {
         })
     }
 
-    fn expect(&mut self, size: u64) {
-        self.left = size;
+    fn begin_content(&mut self, size: u64) {
+        self.remaining = size;
         self.padding = (BLOCK - usize::try_from(size % BLOCK as u64).expect("below a block")) % BLOCK;
     }
 
     fn skip_rest(&mut self) -> Result<(), LayerError> {
         let mut buffer = [0; 8192];
-        while self.left > 0 {
+        while self.remaining > 0 {
             self.read_content(&mut buffer)?;
         }
         let padding = std::mem::take(&mut self.padding);
-        read_up_to(&mut self.source, &mut buffer[..padding])?; // some leave it out at the end
+        read_up_to(&mut self.source, &mut buffer[..padding])?; // some tools omit the last padding
         Ok(())
     }
 
-    /// The content of an extension.
+    /// Reads the content of an extension record.
     fn extension(&mut self, size: u64) -> Result<Vec<u8>, LayerError> {
         if size > MAX_EXTENSION_BYTES {
-            return Err(LayerError::Malformed("an extension over its limit"));
+            return Err(LayerError::Malformed(
+                "an extension record that exceeds the size limit",
+            ));
         }
-        self.expect(size);
+        self.begin_content(size);
         let mut content = vec![0; usize::try_from(size).expect("below the limit")];
         self.source.read_exact(&mut content)?;
-        self.left = 0;
+        self.remaining = 0;
         Ok(content)
     }
 
-    /// The next header with its checksum right; `None` at the end of the archive: two empty blocks, of which some tools write
-    /// one or none.
+    /// Reads the next header and verifies its checksum. Returns `None` at the end of the archive, which is
+    /// marked by two empty blocks; some tools write one or none.
     fn header(&mut self) -> Result<Option<[u8; BLOCK]>, LayerError> {
         let mut block = [0; BLOCK];
         match read_up_to(&mut self.source, &mut block)? {
             0 => return Ok(None),
             BLOCK => {}
-            _ => return Err(LayerError::Malformed("it is cut off")),
+            _ => return Err(LayerError::Malformed("a truncated header")),
         }
         if block == [0; BLOCK] {
             read_up_to(&mut self.source, &mut block)?;
             if block != [0; BLOCK] {
                 return Err(LayerError::Malformed("an empty block between entries"));
             }
-            io::copy(&mut self.source, &mut io::sink())?; // it belongs to the digest
+            io::copy(&mut self.source, &mut io::sink())?; // trailing data is part of the digest
             return Ok(None);
         }
         let sum = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
-        if number(&block[148..156])? != block.iter().enumerate().map(sum).sum::<u64>() {
+        if parse_number(&block[148..156])? != block.iter().enumerate().map(sum).sum::<u64>() {
             return Err(LayerError::Malformed("a wrong checksum"));
         }
         Ok(Some(block))
     }
 }
 
-/// Fills the buffer as far as there is something; answers how far.
+/// Reads until the buffer is full or the input ends, and returns the number of bytes read.
 fn read_up_to(source: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {
@@ -238,9 +248,9 @@ fn long_name(mut content: Vec<u8>) -> Vec<u8> {
     content
 }
 
-fn set_once<T>(place: &mut Option<T>, value: T) -> Result<(), LayerError> {
-    if place.replace(value).is_some() {
-        return Err(LayerError::Malformed("one property given twice"));
+fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), LayerError> {
+    if slot.replace(value).is_some() {
+        return Err(LayerError::Malformed("a property that is specified twice"));
     }
     Ok(())
 }
@@ -258,9 +268,9 @@ fn header_path(header: &[u8; BLOCK]) -> Result<Vec<u8>, LayerError> {
     }
 }
 
-/// Octal with blanks around it, or binary when its highest bit is set.
-fn number(field: &[u8]) -> Result<u64, LayerError> {
-    const WRONG: LayerError = LayerError::Malformed("a damaged number");
+/// Parses a numeric field: octal with optional surrounding spaces, or binary if the highest bit is set.
+fn parse_number(field: &[u8]) -> Result<u64, LayerError> {
+    const WRONG: LayerError = LayerError::Malformed("a corrupt number");
     if field[0] == 0x80 {
         let (high, low) = field.split_at(field.len() - 8.min(field.len() - 1));
         return match high[1..].iter().all(|byte| *byte == 0) {
@@ -275,25 +285,31 @@ fn number(field: &[u8]) -> Result<u64, LayerError> {
     })
 }
 
-/// Times before 1970, which only the binary form can say, count as 1970.
+/// Parses a timestamp. Negative times, which only the binary form can express, are clamped to zero.
 fn time(field: &[u8]) -> Result<u64, LayerError> {
-    if field[0] == 0xff { Ok(0) } else { number(field) }
+    if field[0] == 0xff {
+        Ok(0)
+    } else {
+        parse_number(field)
+    }
 }
 
 /// Key and value.
 type PaxRecord<'a> = (&'a [u8], &'a [u8]);
 
-/// `LENGTH KEY=VALUE\n`, the length counting all of it.
+/// Parses records of the form `LENGTH KEY=VALUE\n`, where the length covers the whole record.
 fn pax_records(mut content: &[u8]) -> Result<Vec<PaxRecord<'_>>, LayerError> {
-    let wrong = || LayerError::Malformed("a damaged PAX record");
+    let wrong = || LayerError::Malformed("a corrupt PAX record");
     let mut records = Vec::new();
     while !content.is_empty() {
         let space = content.iter().take(8).position(|byte| *byte == b' ');
         let space = space.ok_or_else(wrong)?;
-        let length = decimal(&content[..space]).and_then(|it| usize::try_from(it).ok());
+        let length = decimal(&content[..space]).and_then(|value| usize::try_from(value).ok());
         let split = content.split_at_checked(length.ok_or_else(wrong)?);
         let (record, rest) = split.ok_or_else(wrong)?;
-        let body = record.get(space + 1..).and_then(|it| it.strip_suffix(b"\n"));
+        let body = record
+            .get(space + 1..)
+            .and_then(|bytes| bytes.strip_suffix(b"\n"));
         let body = body.ok_or_else(wrong)?;
         let equals = body.iter().position(|byte| *byte == b'=').ok_or_else(wrong)?;
         records.push((&body[..equals], &body[equals + 1..]));
@@ -303,7 +319,7 @@ fn pax_records(mut content: &[u8]) -> Result<Vec<PaxRecord<'_>>, LayerError> {
 }
 
 fn parse_pax(content: &[u8], pending: &mut Pending) -> Result<(), LayerError> {
-    let wrong = || LayerError::Malformed("a damaged PAX number");
+    let wrong = || LayerError::Malformed("a corrupt PAX number");
     for (key, value) in pax_records(content)? {
         match key {
             b"path" if !value.is_empty() => set_once(&mut pending.path, value.to_vec())?,
@@ -314,14 +330,14 @@ fn parse_pax(content: &[u8], pending: &mut Pending) -> Result<(), LayerError> {
             b"gid" => set_once(&mut pending.gid, decimal(value).ok_or_else(wrong)?)?,
             b"mtime" => set_once(&mut pending.modified, pax_time(value).ok_or_else(wrong)?)?,
             key if key.starts_with(b"GNU.sparse.") => pending.sparse = true,
-            _ => {} // names of owners, further times, extended attributes: nothing of it is kept
+            _ => {} // owner names, other timestamps and extended attributes are ignored
         }
     }
     Ok(())
 }
 
-/// For all entries that follow. Comments, times and owners are passed over, as container engines do; what would change the meaning of
-/// each entry is refused.
+/// Checks a global PAX header. Comments, times and owners are ignored, as in other container engines. Keys
+/// that would change the meaning of each entry are rejected.
 fn parse_global(content: &[u8]) -> Result<(), LayerError> {
     let changes =
         |key: &[u8]| matches!(key, b"path" | b"linkpath" | b"size") || key.starts_with(b"GNU.sparse.");
@@ -336,7 +352,7 @@ fn decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()
 }
 
-/// Seconds with a fraction, which is dropped; negative ones count as 1970.
+/// Parses a PAX timestamp, dropping the fraction. Negative times are clamped to zero.
 fn pax_time(text: &[u8]) -> Option<u64> {
     if text.first() == Some(&b'-') {
         return Some(0);

@@ -1,6 +1,7 @@
 use super::*;
 
-/// Entries as `KIND name[ target]`: `f`ile, folder `d`, `s`ymbolic link, `h`ard link, device `c`.
+/// Builds an archive from entries of the form `KIND name[ target]`: `f`ile, `d`irectory, `s`ymlink, `h`ard
+/// link, `c`haracter device.
 fn archive(entries: &[&str]) -> Vec<u8> {
     let mut archive = ::tar::Builder::new(Vec::new());
     for entry in entries {
@@ -26,32 +27,37 @@ fn archive(entries: &[&str]) -> Vec<u8> {
     archive.into_inner().expect("memory")
 }
 
-/// What the entries come to, one word for each: implied folders in brackets, `!` where something gives way.
+/// Renders the steps for `entries`, one word each. Implied directories are in parentheses, and `!` marks a
+/// replacement.
 fn steps(entries: &[&str]) -> Result<String, String> {
     let archive = archive(entries);
     let limits = Limits::default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut layer = Layer::open(&archive[..], Compression::None, Hash::Elsewhere, &limits)
+    let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits)
         .map_err(|error| error.to_string())?;
-    let mut shown = Vec::new();
+    let mut words = Vec::new();
     while let Some(step) = layer.next_step().map_err(|error| error.to_string())? {
-        shown.extend(step.implied.iter().map(|it| format!("({})", text(it))));
-        let before = if step.before == Before::Other { "!" } else { "" };
-        let made = match &step.make {
-            Make::Folder => "/".to_owned(),
-            Make::File => String::new(),
-            Make::Symlink(target) => format!("->{}", text(target)),
-            Make::Hardlink(from) => format!("={}", text(from)),
+        words.extend(step.implied.iter().map(|path| format!("({})", text(path))));
+        let before = if step.existing == ExistingEntry::Other {
+            "!"
+        } else {
+            ""
         };
-        shown.push(format!("{before}{}{made}", text(&step.path)));
+        let suffix = match &step.kind {
+            EntryKind::Directory => "/".to_owned(),
+            EntryKind::File => String::new(),
+            EntryKind::Symlink(target) => format!("->{}", text(target)),
+            EntryKind::Hardlink(from) => format!("={}", text(from)),
+        };
+        words.push(format!("{before}{}{suffix}", text(&step.path)));
     }
     let summary = layer.finish();
-    shown.extend(summary.masked.iter().map(|it| format!("-{}", text(it))));
-    Ok(shown.join(" "))
+    words.extend(summary.masked.iter().map(|path| format!("-{}", text(path))));
+    Ok(words.join(" "))
 }
 
 #[test]
-fn entries_go_where_the_layer_s_own_links_lead() {
+fn entries_resolve_through_symlinks_within_layer() {
     for (entries, expected) in [
         (&["d ./", "f ./a/b"][..], "/ (a) a/b"),
         (&["f /a", "f a"], "a !a"),
@@ -80,48 +86,47 @@ fn entries_go_where_the_layer_s_own_links_lead() {
 }
 
 #[test]
-fn what_no_worker_could_unpack_is_refused_with_its_name() {
+fn invalid_entry_is_rejected_with_its_name() {
     for (entries, reason) in [
-        (
-            &["f a", "f a/b"][..],
-            "inside something that is not a folder: a/b",
-        ),
-        (
-            &["s a /nowhere", "f a/b"],
-            "inside something that is not a folder: a/b",
-        ),
+        (&["f a", "f a/b"][..], "whose parent is not a directory: a/b"),
+        (&["s a /nowhere", "f a/b"], "whose parent is not a directory: a/b"),
         (
             &["s a b", "s b a", "f a/c"],
-            "inside something that is not a folder: a/c",
+            "whose parent is not a directory: a/c",
         ),
-        (&["f a/../b"], "a name that has .., or is over its limits: a/../b"),
-        (&["h a b"], "a hard link to nothing in this layer: a"),
-        (&["d b", "h a b"], "a hard link to a folder: a"),
-        (&["f a/b", "h a a/b"], "a hard link to nothing in this layer: a"),
+        (
+            &["f a/../b"],
+            "a name that contains .. or exceeds the limits: a/../b",
+        ),
+        (&["h a b"], "a hard link whose target is not in this layer: a"),
+        (&["d b", "h a b"], "a hard link to a directory: a"),
+        (
+            &["f a/b", "h a a/b"],
+            "a hard link whose target is not in this layer: a",
+        ),
         (&["f .wh..wh..opq"], "an opaque root: .wh..wh..opq"),
-        (&["f ./"], "something in place of the layer's root: ./"),
+        (&["f ./"], "a non-directory entry for the layer's root: ./"),
     ] {
-        let refused = steps(entries).expect_err(reason);
-        assert!(refused.ends_with(reason), "{entries:?}: {refused}");
+        let error = steps(entries).expect_err(reason);
+        assert!(error.ends_with(reason), "{entries:?}: {error}");
     }
 }
 
 #[test]
-fn names_and_entries_have_a_limit_together() {
+fn total_name_length_and_entry_count_are_limited() {
     let archive = archive(&["s a 0123456789", "s b 0123456789"]);
-    let refused = |limits: Limits| {
-        let mut layer =
-            Layer::open(&archive[..], Compression::None, Hash::Elsewhere, &limits).expect("plain");
+    let read_with = |limits: Limits| {
+        let mut layer = Layer::open(&archive[..], Compression::None, Hash::Skip, &limits).expect("plain");
         while layer.next_step().map_err(|error| error.to_string())?.is_some() {}
         Ok::<_, String>(())
     };
-    assert_eq!(refused(Limits::default()), Ok(()));
-    let names = refused(Limits {
+    assert_eq!(read_with(Limits::default()), Ok(()));
+    let names = read_with(Limits {
         name_bytes: 15,
         ..Limits::default()
     });
     assert!(names.expect_err("too long").contains("longer names"));
-    let entries = refused(Limits {
+    let entries = read_with(Limits {
         entries: 1,
         ..Limits::default()
     });
@@ -129,7 +134,7 @@ fn names_and_entries_have_a_limit_together() {
 }
 
 #[test]
-fn the_digest_is_that_of_the_whole_archive() {
+fn digest_covers_whole_archive() {
     use sha2::Digest as _;
     let archive = [&archive(&["f a"])[..], b"something after its end"].concat();
     let expected: String = sha2::Sha256::digest(&archive)
@@ -142,6 +147,6 @@ fn the_digest_is_that_of_the_whole_archive() {
         assert_eq!(summary.digest.as_ref(), Some(&expected));
         assert_eq!((summary.entries, summary.bytes), (1, 3));
     }
-    let summary = check(&archive[..], Compression::None, Hash::Elsewhere).expect("a layer");
+    let summary = check(&archive[..], Compression::None, Hash::Skip).expect("a layer");
     assert_eq!(summary.digest, None);
 }

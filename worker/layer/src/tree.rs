@@ -1,144 +1,151 @@
-//! The tree of files that a layer's entries have made so far. It tells what a later entry replaces, and where links lead.
+//! An in-memory model of the tree that a layer's entries have created so far. It determines what a later
+//! entry replaces, and resolves symlinks.
 
 use std::collections::BTreeMap;
 
-use crate::{Before, LayerError, Make, join, split};
+use crate::{EntryKind, ExistingEntry, LayerError, join, split};
 
-/// Links that are followed on one way, as in the kernel (path_resolution(7)).
-const MOST_LINKS: usize = 40;
-/// Names on one way, those of links included. It bounds what an archive full of links costs.
-const MOST_STEPS: usize = 4_096;
+/// Maximum number of symlinks followed in one lookup, as in the kernel (path_resolution(7)).
+const MAX_SYMLINKS: usize = 40;
+/// Maximum number of path components in one lookup, including those of symlink targets. It bounds the cost of
+/// an archive full of symlinks.
+const MAX_LOOKUP_STEPS: usize = 4_096;
 
-type Folder = BTreeMap<Vec<u8>, Node>;
+type Directory = BTreeMap<Vec<u8>, Node>;
 
 #[derive(Debug, Clone)]
 enum Node {
-    Folder(Folder),
+    Directory(Directory),
     File,
     Symlink(Vec<u8>),
 }
 
 #[derive(Debug)]
 pub(crate) struct Tree {
-    root: Folder,
-    /// Bytes of names that may still be kept.
-    room: usize,
+    root: Directory,
+    /// The remaining budget for stored names, in bytes.
+    name_budget: usize,
 }
 
-/// Folders that are implied, the entry's path without links, what is there before, and what it becomes.
-type Place = (Vec<Vec<u8>>, Vec<u8>, Before, Make);
+/// The implied directories, the entry's resolved path, the existing entry there, and the kind of entry to
+/// create.
+type Insertion = (Vec<Vec<u8>>, Vec<u8>, ExistingEntry, EntryKind);
 
 impl Tree {
     pub(crate) fn new(room: usize) -> Self {
         Tree {
-            root: Folder::new(),
-            room,
+            root: Directory::new(),
+            name_budget: room,
         }
     }
 
-    /// Counts a name that is kept.
-    pub(crate) fn keep(&mut self, bytes: usize) -> Result<(), LayerError> {
-        let room = self.room.checked_sub(bytes);
-        self.room = room.ok_or(LayerError::Malformed("longer names than a layer may have"))?;
+    /// Charges a stored name against the budget.
+    pub(crate) fn charge_name(&mut self, bytes: usize) -> Result<(), LayerError> {
+        let room = self.name_budget.checked_sub(bytes);
+        self.name_budget = room.ok_or(LayerError::Malformed("longer names than a layer may have"))?;
         Ok(())
     }
 
-    /// Puts an entry at a name, and says what that takes; nothing for another name of itself.
-    pub(crate) fn take(&mut self, path: &[u8], make: Make) -> Result<Option<Place>, LayerError> {
+    /// Inserts an entry and returns the work needed to create it, or `None` for a hard link to itself.
+    pub(crate) fn insert(&mut self, path: &[u8], make: EntryKind) -> Result<Option<Insertion>, LayerError> {
         if path.is_empty() {
             return match make {
-                Make::Folder => Ok(Some((Vec::new(), Vec::new(), Before::Folder, make))),
-                _ => Err(LayerError::Malformed("something in place of the layer's root")),
+                EntryKind::Directory => Ok(Some((Vec::new(), Vec::new(), ExistingEntry::Directory, make))),
+                _ => Err(LayerError::Malformed(
+                    "a non-directory entry for the layer's root",
+                )),
             };
         }
         let (parent, name) = split(path);
-        let (folder, implied) = self.folder(parent)?;
-        let path = join(&folder, name);
+        let (directory, implied) = self.ensure_directory(parent)?;
+        let path = join(&directory, name);
         let (make, node) = match make {
-            Make::Folder => (make, Node::Folder(Folder::new())),
-            Make::File => (make, Node::File),
-            Make::Symlink(target) => {
-                self.keep(target.len())?;
-                (Make::Symlink(target.clone()), Node::Symlink(target))
+            EntryKind::Directory => (make, Node::Directory(Directory::new())),
+            EntryKind::File => (make, Node::File),
+            EntryKind::Symlink(target) => {
+                self.charge_name(target.len())?;
+                (EntryKind::Symlink(target.clone()), Node::Symlink(target))
             }
-            Make::Hardlink(target) => {
-                let (from, node) = self.linked(&target)?;
+            EntryKind::Hardlink(target) => {
+                let (from, node) = self.resolve_hard_link(&target)?;
                 if from == path {
                     return Ok(None);
                 }
-                // Of what gives way for the new name nothing is left to link to.
+                // The target is inside the entry that the link replaces, so it would no longer exist.
                 if from.starts_with(&path) && from.get(path.len()) == Some(&b'/') {
                     return Err(NO_TARGET);
                 }
-                (Make::Hardlink(from), node)
+                (EntryKind::Hardlink(from), node)
             }
         };
-        self.keep(name.len())?;
-        let siblings = self.at(&folder).ok_or(NOT_A_FOLDER)?;
+        self.charge_name(name.len())?;
+        let siblings = self.get_directory_mut(&directory).ok_or(NOT_A_DIRECTORY)?;
         let before = match (siblings.get(name), &node) {
-            (None, _) => Before::Nothing,
-            (Some(Node::Folder(_)), Node::Folder(_)) => Before::Folder,
-            _ => Before::Other,
+            (None, _) => ExistingEntry::Nothing,
+            (Some(Node::Directory(_)), Node::Directory(_)) => ExistingEntry::Directory,
+            _ => ExistingEntry::Other,
         };
-        if before != Before::Folder {
+        if before != ExistingEntry::Directory {
             siblings.insert(name.to_vec(), node);
         }
         Ok(Some((implied, path, before, make)))
     }
 
-    /// What a hard link leads to. Of a symbolic link it makes another name, and does not follow it.
-    fn linked(&self, target: &[u8]) -> Result<(Vec<u8>, Node), LayerError> {
+    /// Resolves the target of a hard link. A symlink as the target is linked itself, not followed.
+    fn resolve_hard_link(&self, target: &[u8]) -> Result<(Vec<u8>, Node), LayerError> {
         let (parent, name) = split(target);
-        let (folder, siblings) = self.follow(parent).ok_or(NO_TARGET)?;
+        let (directory, siblings) = self.resolve_directory(parent).ok_or(NO_TARGET)?;
         match siblings.get(name) {
-            Some(Node::Folder(_)) => Err(LayerError::Malformed("a hard link to a folder")),
-            Some(node) => Ok((join(&folder, name), node.clone())),
+            Some(Node::Directory(_)) => Err(LayerError::Malformed("a hard link to a directory")),
+            Some(node) => Ok((join(&directory, name), node.clone())),
             None => Err(NO_TARGET),
         }
     }
 
-    /// The folder at a name, links followed. What is missing of it is made, and told.
-    fn folder(&mut self, path: &[u8]) -> Result<(Vec<u8>, Vec<Vec<u8>>), LayerError> {
-        if let Some((folder, _)) = self.follow(path) {
-            return Ok((folder, Vec::new()));
+    /// Resolves a directory path and creates any missing parts. Returns the resolved path and the created
+    /// directories.
+    fn ensure_directory(&mut self, path: &[u8]) -> Result<(Vec<u8>, Vec<Vec<u8>>), LayerError> {
+        if let Some((directory, _)) = self.resolve_directory(path) {
+            return Ok((directory, Vec::new()));
         }
-        let (mut folder, mut implied) = (Vec::new(), Vec::new());
+        let (mut directory, mut implied) = (Vec::new(), Vec::new());
         let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/');
         let ends: Vec<usize> = ends.map(|(end, _)| end).chain([path.len()]).collect();
         for end in ends {
-            if let Some((there, _)) = self.follow(&path[..end]) {
-                folder = there;
+            if let Some((there, _)) = self.resolve_directory(&path[..end]) {
+                directory = there;
                 continue;
             }
             let (_, name) = split(&path[..end]);
-            self.keep(name.len())?;
-            let siblings = self.at(&folder).ok_or(NOT_A_FOLDER)?;
+            self.charge_name(name.len())?;
+            let siblings = self.get_directory_mut(&directory).ok_or(NOT_A_DIRECTORY)?;
             if siblings.contains_key(name) {
-                return Err(NOT_A_FOLDER);
+                return Err(NOT_A_DIRECTORY);
             }
-            siblings.insert(name.to_vec(), Node::Folder(Folder::new()));
-            folder = join(&folder, name);
-            implied.push(folder.clone());
+            siblings.insert(name.to_vec(), Node::Directory(Directory::new()));
+            directory = join(&directory, name);
+            implied.push(directory.clone());
         }
-        Ok((folder, implied))
+        Ok((directory, implied))
     }
 
-    /// The folder that a name leads to. For links the layer's root is the only one that there is, and nothing is above it.
-    fn follow(&self, path: &[u8]) -> Option<(Vec<u8>, &Folder)> {
+    /// Resolves a path to a directory, following symlinks. The layer's root acts as `/`, and `..` cannot
+    /// leave it.
+    fn resolve_directory(&self, path: &[u8]) -> Option<(Vec<u8>, &Directory)> {
         let parts = |path: &[u8]| {
             let parts = path.split(|byte| *byte == b'/').rev();
             parts.map(<[u8]>::to_vec).collect::<Vec<_>>()
         };
-        // The next part is the last.
+        // The remaining components, as a stack with the next one on top.
         let mut ahead = parts(path);
-        let mut behind: Vec<(Vec<u8>, &Folder)> = Vec::new();
+        let mut behind: Vec<(Vec<u8>, &Directory)> = Vec::new();
         let (mut links, mut steps) = (0, 0);
         while let Some(part) = ahead.pop() {
             steps += 1;
-            if steps > MOST_STEPS {
+            if steps > MAX_LOOKUP_STEPS {
                 return None;
             }
-            let here = behind.last().map_or(&self.root, |(_, folder)| folder);
+            let here = behind.last().map_or(&self.root, |(_, directory)| directory);
             match part.as_slice() {
                 b"" | b"." => continue,
                 b".." => {
@@ -149,10 +156,10 @@ impl Tree {
             }
             match here.get(&part)? {
                 Node::File => return None,
-                Node::Folder(folder) => behind.push((part, folder)),
+                Node::Directory(directory) => behind.push((part, directory)),
                 Node::Symlink(target) => {
                     links += 1;
-                    if links > MOST_LINKS {
+                    if links > MAX_SYMLINKS {
                         return None;
                     }
                     if target.first() == Some(&b'/') {
@@ -162,24 +169,24 @@ impl Tree {
                 }
             }
         }
-        let found = behind.last().map_or(&self.root, |(_, folder)| folder);
+        let found = behind.last().map_or(&self.root, |(_, directory)| directory);
         let names: Vec<&[u8]> = behind.iter().map(|(name, _)| name.as_slice()).collect();
         Some((names.join(&b'/'), found))
     }
 
-    /// A folder, by a path without links.
-    fn at(&mut self, path: &[u8]) -> Option<&mut Folder> {
+    /// Returns the directory at a path that contains no symlinks.
+    fn get_directory_mut(&mut self, path: &[u8]) -> Option<&mut Directory> {
         let parts = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty());
-        let mut folder = &mut self.root;
+        let mut directory = &mut self.root;
         for part in parts {
-            folder = match folder.get_mut(part)? {
-                Node::Folder(folder) => folder,
+            directory = match directory.get_mut(part)? {
+                Node::Directory(directory) => directory,
                 Node::File | Node::Symlink(_) => return None,
             };
         }
-        Some(folder)
+        Some(directory)
     }
 }
 
-const NOT_A_FOLDER: LayerError = LayerError::Malformed("an entry inside something that is not a folder");
-const NO_TARGET: LayerError = LayerError::Malformed("a hard link to nothing in this layer");
+const NOT_A_DIRECTORY: LayerError = LayerError::Malformed("an entry whose parent is not a directory");
+const NO_TARGET: LayerError = LayerError::Malformed("a hard link whose target is not in this layer");

@@ -1,9 +1,10 @@
 //! Simulates many workers in one process, without running their tasks, to test and measure very large
 //! clusters.
 //!
-//! To the managers each is a worker: it joins with a ticket, has a key, a certificate and a session of its own over its own mutual TLS,
-//! follows roots and renewals, and reports of its tasks. Only the tasks are pretended: they run from the moment they are assigned until
-//! they are no longer wanted. So each says of itself that it is simulated, and only a lab takes it in.
+//! To the managers each one is an ordinary worker: it joins with a join token, has its own key, certificate
+//! and mTLS session, handles root rotation and certificate renewal, and reports task status. Only the tasks
+//! are simulated: they run from the moment they are assigned until they are no longer desired. Each worker
+//! therefore reports that it is simulated, and only a test cluster admits it.
 
 mod session;
 mod tasks;
@@ -15,10 +16,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::Identity;
-use bulkhead_identity::join::{self, Attempts, Enrolment};
+use bulkhead_identity::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::seam::SystemClock;
 use bulkhead_identity::store::KeyFile;
-use bulkhead_identity::tls::{self, Expect};
+use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_proto::wire::{ManagerAddress, NodeDescription};
 use bulkhead_proto::{Code, Role};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -29,65 +30,69 @@ use tonic::transport::Channel;
 
 pub use session::renew;
 
-/// Joins under way at once.
-const JOINS: usize = 16;
-/// Between two tries of a join or a session, as a worker waits.
-const AGAIN: Duration = Duration::from_millis(200);
-/// A worker that cannot join, or renew, for so long gives up.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// What each says that it has: processor time in thousandths of a core, and bytes of memory.
-const SIZE: (u64, u64) = (64_000, 256 << 30);
-/// Why nothing more is heard of a worker: its program ends, or its session did.
-const GONE: &str = "the simulated worker is gone";
+/// Maximum number of concurrent joins.
+const MAX_CONCURRENT_JOINS: usize = 16;
+/// The delay between attempts to join or to open a session, as in a real worker.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long a worker retries a join or a renewal before it gives up.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The resources that each worker reports: CPU in millicores, and memory in bytes.
+const RESOURCES: (u64, u64) = (64_000, 256 << 30);
+/// The error message for a worker whose process is exiting or whose session has closed.
+const STOPPED_MESSAGE: &str = "the simulated worker has stopped";
 
-/// One simulated worker. Dropping it is its death.
+/// One simulated worker. Dropping it stops the worker abruptly.
 #[derive(Debug)]
-pub struct Simulated {
-    /// Its name in the cluster.
+pub struct SimulatedWorker {
+    /// The node name.
     pub name: String,
-    /// Its key and certificate.
+    /// The worker's key and certificate.
     pub identity: Identity,
     managers: Vec<String>,
-    work: AbortOnDropHandle<()>,
-    sessions: watch::Receiver<Sessions>,
+    session_task: AbortOnDropHandle<()>,
+    sessions: watch::Receiver<SessionState>,
 }
 
-/// The sessions of one worker, one after the other.
+/// The session state of one worker.
 #[derive(Debug, Clone, Copy, Default)]
-struct Sessions {
-    begun: usize,
-    /// Whether the last one stands.
-    stands: bool,
+struct SessionState {
+    count: usize,
+    /// Whether the latest session is connected.
+    is_connected: bool,
 }
 
-/// Joins workers of these names with a ticket for as many, each at the first manager of one of the lists in turn. Where a session
-/// fails, a worker tries the next manager of its list.
+/// Joins one worker per name, using a join token with enough uses. Workers are assigned to `lists`
+/// round-robin and join at the first manager of their list. If a session fails, a worker tries the next
+/// manager in its list.
 ///
 /// # Errors
-/// Why the first one did not join; those that had joined are dropped.
+/// Returns the first join error. Workers that had already joined are dropped.
 pub async fn join_all(
-    ticket: &str,
+    join_token: &str,
     lists: &[Vec<String>],
     names: impl IntoIterator<Item = String, IntoIter: Send>,
-) -> anyhow::Result<Vec<Simulated>> {
+) -> anyhow::Result<Vec<SimulatedWorker>> {
     let has_managers = !lists.is_empty() && lists.iter().all(|list| !list.is_empty());
     ensure!(
         has_managers,
-        "no manager was named for a simulated worker to join at"
+        "no manager address was given for the simulated workers to join"
     );
     let joins = names.into_iter().zip(lists.iter().cycle());
-    let joins = joins.map(|(name, managers)| Simulated::join(ticket, managers.clone(), name));
-    stream::iter(joins).buffered(JOINS).try_collect().await
+    let joins = joins.map(|(name, managers)| SimulatedWorker::join(join_token, managers.clone(), name));
+    stream::iter(joins)
+        .buffered(MAX_CONCURRENT_JOINS)
+        .try_collect()
+        .await
 }
 
-impl Simulated {
-    async fn join(ticket: &str, managers: Vec<String>, name: String) -> anyhow::Result<Self> {
-        let (attempts, clock) = (Attempts::default(), SystemClock::start());
-        let end = Instant::now() + PATIENCE;
+impl SimulatedWorker {
+    async fn join(join_token: &str, managers: Vec<String>, name: String) -> anyhow::Result<Self> {
+        let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         let joined = loop {
-            let enrolment = Enrolment {
+            let enrollment = JoinOptions {
                 require_name: false,
-                ticket: ticket.parse()?,
+                join_token: join_token.parse()?,
                 addresses: managers[..1].to_vec(),
                 role: Role::Worker,
                 description: description(&name),
@@ -95,31 +100,33 @@ impl Simulated {
                 listen: String::new(),
                 name: name.clone(),
             };
-            let (steps, _) = mpsc::channel(1); // nobody watches
-            match Box::pin(join::enrol(enrolment, &attempts, &clock, steps)).await {
-                // As a program does that joins by itself.
-                Err(error) if Instant::now() < end && error.code() != Code::TicketUsed => sleep(AGAIN).await,
-                joined => break joined.context("a simulated worker did not join")?,
+            let (steps, _) = mpsc::channel(1); // progress is discarded
+            match Box::pin(join::enroll(enrollment, &attempts, &clock, steps)).await {
+                // Retry, as a daemon does when it joins automatically.
+                Err(error) if Instant::now() < deadline && error.code() != Code::JoinTokenUsed => {
+                    sleep(RETRY_DELAY).await
+                }
+                joined => break joined.context("a simulated worker failed to join")?,
             }
         };
         let identity = Identity::new(Arc::new(joined.credentials))?;
-        Ok(Self::begin(joined.name, identity, managers))
+        Ok(Self::spawn(joined.name, identity, managers))
     }
 
-    /// The worker of a key file, which goes on where it was.
+    /// Resumes a worker from its key file.
     ///
     /// # Errors
-    /// Where the file is of no use.
+    /// Fails if the file cannot be read or is invalid.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let file = KeyFile::load(path)?;
-        let managers = file.managers.into_iter().map(|it| it.address).collect();
-        Ok(Self::begin(file.name, Identity::new(file.credentials)?, managers))
+        let managers = file.managers.into_iter().map(|manager| manager.address).collect();
+        Ok(Self::spawn(file.name, Identity::new(file.credentials)?, managers))
     }
 
-    /// Writes the key file from which it can go on later.
+    /// Writes the key file from which the worker can be resumed.
     ///
     /// # Errors
-    /// Where it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         let managers = self.managers.iter().map(|address| ManagerAddress {
             address: address.clone(),
@@ -136,79 +143,81 @@ impl Simulated {
         Ok(file.save(path)?)
     }
 
-    fn begin(name: String, identity: Identity, managers: Vec<String>) -> Self {
-        let (sessions, seen) = watch::channel(Sessions::default());
-        let attending = session::attend(identity.clone(), name.clone(), managers.clone(), sessions);
+    fn spawn(name: String, identity: Identity, managers: Vec<String>) -> Self {
+        let (sessions, receiver) = watch::channel(SessionState::default());
+        let attending = session::maintain_session(identity.clone(), name.clone(), managers.clone(), sessions);
         Self {
             name,
             identity,
             managers,
-            work: AbortOnDropHandle::new(tokio::spawn(attending)),
-            sessions: seen,
+            session_task: AbortOnDropHandle::new(tokio::spawn(attending)),
+            sessions: receiver,
         }
     }
 
-    /// Keeps its key file as it is from now on, for ever.
+    /// Rewrites the key file whenever the worker's credentials change. Returns only on error.
     ///
     /// # Errors
-    /// Where it cannot be written.
-    pub async fn keep(&self, path: &Path) -> anyhow::Result<Infallible> {
+    /// Fails if the file cannot be written.
+    pub async fn keep_saved(&self, path: &Path) -> anyhow::Result<Infallible> {
         let mut changed = self.identity.changed();
         loop {
             self.save(path)?;
-            changed.changed().await.context(GONE)?;
+            changed.changed().await.context(STOPPED_MESSAGE)?;
         }
     }
 
-    /// Waits until its session stands, or stands no more.
+    /// Waits until the session is connected, or disconnected if `connected` is false.
     ///
     /// # Errors
-    /// Where it died.
-    pub async fn until(&mut self, stands: bool) -> anyhow::Result<()> {
-        let reached = self.sessions.wait_for(|now| now.stands == stands).await;
-        reached.map(drop).context(GONE)
+    /// Fails if the worker has stopped.
+    pub async fn wait_for_connection_state(&mut self, connected: bool) -> anyhow::Result<()> {
+        let reached = self.sessions.wait_for(|now| now.is_connected == connected).await;
+        reached.map(drop).context(STOPPED_MESSAGE)
     }
 
-    /// How many sessions it has begun.
-    pub fn begun(&self) -> usize {
-        self.sessions.borrow().begun
+    /// Returns the number of sessions that the worker has opened.
+    pub fn session_count(&self) -> usize {
+        self.sessions.borrow().count
     }
 
-    /// Waits until a session stands that began after the first so many.
+    /// Waits until a session later than the first `previous_count` is connected.
     ///
     /// # Errors
-    /// Where it died.
-    pub async fn until_after(&mut self, begun: usize) -> anyhow::Result<()> {
-        let reached = self.sessions.wait_for(|now| now.stands && now.begun > begun);
-        reached.await.map(drop).context(GONE)
+    /// Fails if the worker has stopped.
+    pub async fn wait_for_new_session(&mut self, previous_count: usize) -> anyhow::Result<()> {
+        let reached = self
+            .sessions
+            .wait_for(|now| now.is_connected && now.count > previous_count);
+        reached.await.map(drop).context(STOPPED_MESSAGE)
     }
 
-    /// It falls silent, as a machine that lost its power.
-    pub fn die(&mut self) {
-        self.work.abort();
+    /// Stops the worker without notice, like a machine that loses power.
+    pub fn crash(&mut self) {
+        self.session_task.abort();
     }
 
-    /// A connection on which to ask a manager something as this worker.
+    /// Returns a channel to `manager` that authenticates as this worker.
     ///
     /// # Errors
-    /// Where the address is none.
+    /// Fails if the address is invalid.
     pub fn channel(&self, manager: &str) -> anyhow::Result<Channel> {
-        Ok(tls::channel(&self.identity, manager, Expect::AnyManager)?)
+        Ok(tls::channel(&self.identity, manager, ExpectedServer::AnyManager)?)
     }
 
-    /// Which manager it joined at.
+    /// Returns the address of the manager at which the worker joined.
     pub fn manager(&self) -> &str {
         self.managers.first().map_or("", String::as_str)
     }
 }
 
-/// What it says of itself.
+/// Returns the node description that a simulated worker reports.
 fn description(name: &str) -> NodeDescription {
     NodeDescription {
         hostname: name.to_owned(),
-        cpu_millis: SIZE.0,
-        memory_bytes: SIZE.1,
-        program_version: env!("CARGO_PKG_VERSION").into(),
+        cpu_millis: RESOURCES.0,
+        memory_bytes: RESOURCES.1,
+        binary_version: env!("CARGO_PKG_VERSION").into(),
         simulated: true,
         ..Default::default()
     }

@@ -1,18 +1,20 @@
-//! What a simulated worker answers to what it is told: every task runs at once, and ends once it is no longer wanted.
+//! A simulated worker's responses to assignments. Every task starts immediately, and stops once it is no
+//! longer desired.
 
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
-    Assignments, DesiredState, StatusBatch, TaskReport, TaskState, TaskStatus, VolumesGone,
+    Assignments, DesiredState, StatusBatch, TaskReport, TaskState, TaskStatus, VolumesRemoved,
 };
 
-/// Reports in one message; a manager refuses many more.
-const BATCH: usize = 1_000;
-/// Why a log, or a program beside a task, is not to be had.
-pub(crate) const NOTHING: &str = "this worker is simulated: nothing runs there";
+/// Maximum number of reports in one message. A manager rejects much larger batches.
+const MAX_BATCH_SIZE: usize = 1_000;
+/// The error message for log and exec requests.
+pub(crate) const SIMULATED_MESSAGE: &str = "this worker is simulated and does not run tasks";
 
-/// What to say to these assignments, `now_ms` milliseconds after 1970. `sequence` is that of the last batch.
-pub(crate) fn answer(told: Assignments, sequence: &mut u64, now_ms: i64) -> Vec<Up> {
-    let tasks = told.put.into_iter().filter_map(|it| it.task);
+/// Returns the messages that respond to `assignments`. `now_ms` is the Unix time in milliseconds, and
+/// `sequence` is the number of the last batch.
+pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64) -> Vec<Up> {
+    let tasks = assignments.put.into_iter().filter_map(|assigned| assigned.task);
     let reports: Vec<TaskReport> = tasks
         .map(|task| {
             let state = match task.desired() {
@@ -30,18 +32,20 @@ pub(crate) fn answer(told: Assignments, sequence: &mut u64, now_ms: i64) -> Vec<
             }
         })
         .collect();
-    let mut said = Vec::new();
-    for reports in reports.chunks(BATCH) {
+    let mut messages = Vec::new();
+    for reports in reports.chunks(MAX_BATCH_SIZE) {
         *sequence += 1;
-        said.push(Up::Status(StatusBatch {
+        messages.push(Up::Status(StatusBatch {
             reports: reports.to_vec(),
             sequence: *sequence,
         }));
     }
-    if !told.drop.is_empty() {
-        said.push(Up::VolumesGone(VolumesGone { volumes: told.drop }));
+    if !assignments.drop.is_empty() {
+        messages.push(Up::VolumesGone(VolumesRemoved {
+            volumes: assignments.drop,
+        }));
     }
-    said
+    messages
 }
 
 #[cfg(test)]
@@ -51,8 +55,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_runs_until_it_is_no_longer_wanted() {
-        let told = |desired: DesiredState| Assignments {
+    fn task_runs_until_no_longer_desired() {
+        let assignments_for = |desired: DesiredState| Assignments {
             put: vec![AssignedTask {
                 task: Some(Task {
                     id: vec![1; 16],
@@ -69,14 +73,14 @@ mod tests {
             (DesiredState::Shutdown, TaskState::Shutdown),
             (DesiredState::Remove, TaskState::Shutdown),
         ] {
-            let said = answer(told(desired), &mut sequence, 7);
-            let [Up::Status(batch)] = &said[..] else {
-                panic!("one batch: {said:?}")
+            let messages = respond(assignments_for(desired), &mut sequence, 7);
+            let [Up::Status(batch)] = &messages[..] else {
+                panic!("one batch: {messages:?}")
             };
             let status = batch.reports[0].status.as_ref().expect("one");
             assert_eq!((batch.sequence, status.state()), (sequence, state));
         }
-        assert_eq!(answer(Assignments::default(), &mut sequence, 7), []);
+        assert_eq!(respond(Assignments::default(), &mut sequence, 7), []);
         assert_eq!(sequence, 3);
     }
 }

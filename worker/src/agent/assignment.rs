@@ -6,55 +6,57 @@ use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
 
-/// A task that is this node's.
+/// A task that is assigned to this node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Assignment {
-    /// Which task.
+    /// The task's id.
     pub task: TaskId,
-    /// Whose task.
+    /// The id of the task's service.
     pub service: ServiceId,
     /// The service's name, for the task's host name and for messages.
     pub service_name: String,
-    /// Which replica.
+    /// The replica's slot number.
     pub slot: u32,
     /// The fencing epoch of its start.
     pub fence: u64,
-    /// What is wanted. From [`DesiredState::Shutdown`] on it is stopped, and its record and log stay for as long as the task is this node's.
+    /// The desired state. From [`DesiredState::Shutdown`] on, the task is stopped, and its record and log are
+    /// kept for as long as it is assigned to this node.
     pub desired: DesiredState,
-    /// Not to be started before, in milliseconds since 1970.
+    /// The earliest start time, in milliseconds since the Unix epoch.
     pub start_after_ms: i64,
-    /// The image it is made of.
+    /// The task's image.
     pub image: ImageId,
-    /// An image of files that it has over those of its own.
+    /// An image with additional files that is layered on top of the task's image.
     pub files: Option<ImageId>,
-    /// The secrets and configs that it gets as files.
-    pub given: Vec<Given>,
-    /// Those with which TLS ends at published ports. Its programs do not get them.
-    pub sites: Vec<(SecretId, u32)>,
-    /// The volumes of those mounts of the spec that name one, in their order.
+    /// The secrets and configs that are mounted as files.
+    pub file_mounts: Vec<FileMount>,
+    /// The secrets that terminate TLS on published ports, with their ports. The task itself does not get
+    /// them.
+    pub tls_secrets: Vec<(SecretId, u32)>,
+    /// The volumes of the spec's named volume mounts, in order.
     pub volumes: Vec<Volume>,
-    /// What else the user asked for; read once, by [`super::start::task_spec`].
+    /// The rest of the user's spec, which is read once to build the launcher's task spec.
     pub spec: wire::ServiceSpec,
 }
 
-/// A secret or config that a task gets as a file.
+/// A secret or config that is mounted into a task as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given {
-    /// Which one.
+pub struct FileMount {
+    /// The id of the secret or config.
     pub id: SecretId,
-    /// The file; its size is known with its value.
+    /// The file. Its size is set once the value is known.
     pub file: SecretFile,
-    /// Whether places in it are filled in for each task.
+    /// Whether the content is a template whose placeholders are expanded for each task.
     pub template: bool,
 }
 
-fn given(
+fn file_mount(
     number: &[u8],
     name: &str,
     path: &str,
     owner: Option<wire::FileOwner>,
     template: bool,
-) -> Result<Given, Malformed> {
+) -> Result<FileMount, MalformedAssignmentError> {
     let owner = owner.map(|wire::FileOwner { uid, gid, mode }| FileOwner { uid, gid, mode });
     let file = SecretFile {
         name: name.to_owned(),
@@ -62,95 +64,95 @@ fn given(
         path: path.to_owned(),
         owner,
     };
-    Ok(Given {
+    Ok(FileMount {
         id: id(number)?,
         file,
         template,
     })
 }
 
-/// A volume as its task is given it.
+/// A volume that is assigned to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Volume {
-    /// Which one.
+    /// The volume's id.
     pub id: VolumeId,
-    /// Bytes that fit on it, and the key of its content; nothing: as much as on the disk.
+    /// The size limit in bytes and the id of the encryption key, or `None` for a volume without a limit.
     pub sized: Option<(u64, SecretId)>,
 }
 
 impl Assignment {
-    /// The keys of its volumes, in their order.
-    pub fn keys(&self) -> impl Iterator<Item = SecretId> {
-        self.volumes.iter().filter_map(|it| Some(it.sized?.1))
+    /// Returns the ids of the volumes' encryption keys, in order.
+    pub fn volume_keys(&self) -> impl Iterator<Item = SecretId> {
+        self.volumes.iter().filter_map(|volume| Some(volume.sized?.1))
     }
 
-    /// All secrets and configs that it takes.
-    pub fn needed(&self) -> impl Iterator<Item = SecretId> {
-        let given = self.given.iter().map(|it| it.id);
-        let sites = self.sites.iter().map(|(id, _)| *id);
-        self.keys().chain(given).chain(sites)
+    /// Returns the ids of all secrets and configs that the task needs.
+    pub fn required_secrets(&self) -> impl Iterator<Item = SecretId> {
+        let mounted = self.file_mounts.iter().map(|mount| mount.id);
+        let sites = self.tls_secrets.iter().map(|(id, _)| *id);
+        self.volume_keys().chain(mounted).chain(sites)
     }
 }
 
 /// An image as the managers describe it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Image {
-    /// Which image.
+    /// The image's id.
     pub id: ImageId,
-    /// Its name, for messages.
+    /// The image's name, for messages.
     pub name: String,
-    /// Base first.
+    /// The layers, base first.
     pub layers: Vec<Layer>,
-    /// Defaults for its tasks.
+    /// The defaults for tasks that use the image.
     pub config: wire::ImageConfig,
 }
 
 /// A layer: the blob that carries it and the archive inside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layer {
-    /// The blob, as it travels.
+    /// The digest of the blob as it is transferred.
     pub blob: Digest,
-    /// Its size in bytes.
+    /// The blob's size in bytes.
     pub size: u64,
-    /// How it is compressed.
+    /// The blob's compression.
     pub compression: Compression,
     /// The digest of the archive inside.
     pub diff: Digest,
 }
 
-/// A layer's name at the launcher.
+/// Converts a layer's digest to the launcher's id type.
 pub(super) fn diff_id(diff: Digest) -> DiffId {
     DiffId::try_from(diff.to_string()).expect("a digest's text is sha256: and 64 lower-case hex digits")
 }
 
-/// A volume's name at the launcher.
+/// Converts a volume id to the launcher's id type.
 pub(crate) fn volume(id: VolumeId) -> LaunchVolume {
-    LaunchVolume::try_from(id.to_string()).expect("26 letters and digits suit the launcher")
+    LaunchVolume::try_from(id.to_string()).expect("26 letters and digits are a valid launcher id")
 }
 
-/// How a layer's blob is compressed, by its media type (image specification, "layer.md").
-fn compression(media_type: &str) -> Result<Compression, Malformed> {
+/// Returns the compression for a layer's media type (image specification, "layer.md").
+fn compression(media_type: &str) -> Result<Compression, MalformedAssignmentError> {
     match media_type {
         "application/vnd.oci.image.layer.v1.tar" => Ok(Compression::None),
         "application/vnd.oci.image.layer.v1.tar+gzip"
         | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Compression::Gzip),
         "application/vnd.oci.image.layer.v1.tar+zstd" => Ok(Compression::Zstd),
-        other => Err(Malformed(format!(
-            "a layer has the media type '{}', which is none of tar, tar+gzip and tar+zstd",
+        other => Err(MalformedAssignmentError(format!(
+            "unsupported layer media type '{}': expected tar, tar+gzip or tar+zstd",
             other.chars().take(100).collect::<String>()
         ))),
     }
 }
 
-/// An assignment that no correct manager sends.
+/// An invalid assignment, which a correct manager never sends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed assignment: {0}")]
-pub struct Malformed(pub String);
+pub struct MalformedAssignmentError(pub String);
 
 impl TryFrom<wire::AssignedTask> for Assignment {
-    type Error = Malformed;
+    type Error = MalformedAssignmentError;
 
-    fn try_from(assigned: wire::AssignedTask) -> Result<Self, Malformed> {
+    fn try_from(assigned: wire::AssignedTask) -> Result<Self, MalformedAssignmentError> {
         let task = assigned.task.ok_or_else(|| malformed("no task"))?;
         let spec = assigned.spec.ok_or_else(|| malformed("no spec"))?;
         let lists = [
@@ -160,32 +162,50 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             spec.tmpfs.len(),
             spec.volumes.len(),
         ];
-        if lists.into_iter().any(|length| length > limits::SPEC_LIST_ENTRIES) {
-            return Err(Malformed("a list of the service is over its limit".into()));
+        if lists
+            .into_iter()
+            .any(|length| length > limits::MAX_SPEC_LIST_ENTRIES)
+        {
+            return Err(MalformedAssignmentError(
+                "a list in the service spec exceeds its limit".into(),
+            ));
         }
-        let named = spec.volumes.iter().filter(|it| !it.source.is_empty()).count();
+        let named = spec
+            .volumes
+            .iter()
+            .filter(|mount| !mount.source.is_empty())
+            .count();
         if (task.volumes.len(), assigned.volumes.len()) != (named, named) {
-            return Err(malformed("its volumes do not match the service's mounts"));
+            return Err(malformed("the task's volumes do not match the service's mounts"));
         }
-        let (files, sites): (Vec<_>, Vec<_>) = spec.secrets.iter().partition(|it| it.tls_port == 0);
+        let (files, sites): (Vec<_>, Vec<_>) = spec.secrets.iter().partition(|secret| secret.tls_port == 0);
         let files = files.into_iter();
-        let secrets = files.map(|it| given(&it.secret_id, &it.name, &it.path, it.owner, false));
+        let secrets = files
+            .map(|secret| file_mount(&secret.secret_id, &secret.name, &secret.path, secret.owner, false));
         let configs = spec.configs.iter();
-        let configs = configs.map(|it| given(&it.config_id, &it.name, &it.path, it.owner, it.template));
+        let configs = configs.map(|config| {
+            file_mount(
+                &config.config_id,
+                &config.name,
+                &config.path,
+                config.owner,
+                config.template,
+            )
+        });
         let sites = sites.into_iter();
-        let sites = sites.map(|it| Ok((id(&it.secret_id)?, it.tls_port)));
+        let sites = sites.map(|secret| Ok((id(&secret.secret_id)?, secret.tls_port)));
         let volumes = task.volumes.iter().zip(&assigned.volumes);
-        let volumes = volumes.map(|(volume, about)| {
-            let sized = match about.size_bytes {
+        let volumes = volumes.map(|(volume, details)| {
+            let sized = match details.size_bytes {
                 0 => None,
-                bytes => Some((bytes, id(&about.secret_id)?)),
+                bytes => Some((bytes, id(&details.secret_id)?)),
             };
             let id = id(volume)?;
             Ok(Volume { id, sized })
         });
-        let mut ports = spec.ports.iter().flat_map(|it| [it.host, it.target]);
-        if let Some(number) = ports.find(|it| !(1..=u16::MAX.into()).contains(it)) {
-            return Err(Malformed(format!("port {number}")));
+        let mut ports = spec.ports.iter().flat_map(|port| [port.host, port.target]);
+        if let Some(number) = ports.find(|port| !(1..=u16::MAX.into()).contains(port)) {
+            return Err(MalformedAssignmentError(format!("invalid port {number}")));
         }
         Ok(Assignment {
             task: id(&task.id)?,
@@ -200,24 +220,24 @@ impl TryFrom<wire::AssignedTask> for Assignment {
                 [] => None,
                 files => Some(id(files)?),
             },
-            given: secrets.chain(configs).collect::<Result<_, _>>()?,
-            sites: sites.collect::<Result<_, Malformed>>()?,
-            volumes: volumes.collect::<Result<_, Malformed>>()?,
+            file_mounts: secrets.chain(configs).collect::<Result<_, _>>()?,
+            tls_secrets: sites.collect::<Result<_, MalformedAssignmentError>>()?,
+            volumes: volumes.collect::<Result<_, MalformedAssignmentError>>()?,
             spec,
         })
     }
 }
 
 impl TryFrom<wire::Image> for Image {
-    type Error = Malformed;
+    type Error = MalformedAssignmentError;
 
-    fn try_from(image: wire::Image) -> Result<Self, Malformed> {
+    fn try_from(image: wire::Image) -> Result<Self, MalformedAssignmentError> {
         let name = &image.name;
         let count = image.layers.len();
-        let most = limits::IMAGE_LAYERS;
-        if !(1..=most).contains(&count) {
-            let why = format!("the image '{name}' has {count} layers; 1 to {most} are possible");
-            return Err(Malformed(why));
+        let max = limits::MAX_IMAGE_LAYERS;
+        if !(1..=max).contains(&count) {
+            let why = format!("the image '{name}' has {count} layers; it must have 1 to {max}");
+            return Err(MalformedAssignmentError(why));
         }
         Ok(Image {
             id: id(&image.id)?,
@@ -228,12 +248,12 @@ impl TryFrom<wire::Image> for Image {
     }
 }
 
-fn layer(layer: &wire::ImageLayer) -> Result<Layer, Malformed> {
+fn layer(layer: &wire::ImageLayer) -> Result<Layer, MalformedAssignmentError> {
     let size = layer.size;
-    let most = limits::BLOB_BYTES;
-    if size > most {
-        let why = format!("a layer has {size} bytes; {most} are the most");
-        return Err(Malformed(why));
+    let max = limits::MAX_BLOB_BYTES;
+    if size > max {
+        let why = format!("a layer has {size} bytes; the limit is {max}");
+        return Err(MalformedAssignmentError(why));
     }
     Ok(Layer {
         blob: digest(&layer.digest)?,
@@ -243,22 +263,26 @@ fn layer(layer: &wire::ImageLayer) -> Result<Layer, Malformed> {
     })
 }
 
-fn desired(number: i32) -> Result<DesiredState, Malformed> {
+fn desired(number: i32) -> Result<DesiredState, MalformedAssignmentError> {
     match DesiredState::try_from(number) {
-        Ok(DesiredState::Unspecified) | Err(_) => Err(Malformed(format!("desired state {number}"))),
+        Ok(DesiredState::Unspecified) | Err(_) => Err(MalformedAssignmentError(format!(
+            "invalid desired state {number}"
+        ))),
         Ok(desired) => Ok(desired),
     }
 }
 
-fn digest(bytes: &[u8]) -> Result<Digest, Malformed> {
+fn digest(bytes: &[u8]) -> Result<Digest, MalformedAssignmentError> {
     let digest = bytes.try_into().map(Digest::from_bytes);
-    digest.map_err(|_| Malformed("a digest that is not SHA-256".into()))
+    digest.map_err(|_| MalformedAssignmentError("a digest is not SHA-256".into()))
 }
 
-pub(super) fn id<'a, T: TryFrom<&'a [u8], Error = ParseIdError>>(bytes: &'a [u8]) -> Result<T, Malformed> {
-    T::try_from(bytes).map_err(|error| Malformed(error.to_string()))
+pub(super) fn id<'a, T: TryFrom<&'a [u8], Error = ParseIdError>>(
+    bytes: &'a [u8],
+) -> Result<T, MalformedAssignmentError> {
+    T::try_from(bytes).map_err(|error| MalformedAssignmentError(error.to_string()))
 }
 
-fn malformed(why: &str) -> Malformed {
-    Malformed(why.to_owned())
+fn malformed(why: &str) -> MalformedAssignmentError {
+    MalformedAssignmentError(why.to_owned())
 }

@@ -1,7 +1,7 @@
-//! This node's assignments. A session sends the full set first and then differences, and an update that is
-//! older than one already seen is not accepted.
+//! This node's assignments. A session sends the full set first and then incremental updates. An update that
+//! is older than the last one seen is rejected.
 
-use super::assignment::{Assignment, Image, Layer, Malformed, id};
+use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
 use crate::calls::table::{self, Services};
 use crate::secrets::Secrets;
 use bulkhead_launcher::message::TaskId as LaunchId;
@@ -11,44 +11,44 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroizing;
 
-/// The newest cluster state that this node has heard of. A manager that is behind it, or one from before a
-/// restore, would bring back tasks that have moved elsewhere.
+/// A position in the cluster's history. The node remembers the newest one, because a manager that lags behind
+/// it, or one from before a restore, would restart tasks that have moved elsewhere.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ClusterPosition {
     /// The cluster's epoch; raised by restore and recover.
     pub epoch: u64,
-    /// The commit index within it.
+    /// The commit index within the epoch.
     pub index: u64,
 }
 
-/// Why an update was not taken. Each ends the session; nothing of the update was applied.
+/// The reason why an update was rejected. Each closes the session, and no part of the update is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AssignmentError {
     /// Try another manager, or the same one later.
-    #[error("the manager is at index {} of epoch {}, this node has seen {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
+    #[error("the manager is at index {} of epoch {}, but this node has already seen index {} of epoch {}", got.index, got.epoch, seen.index, seen.epoch)]
     Stale {
-        /// What this node has seen.
-        seen: Seen,
-        /// What the manager has.
-        got: Seen,
+        /// The newest position that this node has seen.
+        seen: ClusterPosition,
+        /// The manager's position.
+        got: ClusterPosition,
     },
-    /// An update was lost: the session must begin anew.
-    #[error("assignment update {got} came where {expected} was due")]
+    /// An update was lost, so the session must restart.
+    #[error("received assignment update {got}, expected {expected}")]
     Gap {
-        /// The number that was due.
+        /// The expected sequence number.
         expected: u64,
-        /// The number that came.
+        /// The received sequence number.
         got: u64,
     },
-    /// A difference came before the complete set.
+    /// An incremental update arrived before the full set.
     #[error("the session's first assignments are not complete")]
     NotComplete,
-    /// No correct manager sends this.
+    /// The update is invalid. A correct manager never sends this.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedAssignmentError),
 }
 
-/// What this node was given, and the secrets for it.
+/// The tasks assigned to this node, with their images and secrets.
 #[derive(Debug, Default)]
 pub struct Assignments {
     tasks: BTreeMap<TaskId, Assignment>,
@@ -57,40 +57,42 @@ pub struct Assignments {
     pub(super) secrets: Secrets,
     /// Volumes of this node that are to be deleted with their content.
     pub(super) dropped: BTreeSet<VolumeId>,
-    /// Services that tasks here call, or that tasks here are of.
-    pub(super) called: Services,
-    /// The same as managers told it.
-    pub(super) told: wire::CalledServices,
-    /// To be remembered, and told in the next session's first message.
-    pub(super) seen: Seen,
-    /// Whether a complete set has ever come since the program started. Before that nothing may be stopped as unknown.
-    pub(super) known: bool,
+    /// The services that local tasks connect to or belong to.
+    pub(super) services: Services,
+    /// The same services in the managers' wire format.
+    pub(super) wire_services: wire::UpstreamServices,
+    /// The newest position seen. It is persisted and sent in the first message of the next session.
+    pub(super) seen: ClusterPosition,
+    /// Whether a full set has arrived since the worker started. Until then, no task may be stopped as
+    /// unknown.
+    pub(super) has_full_set: bool,
     sequence: Option<u64>,
     /// The first parts of an update that does not fit one message.
-    part: Option<wire::Assignments>,
+    partial_update: Option<wire::Assignments>,
 }
 
-/// Bytes of one update over all of its messages: far more than a node's tasks need, and bounded.
-const UPDATE_BYTES: usize = 16 * limits::MESSAGE_BYTES;
+/// Maximum size of one update across all of its messages. It is far more than a node's tasks need.
+const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 
 impl Assignments {
-    /// Nothing yet, and what was seen before a restart.
-    pub fn new(seen: Seen) -> Self {
+    /// Creates an empty set with the position that was seen before a restart.
+    pub fn new(seen: ClusterPosition) -> Self {
         Assignments {
             seen,
             ..Assignments::default()
         }
     }
 
-    /// A new session says where its manager stands.
-    pub fn welcome(&mut self, got: Seen) -> Result<(), AssignmentError> {
+    /// Starts a new session with a manager at position `got`.
+    pub fn start_session(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {
         self.advance(got)?;
         self.sequence = None;
-        self.part = None;
+        self.partial_update = None;
         Ok(())
     }
 
-    /// Takes an update over, whole or not at all: an update in several messages once the last one is here.
+    /// Applies an update atomically. An update that spans several messages is applied when its last message
+    /// arrives.
     pub fn apply(&mut self, mut update: wire::Assignments) -> Result<(), AssignmentError> {
         match self.sequence {
             None if !update.complete => return Err(AssignmentError::NotComplete),
@@ -101,23 +103,23 @@ impl Assignments {
             }
             None | Some(_) => {}
         }
-        if let Some(first) = self.part.take() {
-            update = join(first, update);
+        if let Some(first) = self.partial_update.take() {
+            update = merge_parts(first, update);
         }
         if update.more {
-            if update.encoded_len() > UPDATE_BYTES {
-                return Err(Malformed("an update is over its limit".into()).into());
+            if update.encoded_len() > MAX_UPDATE_BYTES {
+                return Err(MalformedAssignmentError("an update exceeds the size limit".into()).into());
             }
             self.sequence = Some(update.sequence);
-            self.part = Some(update);
+            self.partial_update = Some(update);
             return Ok(());
         }
-        let put = each(update.put, Assignment::try_from)?;
-        let images = each(update.images, Image::try_from)?;
-        let secrets = each(update.secrets, secret)?;
-        let remove = each(update.remove, |task| id::<TaskId>(&task))?;
-        let dropped = each(update.drop, |volume| id::<VolumeId>(&volume))?;
-        self.advance(Seen {
+        let put = parse_all(update.put, Assignment::try_from)?;
+        let images = parse_all(update.images, Image::try_from)?;
+        let secrets = parse_all(update.secrets, secret)?;
+        let remove = parse_all(update.remove, |task| id::<TaskId>(&task))?;
+        let dropped = parse_all(update.drop, |volume| id::<VolumeId>(&volume))?;
+        self.advance(ClusterPosition {
             epoch: self.seen.epoch,
             index: update.index,
         })?;
@@ -126,10 +128,10 @@ impl Assignments {
             self.tasks.clear();
             self.images.clear();
             self.dropped.clear();
-            (self.called, self.told) = Default::default();
+            (self.services, self.wire_services) = Default::default();
         }
-        if let Some(called) = update.called {
-            (self.called, self.told) = (table::services(&called), called);
+        if let Some(called) = update.upstreams {
+            (self.services, self.wire_services) = (table::parse_services(&called), called);
         }
         for task in remove {
             self.tasks.remove(&task);
@@ -141,34 +143,34 @@ impl Assignments {
         for (id, value) in secrets {
             self.secrets.put(id, value);
         }
-        self.forget_unneeded();
+        self.drop_unused();
         self.sequence = Some(update.sequence);
-        self.known = true;
+        self.has_full_set = true;
         Ok(())
     }
 
-    /// The tasks, in the order of their ids.
+    /// Returns the tasks, ordered by id.
     pub fn tasks(&self) -> impl Iterator<Item = &Assignment> {
         self.tasks.values()
     }
 
-    /// One task.
+    /// Returns one task.
     pub fn task(&self, task: TaskId) -> Option<&Assignment> {
         self.tasks.get(&task)
     }
 
-    /// One task, by its name at the launcher.
-    pub(super) fn launched(&self, task: &LaunchId) -> Option<&Assignment> {
+    /// Returns one task by its launcher id.
+    pub(super) fn task_by_launcher_id(&self, task: &LaunchId) -> Option<&Assignment> {
         self.task(task.as_str().parse().ok()?)
     }
 
-    /// The image of a task.
+    /// Returns an image by id.
     pub fn image(&self, image: ImageId) -> Option<&Image> {
         self.images.get(&image)
     }
 
-    /// The same with the layers of all that the task's tree is made of.
-    pub fn whole_image(&self, assignment: &Assignment) -> Option<Image> {
+    /// Returns a task's image with the layers of its additional files appended.
+    pub fn merged_image(&self, assignment: &Assignment) -> Option<Image> {
         let mut image = self.image(assignment.image)?.clone();
         if let Some(files) = assignment.files {
             image.layers.extend(&self.image(files)?.layers);
@@ -176,12 +178,12 @@ impl Assignments {
         Some(image)
     }
 
-    /// The layers that these tasks need.
+    /// Returns the layers that the assigned tasks need.
     pub fn layers(&self) -> impl Iterator<Item = &Layer> {
         self.images.values().flat_map(|image| &image.layers)
     }
 
-    fn advance(&mut self, got: Seen) -> Result<(), AssignmentError> {
+    fn advance(&mut self, got: ClusterPosition) -> Result<(), AssignmentError> {
         if got < self.seen {
             return Err(AssignmentError::Stale { seen: self.seen, got });
         }
@@ -189,43 +191,48 @@ impl Assignments {
         Ok(())
     }
 
-    /// Does not wait to be told: what no task here needs has no reason to be here. The managers' `forget` list
-    /// says the same.
-    fn forget_unneeded(&mut self) {
+    /// Drops the images and secrets that no assigned task needs, without waiting for the managers' equivalent
+    /// `forget` list.
+    fn drop_unused(&mut self) {
         let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
         let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
         let live = self
             .tasks()
-            .filter(|it| it.desired < wire::DesiredState::Shutdown);
-        let needed = live.flat_map(Assignment::needed).collect();
+            .filter(|task| task.desired < wire::DesiredState::Shutdown);
+        let needed = live.flat_map(Assignment::required_secrets).collect();
         self.secrets.keep_only(&needed);
     }
 }
 
-/// Two parts of one update as one.
-fn join(mut first: wire::Assignments, next: wire::Assignments) -> wire::Assignments {
+/// Merges two parts of one update.
+fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::Assignments {
     first.put.extend(next.put);
     first.remove.extend(next.remove);
     first.secrets.extend(next.secrets);
     first.forget.extend(next.forget);
     first.images.extend(next.images);
     first.drop.extend(next.drop);
-    first.called = next.called.or(first.called);
+    first.upstreams = next.upstreams.or(first.upstreams);
     first.sequence = next.sequence;
     first.index = next.index;
     first.more = next.more;
     first
 }
 
-fn each<T, U>(items: Vec<T>, check: impl Fn(T) -> Result<U, Malformed>) -> Result<Vec<U>, Malformed> {
+fn parse_all<T, U>(
+    items: Vec<T>,
+    check: impl Fn(T) -> Result<U, MalformedAssignmentError>,
+) -> Result<Vec<U>, MalformedAssignmentError> {
     items.into_iter().map(check).collect()
 }
 
-fn secret(secret: wire::AssignedSecret) -> Result<(SecretId, Zeroizing<Vec<u8>>), Malformed> {
+fn secret(secret: wire::AssignedSecret) -> Result<(SecretId, Zeroizing<Vec<u8>>), MalformedAssignmentError> {
     let value = Zeroizing::new(secret.value);
-    if value.len() > limits::CONFIG_BYTES {
-        return Err(Malformed("a secret or config is over its limit".into()));
+    if value.len() > limits::MAX_CONFIG_BYTES {
+        return Err(MalformedAssignmentError(
+            "a secret or config exceeds the size limit".into(),
+        ));
     }
     Ok((id(&secret.id)?, value))
 }
@@ -294,20 +301,24 @@ pub(crate) mod tests {
 
     fn with_one_task() -> Assignments {
         let mut assignments = Assignments::default();
-        assignments.welcome(Seen { epoch: 1, index: 5 }).expect("fresh");
+        assignments
+            .start_session(ClusterPosition { epoch: 1, index: 5 })
+            .expect("fresh");
         let update = complete(6, vec![wire_task(1, wire::DesiredState::Running)]);
         assignments.apply(update).expect("complete");
         assignments
     }
 
     #[test]
-    fn an_update_in_parts_is_taken_over_with_the_last_one() {
+    fn multipart_update_is_applied_with_its_last_part() {
         let mut assignments = with_one_task();
-        assignments.welcome(Seen { epoch: 1, index: 7 }).expect("newer");
+        assignments
+            .start_session(ClusterPosition { epoch: 1, index: 7 })
+            .expect("newer");
         let mut first = complete(8, vec![wire_task(2, wire::DesiredState::Running)]);
         first.more = true;
         assignments.apply(first).expect("a first part");
-        let ids = |it: &Assignments| it.tasks().map(|task| task.fence).collect::<Vec<_>>();
+        let ids = |current: &Assignments| current.tasks().map(|task| task.fence).collect::<Vec<_>>();
         assert_eq!(ids(&assignments), [1]);
         let last = wire::Assignments {
             sequence: 2,
@@ -320,24 +331,27 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_older_manager_is_refused_and_changes_nothing() {
+    fn stale_manager_is_rejected() {
         let mut assignments = with_one_task();
         let seen = assignments.seen;
-        for got in [Seen { epoch: 1, index: 5 }, Seen { epoch: 0, index: 99 }] {
+        for got in [
+            ClusterPosition { epoch: 1, index: 5 },
+            ClusterPosition { epoch: 0, index: 99 },
+        ] {
             assert_eq!(
-                assignments.welcome(got),
+                assignments.start_session(got),
                 Err(AssignmentError::Stale { seen, got })
             );
         }
         assert_eq!(
-            assignments.welcome(Seen { epoch: 2, index: 0 }),
+            assignments.start_session(ClusterPosition { epoch: 2, index: 0 }),
             Ok(()),
             "a restored cluster"
         );
     }
 
     #[test]
-    fn updates_come_in_order_and_whole() {
+    fn updates_are_applied_in_order_and_atomically() {
         let mut assignments = with_one_task();
         let mut update = wire::Assignments {
             sequence: 3,
@@ -355,14 +369,16 @@ pub(crate) mod tests {
         ));
         assert_eq!(assignments.tasks().count(), 1, "a bad update removed nothing");
         update.put.clear();
-        assignments.apply(update).expect("a difference");
+        assignments.apply(update).expect("an incremental update");
         assert_eq!(assignments.tasks().count(), 0);
     }
 
     #[test]
-    fn a_session_starts_complete() {
+    fn session_must_start_with_full_set() {
         let mut assignments = with_one_task();
-        assignments.welcome(Seen { epoch: 1, index: 9 }).expect("newer");
+        assignments
+            .start_session(ClusterPosition { epoch: 1, index: 9 })
+            .expect("newer");
         let difference = wire::Assignments {
             sequence: 2,
             index: 9,
@@ -372,7 +388,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_secret_goes_with_the_last_task_that_needs_it() {
+    fn secret_is_dropped_when_its_last_task_stops() {
         let mut assignments = with_one_task();
         assert_eq!(
             assignments.secrets.get(SecretId::from_bytes([5; 16])),
@@ -390,7 +406,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_volume_is_to_go_until_it_is_gone() {
+    fn dropped_volume_is_marked_for_deletion() {
         let mut assignments = with_one_task();
         let volume = VolumeId::from_bytes([8; 16]);
         let update = wire::Assignments {
@@ -399,12 +415,12 @@ pub(crate) mod tests {
             drop: vec![volume.to_wire()],
             ..Default::default()
         };
-        assignments.apply(update).expect("a difference");
+        assignments.apply(update).expect("an incremental update");
         assert_eq!(assignments.dropped, [volume].into());
     }
 
     #[test]
-    fn what_no_manager_sends_is_refused() {
+    fn malformed_update_is_rejected() {
         let cases: [fn(&mut wire::Assignments); 5] = [
             |update| update.put[0].task.as_mut().expect("task").desired = 77,
             |update| update.put[0].task.as_mut().expect("task").id = vec![1; 15],
@@ -416,7 +432,7 @@ pub(crate) mod tests {
                 }]
             },
             |update| update.images[0].layers[0].media_type = "text/plain".into(),
-            |update| update.secrets[0].value = vec![0; limits::CONFIG_BYTES + 1],
+            |update| update.secrets[0].value = vec![0; limits::MAX_CONFIG_BYTES + 1],
         ];
         for spoil in cases {
             let mut update = complete(1, vec![wire_task(1, wire::DesiredState::Running)]);
@@ -426,7 +442,7 @@ pub(crate) mod tests {
                 assignments.apply(update),
                 Err(AssignmentError::Malformed(_))
             ));
-            assert!(!assignments.known);
+            assert!(!assignments.has_full_set);
         }
     }
 }

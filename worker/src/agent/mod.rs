@@ -1,4 +1,4 @@
-//! The agent: takes assignments, decides what to do about them, and reports what it sees.
+//! The agent receives assignments, reconciles the node's tasks with them, and reports task status.
 
 pub mod assignment;
 pub mod assignments;
@@ -9,7 +9,7 @@ pub mod shell;
 pub mod start;
 
 pub use assignment::{Assignment, Image, Layer};
-pub use assignments::{AssignmentError, Assignments, Seen};
-pub use plan::{Action, Plan, World, plan};
+pub use assignments::{AssignmentError, Assignments, ClusterPosition};
+pub use plan::{Action, AgentState, Plan, plan};
 pub use reporter::Reporter;
-pub use shell::{Agent, Fetch, Input, Known, Output};
+pub use shell::{Agent, AgentInput, AgentOutput, AgentSummary, BlobFetcher};

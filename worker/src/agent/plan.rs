@@ -1,12 +1,13 @@
 //! Decides the agent's next actions, by comparing the assignments with the tasks that the launcher has.
 //!
-//! Pure and idempotent. A start of this program, a new session and an ordinary change take the same path, so
-//! adopting tasks after a restart is not a case of its own: a task that the launcher runs with the fencing epoch of
-//! its assignment is observed as running, and whatever else it runs is killed and removed before anything is started.
+//! Planning is pure and idempotent. Worker startup, a new session and an ordinary change take the same path,
+//! so adopting tasks after a restart is not a special case. A task that the launcher runs with the fencing
+//! epoch of its assignment is observed as running. Any other task is an orphan, and is killed and removed
+//! before anything is started.
 
 use super::assignment::{Assignment, Layer};
 use super::assignments::Assignments;
-use super::health::{Check, Health};
+use super::health::{Health, HealthCheckConfig};
 use crate::task::{self, Event, Observed, State};
 use bulkhead_launcher::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
@@ -14,66 +15,68 @@ use bulkhead_proto::{Digest, TaskId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Something to be done. What is under way is not asked for again.
+/// An action for the agent to perform. An action that is in flight is not planned again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
     /// Kill a task that this node should not run.
     Kill(LaunchId),
-    /// Ask a task to end; the launcher kills it when its grace is over.
+    /// Stop a task gracefully. The launcher kills it when the grace period expires.
     Stop(LaunchId),
-    /// Delete what the launcher keeps of an ended task.
+    /// Delete the launcher's state for an exited task.
     Remove(LaunchId),
-    /// Delete an unpacked layer that no task has needed for long.
+    /// Delete an unpacked layer that has been unused for the grace period.
     RemoveLayer(Digest),
     /// Delete a volume that an operator removed, with its content.
     DropVolume(VolumeId),
     /// Fetch a blob from a manager.
     Fetch(Layer),
-    /// Have a fetched layer unpacked.
+    /// Unpack a fetched layer.
     Unpack(Layer),
-    /// Start a task: its layers are unpacked and its secrets are here.
+    /// Start a task whose layers are unpacked and whose secrets are available.
     Start(TaskId),
-    /// Ask a running task whether it does its work, when that is due.
+    /// Run the next health check of a running task when it is due.
     Check(TaskId),
 }
 
-/// All that a decision may depend on.
+/// The complete input to [`plan`].
 #[derive(Debug, Default)]
-pub struct World {
-    /// What the managers want.
+pub struct AgentState {
+    /// The desired state, as sent by the managers.
     pub assignments: Assignments,
-    /// What was last seen of each task.
+    /// The last observed status of each task.
     pub observed: BTreeMap<TaskId, Observed>,
-    /// What the launcher has, listed after the newest of `observed`: an older list would make a start look vanished.
+    /// The launcher's tasks. Must be listed after the last update of `observed`: with an older list, a task
+    /// that was just started would appear to have vanished.
     pub launched: Vec<TaskStatus>,
-    /// Blobs that are here.
+    /// Blobs in the local store.
     pub blobs: BTreeSet<Digest>,
-    /// What the tasks' health checks found.
+    /// Health check results by task.
     pub health: BTreeMap<TaskId, Health>,
     /// Layers that are unpacked, by the digest of their archive.
     pub layers: BTreeSet<Digest>,
-    /// Actions that have not ended yet, or that wait to be tried again.
-    pub under_way: BTreeSet<Action>,
+    /// Actions that are still running or waiting to be retried.
+    pub in_flight: BTreeSet<Action>,
     /// Whether the host is shutting down. A task that is assigned now starts after the boot, or on another node.
     pub host_shutting_down: bool,
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub now_ms: i64,
 }
 
-impl World {
-    /// Where a task stands, by what was last seen of it.
+impl AgentState {
+    /// Returns the last observed state of a task.
     pub(super) fn state_of(&self, task: TaskId) -> State {
         self.observed.get(&task).map_or(State::Assigned, Observed::state)
     }
 
-    /// How a task is asked whether it does its work.
-    pub(super) fn check_of(&self, task: TaskId) -> Option<Check> {
+    /// Returns the health check of a task, if it has one.
+    pub(super) fn check_of(&self, task: TaskId) -> Option<HealthCheckConfig> {
         let assignment = self.assignments.task(task)?;
         let image = self.assignments.image(assignment.image)?;
-        Check::of(&assignment.spec, &image.config)
+        HealthCheckConfig::resolve(&assignment.spec, &image.config)
     }
 
-    /// What is known of a task's health. One that ran when this program ended had passed.
+    /// Returns the health of a task. A task that was running before the worker restarted has already passed
+    /// its check.
     pub(super) fn health_of(&self, task: TaskId) -> Health {
         match self.health.get(&task) {
             Some(known) => known.clone(),
@@ -83,29 +86,29 @@ impl World {
     }
 }
 
-/// What to do and what was seen.
+/// The result of one planning pass.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// To be done, in any order.
+    /// Actions to perform, in any order.
     pub actions: Vec<Action>,
-    /// To be recorded and reported.
+    /// Events to record and report.
     pub events: Vec<(TaskId, Event)>,
-    /// When to plan again even if nothing happens: a restart delay ends.
+    /// The time at which the next restart delay expires and planning must run again.
     pub wake_at_ms: Option<i64>,
 }
 
-/// Compares what is wanted with what is.
-pub fn plan(world: &World) -> Plan {
+/// Compares the desired state with the observed state and returns the resulting actions and events.
+pub fn plan(world: &AgentState) -> Plan {
     let mut plan = Plan::default();
-    let mut wanted: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
-    let mut strangers = false;
+    let mut assigned: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
+    let mut has_orphans = false;
     for status in &world.launched {
-        match owner(&world.assignments, status) {
-            Some(assignment) => drop(wanted.insert(assignment.task, status)),
-            // Until a manager has spoken nobody is known to be a stranger: tasks outlive their managers.
-            None if !world.assignments.known => {}
+        match find_assignment(&world.assignments, status) {
+            Some(assignment) => drop(assigned.insert(assignment.task, status)),
+            // Tasks outlive managers, so no task is an orphan until assignments have been received.
+            None if !world.assignments.has_full_set => {}
             None => {
-                strangers = true;
+                has_orphans = true;
                 plan.actions.push(match status.state {
                     TaskState::Starting | TaskState::Running => Action::Kill(status.task.clone()),
                     TaskState::Exited(_) => Action::Remove(status.task.clone()),
@@ -114,40 +117,43 @@ pub fn plan(world: &World) -> Plan {
         }
     }
     for assignment in world.assignments.tasks() {
-        match wanted.get(&assignment.task) {
-            Some(status) => launched(world, assignment, status, &mut plan),
-            None => absent(world, assignment, strangers, &mut plan),
+        match assigned.get(&assignment.task) {
+            Some(status) => plan_launched_task(world, assignment, status, &mut plan),
+            None => plan_absent_task(world, assignment, has_orphans, &mut plan),
         }
     }
     let dropped = world.assignments.dropped.iter().copied();
     plan.actions.extend(dropped.map(Action::DropVolume));
     plan.actions.sort();
     plan.actions.dedup(); // two tasks of one image need the same layers
-    plan.actions.retain(|action| !world.under_way.contains(action));
+    plan.actions.retain(|action| !world.in_flight.contains(action));
     plan.events
-        .retain(|(task, event)| task::next(world.state_of(*task), event).is_some());
+        .retain(|(task, event)| task::next_state(world.state_of(*task), event).is_some());
     plan
 }
 
-/// The assignment that a launched task fulfils. A task of another fencing epoch is an old copy.
-fn owner<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
-    let assignment = assignments.launched(&status.task);
-    assignment.filter(|it| it.fence == status.epoch)
+/// Returns the assignment of a launched task. A task with a different fencing epoch is a stale copy and has
+/// none.
+fn find_assignment<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
+    let assignment = assignments.task_by_launcher_id(&status.task);
+    assignment.filter(|assignment| assignment.fence == status.epoch)
 }
 
-/// The launcher has it: watch it, and end it when that is wanted.
-fn launched(world: &World, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
+/// Plans for a task that the launcher has: monitors it, and stops it if required.
+fn plan_launched_task(world: &AgentState, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
     let check = world.check_of(task);
     let health = world.health_of(task);
     let now_ms = u64::try_from(world.now_ms).unwrap_or(0);
-    let up_for = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
-    let given_up = check.as_ref().and_then(|check| health.given_up(check, up_for));
+    let uptime = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
+    let given_up = check
+        .as_ref()
+        .and_then(|check| health.unhealthy_reason(check, uptime));
     match &status.state {
         TaskState::Starting => {}
-        // The start's own end tells more: what the sandbox is like.
-        TaskState::Running if world.under_way.contains(&Action::Start(task)) => {}
+        // Wait for the result of the start action, which includes the sandbox profile.
+        TaskState::Running if world.in_flight.contains(&Action::Start(task)) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
                 plan.events.push((task, Event::Running { pid: status.pid }));
@@ -163,7 +169,7 @@ fn launched(world: &World, assignment: &Assignment, status: &TaskStatus, plan: &
                 Some(reason) if !stop => Event::Unhealthy { reason },
                 _ => Event::Exited {
                     exit: exit.clone(),
-                    asked: stop,
+                    stop_requested: stop,
                 },
             };
             plan.events.push((assignment.task, event));
@@ -175,33 +181,37 @@ fn launched(world: &World, assignment: &Assignment, status: &TaskStatus, plan: &
     }
 }
 
-/// The launcher does not have it: prepare and start it, unless it has been started before.
-fn absent(world: &World, assignment: &Assignment, strangers: bool, plan: &mut Plan) {
+/// Plans for a task that the launcher does not have: prepares and starts it, unless it was started before.
+fn plan_absent_task(world: &AgentState, assignment: &Assignment, has_orphans: bool, plan: &mut Plan) {
     let task = assignment.task;
     match world.state_of(task) {
         State::Complete | State::Shutdown | State::Failed | State::Rejected | State::Lost => {}
-        State::Starting if world.under_way.contains(&Action::Start(task)) => {}
+        State::Starting if world.in_flight.contains(&Action::Start(task)) => {}
         State::Starting | State::Running => plan.events.push((task, Event::Vanished)),
         _ if assignment.desired >= DesiredState::Shutdown => {
-            plan.events.push((task, Event::Unwanted));
+            plan.events.push((task, Event::Canceled));
         }
         State::Unspecified | State::Pending | State::Assigned | State::Preparing => {
-            if prepared(world, assignment, plan) && !strangers && due(world, assignment, plan) {
+            if prepare_layers(world, assignment, plan) && !has_orphans && can_start(world, assignment, plan) {
                 plan.actions.push(Action::Start(task));
             }
         }
     }
 }
 
-/// Whether all layers are unpacked; asks for what is missing.
-fn prepared(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
-    let Some(image) = world.assignments.whole_image(assignment) else {
-        let reason = "its image was not sent with the assignment; the managers no longer have it".into();
-        plan.events.push((assignment.task, Event::Refused { reason }));
+/// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
+fn prepare_layers(world: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
+    let Some(image) = world.assignments.merged_image(assignment) else {
+        let reason = "the image was not sent with the assignment; the managers no longer have it".into();
+        plan.events.push((assignment.task, Event::Rejected { reason }));
         return false;
     };
     let mut ready = true;
-    for layer in image.layers.iter().filter(|it| !world.layers.contains(&it.diff)) {
+    for layer in image
+        .layers
+        .iter()
+        .filter(|layer| !world.layers.contains(&layer.diff))
+    {
         ready = false;
         plan.actions.push(match world.blobs.contains(&layer.blob) {
             true => Action::Unpack(*layer),
@@ -214,8 +224,9 @@ fn prepared(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
     ready
 }
 
-/// Whether it may start now: wanted running, its restart delay over, its secrets here.
-fn due(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
+/// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
+/// its secrets are available.
+fn can_start(world: &AgentState, assignment: &Assignment, plan: &mut Plan) -> bool {
     if assignment.desired != DesiredState::Running || world.host_shutting_down {
         return false;
     }
@@ -225,7 +236,7 @@ fn due(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
         return false;
     }
     let secrets = &world.assignments.secrets;
-    assignment.needed().all(|id| secrets.get(id).is_some())
+    assignment.required_secrets().all(|id| secrets.get(id).is_some())
 }
 
 #[cfg(test)]

@@ -1,73 +1,77 @@
-//! Which task states the managers have yet to commit.
+//! Tracks the task statuses that the managers have not committed yet.
 //!
-//! Only the newest state of a task counts, so a burst of changes costs one report and a long absence costs one per
-//! task. A batch is unacknowledged until the leader has committed it; a new session sends what is left again, which
-//! is harmless because states only rise.
+//! Only the latest status of a task matters, so a burst of changes costs one report and a long disconnection
+//! costs one per task. A batch is unacknowledged until the leader has committed it. A new session resends
+//! unacknowledged batches, which is harmless because task states are monotonic.
 
 use crate::task::Observed;
 use bulkhead_proto::{TaskId, wire};
 use std::collections::BTreeMap;
 
-/// Reports in one batch.
-const BATCH: usize = 256;
-/// Batches that may wait for their acknowledgement. Two keep the stream busy; more would only grow stale.
-const WINDOW: usize = 2;
+/// Maximum number of reports in one batch.
+const MAX_BATCH_SIZE: usize = 256;
+/// Maximum number of unacknowledged batches. Two keep the stream busy; more would only become stale.
+const MAX_UNACKED_BATCHES: usize = 2;
 
-/// Keeps what is to be reported. Does no I/O.
+/// Queue of task statuses to report. Does no I/O.
 #[derive(Debug, Default)]
 pub struct Reporter {
-    waiting: BTreeMap<TaskId, Observed>,
+    pending: BTreeMap<TaskId, Observed>,
     sent: BTreeMap<u64, Vec<(TaskId, Observed)>>,
     sequence: u64,
 }
 
 impl Reporter {
-    /// Notes a task's state, in place of an older one that has not been sent.
-    pub fn note(&mut self, task: TaskId, seen: Observed) {
-        let newer = self.waiting.get(&task).is_none_or(|old| old.state <= seen.state);
+    /// Queues a task's status, replacing an older one that has not been sent.
+    pub fn enqueue(&mut self, task: TaskId, status: Observed) {
+        let newer = self
+            .pending
+            .get(&task)
+            .is_none_or(|old| old.state <= status.state);
         if newer {
-            self.waiting.insert(task, seen);
+            self.pending.insert(task, status);
         }
     }
 
-    /// The next batch to send; `None` when there is nothing to say or too much is unacknowledged.
+    /// Returns the next batch to send, or `None` if nothing is pending or too many batches are
+    /// unacknowledged.
     pub fn next_batch(&mut self) -> Option<wire::StatusBatch> {
-        if self.waiting.is_empty() || self.sent.len() >= WINDOW {
+        if self.pending.is_empty() || self.sent.len() >= MAX_UNACKED_BATCHES {
             return None;
         }
-        let reports = std::iter::from_fn(|| self.waiting.pop_first());
-        let reports: Vec<_> = reports.take(BATCH).collect();
+        let reports = std::iter::from_fn(|| self.pending.pop_first());
+        let reports: Vec<_> = reports.take(MAX_BATCH_SIZE).collect();
         self.sequence += 1;
         let batch = wire::StatusBatch {
-            reports: reports.iter().map(report).collect(),
+            reports: reports.iter().map(to_task_report).collect(),
             sequence: self.sequence,
         };
         self.sent.insert(self.sequence, reports);
         Some(batch)
     }
 
-    /// Everything up to `sequence` is committed.
-    pub fn acknowledged(&mut self, sequence: u64) {
+    /// Marks all batches up to and including `sequence` as committed.
+    pub fn acknowledge(&mut self, sequence: u64) {
         self.sent = self.sent.split_off(&sequence.saturating_add(1));
     }
 
-    /// A new session: what was sent and not acknowledged may never have arrived.
+    /// Requeues unacknowledged reports for a new session, because they may never have arrived.
     pub fn restart(&mut self) {
-        for (task, seen) in std::mem::take(&mut self.sent).into_values().flatten() {
-            self.note(task, seen);
+        for (task, status) in std::mem::take(&mut self.sent).into_values().flatten() {
+            self.enqueue(task, status);
         }
     }
 
-    /// Whether the managers know everything.
+    /// Returns whether all reports have been committed.
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.sent.is_empty()
+        self.pending.is_empty() && self.sent.is_empty()
     }
 }
 
-fn report((task, seen): &(TaskId, Observed)) -> wire::TaskReport {
+fn to_task_report((task, status): &(TaskId, Observed)) -> wire::TaskReport {
     wire::TaskReport {
         task_id: task.to_wire(),
-        status: Some(seen.clone()),
+        status: Some(status.clone()),
     }
 }
 
@@ -85,7 +89,7 @@ mod tests {
         State::Complete,
     ];
 
-    fn seen(state: State) -> Observed {
+    fn observed(state: State) -> Observed {
         Observed {
             state: state.into(),
             ..assigned(0)
@@ -97,10 +101,10 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_one_report() {
+    fn burst_of_changes_is_coalesced() {
         let mut reporter = Reporter::default();
         for state in STATES {
-            reporter.note(task(1), seen(state));
+            reporter.enqueue(task(1), observed(state));
         }
         let batch = reporter.next_batch().expect("a batch");
         assert_eq!(batch.reports.len(), 1);
@@ -109,17 +113,17 @@ mod tests {
             wire::TaskState::Complete
         );
         assert_eq!(reporter.next_batch(), None);
-        reporter.acknowledged(batch.sequence);
+        reporter.acknowledge(batch.sequence);
         assert!(reporter.is_idle());
     }
 
     #[test]
-    fn a_new_session_repeats_only_what_is_still_the_newest() {
+    fn new_session_resends_only_latest_status() {
         let mut reporter = Reporter::default();
-        reporter.note(task(1), seen(State::Starting));
-        reporter.note(task(2), seen(State::Starting));
+        reporter.enqueue(task(1), observed(State::Starting));
+        reporter.enqueue(task(2), observed(State::Starting));
         reporter.next_batch().expect("a batch");
-        reporter.note(task(1), seen(State::Running));
+        reporter.enqueue(task(1), observed(State::Running));
         reporter.restart();
         let again = reporter.next_batch().expect("both again");
         let states: Vec<_> = again
@@ -131,15 +135,22 @@ mod tests {
     }
 
     #[test]
-    fn the_window_holds_batches_back() {
+    fn unacknowledged_batches_are_limited() {
         let mut reporter = Reporter::default();
         for n in 0..4 {
-            reporter.note(task(n), seen(State::Running));
+            reporter.enqueue(task(n), observed(State::Running));
             let sent = reporter.next_batch().is_some();
-            assert_eq!(sent, usize::from(n) < WINDOW);
+            assert_eq!(sent, usize::from(n) < MAX_UNACKED_BATCHES);
         }
-        reporter.acknowledged(1);
-        assert_eq!(reporter.next_batch().expect("room again").reports.len(), 2);
+        reporter.acknowledge(1);
+        assert_eq!(
+            reporter
+                .next_batch()
+                .expect("the window has capacity again")
+                .reports
+                .len(),
+            2
+        );
     }
 
     #[derive(Debug, Clone)]
@@ -160,9 +171,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is lost on the way, the manager ends with each task's highest state.
+        /// The manager eventually has the highest state of each task, regardless of which batches are lost.
         #[test]
-        fn nothing_is_lost(steps in prop::collection::vec(any_step(), 0..60)) {
+        fn latest_state_survives_lost_batches(steps in prop::collection::vec(any_step(), 0..60)) {
             let mut reporter = Reporter::default();
             let mut truth: BTreeMap<u8, i32> = BTreeMap::new();
             let mut manager: BTreeMap<Vec<u8>, i32> = BTreeMap::new();
@@ -183,13 +194,13 @@ mod tests {
                         let known = truth.entry(n).or_default();
                         if number > *known {
                             *known = number;
-                            reporter.note(task(n), seen(state));
+                            reporter.enqueue(task(n), observed(state));
                         }
                     }
                     Step::Send => wire.extend(reporter.next_batch()),
                     Step::Arrive => if let Some(batch) = wire.pop_front() {
                         let sequence = arrive(batch, &mut manager);
-                        reporter.acknowledged(sequence);
+                        reporter.acknowledge(sequence);
                     },
                     Step::Break => {
                         wire.clear();
@@ -201,7 +212,7 @@ mod tests {
             reporter.restart();
             while let Some(batch) = reporter.next_batch() {
                 let sequence = arrive(batch, &mut manager);
-                reporter.acknowledged(sequence);
+                reporter.acknowledge(sequence);
             }
             prop_assert!(reporter.is_idle());
             for (n, state) in truth {

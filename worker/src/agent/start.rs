@@ -1,26 +1,27 @@
-//! Translates an assignment and its image into the spec that the launcher is asked to start.
+//! Translates an assignment and its image into the launcher's task spec.
 
 use super::assignment::{self, Assignment, Image};
 use crate::calls::address;
-use crate::calls::table::{LOOKOUT, Party, Services};
-use crate::runtime::launched;
+use crate::calls::table::{DISCOVERY_API, Services, TaskRoutes};
+use crate::runtime::launcher_task_id;
 use bulkhead_launcher::message::{
-    HostFolder, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
-    WORKLOAD_API,
+    BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
+    WORKLOAD_API_PATH,
 };
-use bulkhead_proto::template::{self, Place};
+use bulkhead_proto::template::{self, Placeholder};
 use bulkhead_proto::{limits, wire};
 use std::path::Path;
 
-/// Places that the sandbox fills: what an image declares there has no effect.
-const OURS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
-/// From SIGTERM to SIGKILL, unless the service says another time.
+/// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
+const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
+/// Default time between SIGTERM and SIGKILL.
 const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 
-/// Describes the task. `services` are those that tasks of this node call, or are of.
+/// Builds the launcher's spec for a task. `services` are the services of this node's tasks and their
+/// upstreams.
 ///
 /// # Errors
-/// Why the task cannot be described; it is rejected with this text.
+/// Returns the reason why the task is rejected, for its status message.
 pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) -> Result<TaskSpec, String> {
     let spec = &assignment.spec;
     let user = or_default(spec.user.clone(), image.config.user.clone());
@@ -33,60 +34,66 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
         wire::Sandbox::Unspecified => Sandbox::Restricted,
     };
     Ok(TaskSpec {
-        task: launched(assignment.task),
+        task: launcher_task_id(assignment.task),
         epoch: assignment.fence,
         layers: image
             .layers
             .iter()
-            .map(|it| assignment::diff_id(it.diff))
+            .map(|layer| assignment::diff_id(layer.diff))
             .collect(),
         argv: argv(assignment, image)?,
         env: environment(assignment, image)?,
         user,
         sandbox,
         writable: !spec.read_only.unwrap_or(sandbox == Sandbox::Restricted),
-        workdir: folder(or_default::<&str>(&spec.working_dir, &image.config.working_dir)),
+        workdir: normalize_path(or_default::<&str>(&spec.working_dir, &image.config.working_dir)),
         hostname: host_name(&assignment.service_name, assignment.slot),
         tmpfs: spec.tmpfs.iter().map(tmpfs).collect(),
         volumes: volumes(assignment, image),
-        host_folders: spec.host_folders.iter().map(host_folder).collect(),
+        bind_mounts: spec.bind_mounts.iter().map(host_path).collect(),
         host_network: spec.host_network,
         options: options(spec),
         limits: task_limits(spec),
-        secrets: assignment.given.iter().map(|it| it.file.clone()).collect(),
+        secrets: assignment
+            .file_mounts
+            .iter()
+            .map(|mount| mount.file.clone())
+            .collect(),
         stop_signal: or_default(spec.stop_signal, image.config.stop_signal),
         stop_grace_ms: or_default(spec.stop_grace_ms, STOP_GRACE_MS),
         network: network(assignment, services),
     })
 }
 
-/// Whether a task has more than its loopback: it calls somebody, others call it, or it publishes a port and sees its clients' addresses.
+/// Returns whether a task needs more than a loopback interface: it uses the mesh, or it publishes a port and
+/// so sees client addresses.
 pub(super) fn has_network(assignment: &Assignment, services: &Services) -> bool {
-    !assignment.spec.ports.is_empty() || takes_part(assignment, services)
+    !assignment.spec.ports.is_empty() || uses_mesh(assignment, services)
 }
 
-fn takes_part(assignment: &Assignment, services: &Services) -> bool {
-    let called = services.get(&assignment.service_name);
+fn uses_mesh(assignment: &Assignment, services: &Services) -> bool {
+    let service = services.get(&assignment.service_name);
     let spec = &assignment.spec;
-    let inside = !spec.calls.is_empty() || !spec.networks.is_empty();
-    let calls = inside || !spec.egress.is_empty() || spec.workload_api || spec.sees_cluster;
-    calls || called.is_some_and(|it| it.say.is_any())
+    let has_upstreams = !spec.upstreams.is_empty() || !spec.networks.is_empty();
+    let is_client = has_upstreams || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
+    is_client || service.is_some_and(|upstream| upstream.inbound_policy.allows_any_service())
 }
 
 fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
-    let party = Party::new(&assignment.service_name, &assignment.spec, services);
+    let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
     has_network(assignment, services).then(|| Network {
         address: address::of_task(assignment.task),
-        names_at: address::NAMES,
-        open: party.open(services),
-        // The name server has those for which there is no room.
-        names: party.names.into_iter().take(MAX_DESTINATIONS).collect(),
-        required: takes_part(assignment, services),
+        names_at: address::DNS_SERVER,
+        open: routes.allowed_destinations(services),
+        // Names beyond the limit are resolved through the DNS server.
+        names: routes.names.into_iter().take(MAX_DESTINATIONS).collect(),
+        required: uses_mesh(assignment, services),
         workload_api: assignment.spec.workload_api,
     })
 }
 
-/// As `docker run` does: a command replaces entrypoint and command of the image, arguments replace its command only.
+/// Builds the argument vector as `docker run` does: a command replaces the image's entrypoint and command,
+/// and arguments replace only its command.
 fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
     let spec = &assignment.spec;
     let (program, arguments) = match (spec.command.is_empty(), spec.arguments.is_empty()) {
@@ -97,23 +104,29 @@ fn argv(assignment: &Assignment, image: &Image) -> Result<Vec<String>, String> {
     let argv: Vec<String> = program.iter().chain(arguments).cloned().collect();
     match argv.is_empty() {
         true => Err(format!(
-            "the image '{}' names no program; give one after `--`",
+            "image '{}' has no entrypoint or command; specify one after `--`",
             image.name
         )),
         false => Ok(argv),
     }
 }
 
-/// The image's variables, in place of each the service's of the same name, then the service's others.
+/// Merges the image's environment with the service's. A service variable overrides the image's in place; the
+/// others are appended.
 fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, String)>, String> {
     let spec = &assignment.spec;
-    let api = format!("SPIFFE_ENDPOINT_SOCKET=unix://{WORKLOAD_API}");
-    let lookout = format!("DOCKER_HOST=tcp://{}:{}", LOOKOUT.0, LOOKOUT.1);
-    let ours = [(spec.workload_api, api), (spec.sees_cluster, lookout)];
-    let ours = ours.into_iter().filter_map(|(has, entry)| has.then_some(entry));
-    let own = spec.environment.iter().map(|it| filled(it, assignment));
+    let api = format!("SPIFFE_ENDPOINT_SOCKET=unix://{WORKLOAD_API_PATH}");
+    let docker_host = format!("DOCKER_HOST=tcp://{}:{}", DISCOVERY_API.0, DISCOVERY_API.1);
+    let builtin = [(spec.workload_api, api), (spec.cluster_api, docker_host)];
+    let builtin = builtin
+        .into_iter()
+        .filter_map(|(has, entry)| has.then_some(entry));
+    let own = spec
+        .environment
+        .iter()
+        .map(|entry| expand_template(entry, assignment));
     let mut variables: Vec<(String, String)> = Vec::new();
-    for entry in image.config.environment.iter().cloned().chain(ours).chain(own) {
+    for entry in image.config.environment.iter().cloned().chain(builtin).chain(own) {
         let parts = entry.split_once('=').filter(|(name, _)| !name.is_empty());
         let Some((name, value)) = parts else {
             let entry: String = entry.chars().take(80).collect();
@@ -127,45 +140,47 @@ fn environment(assignment: &Assignment, image: &Image) -> Result<Vec<(String, St
     Ok(variables)
 }
 
-/// With what container engines fill in for each task of a service.
-pub(super) fn filled(text: &str, assignment: &Assignment) -> String {
+/// Expands Docker's service template placeholders, such as `{{.Task.Slot}}`, in `text`.
+pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
     let (service, slot) = (&assignment.service_name, assignment.slot);
     let variable = |name: &str| {
         let mut entries = assignment.spec.environment.iter();
-        let value = entries.find_map(|it| it.strip_prefix(name)?.strip_prefix('='));
+        let value = entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
         value.unwrap_or_default().to_owned()
     };
-    template::fill(text, |place| {
-        Some(match place {
-            Place::Name("Service.ID") => assignment.service.to_string(),
-            Place::Name("Service.Name") => service.clone(),
-            Place::Name("Node.Hostname") => crate::description::host_name(),
-            Place::Name("Task.ID") => assignment.task.to_string(),
-            Place::Name("Task.Name") => format!("{service}.{slot}"),
-            Place::Name("Task.Slot") => slot.to_string(),
-            Place::Name(_) => return None,
-            Place::Variable(name) => variable(name),
+    template::expand(text, |placeholder| {
+        Some(match placeholder {
+            Placeholder::Name("Service.ID") => assignment.service.to_string(),
+            Placeholder::Name("Service.Name") => service.clone(),
+            Placeholder::Name("Node.Hostname") => crate::description::host_name(),
+            Placeholder::Name("Task.ID") => assignment.task.to_string(),
+            Placeholder::Name("Task.Name") => format!("{service}.{slot}"),
+            Placeholder::Name("Task.Slot") => slot.to_string(),
+            Placeholder::Name(_) => return None,
+            Placeholder::Variable(name) => variable(name),
         })
     })
 }
 
 fn task_limits(spec: &wire::ServiceSpec) -> Limits {
-    let asked = spec.limit.unwrap_or_default();
+    let requested = spec.limit.unwrap_or_default();
     Limits {
-        memory_bytes: or_default(asked.memory_bytes, limits::TASK_MEMORY_BYTES),
-        pids: or_default(asked.pids, limits::TASK_PIDS),
-        // More than u32 thousandths is no limit on any machine.
-        cpu_millis: u32::try_from(asked.cpu_millis).ok().filter(|millis| *millis > 0),
+        memory_bytes: or_default(requested.memory_bytes, limits::TASK_MEMORY_BYTES),
+        pids: or_default(requested.pids, limits::TASK_PIDS),
+        // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
+        cpu_millis: u32::try_from(requested.cpu_millis)
+            .ok()
+            .filter(|millis| *millis > 0),
         log_bytes: limits::TASK_LOG_BYTES,
         ..Limits::default()
     }
 }
 
 fn options(spec: &wire::ServiceSpec) -> Options {
-    let ulimit = |it: &wire::Ulimit| Ulimit {
-        name: it.name.clone(),
-        soft: it.soft,
-        hard: it.hard,
+    let ulimit = |limit: &wire::Ulimit| Ulimit {
+        name: limit.name.clone(),
+        soft: limit.soft,
+        hard: limit.hard,
     };
     let sysctls = spec.sysctls.iter();
     Options {
@@ -173,7 +188,9 @@ fn options(spec: &wire::ServiceSpec) -> Options {
         capabilities_dropped: spec.capabilities_dropped.clone(),
         init: spec.init,
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
-        sysctls: sysctls.map(|it| (it.name.clone(), it.value.clone())).collect(),
+        sysctls: sysctls
+            .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+            .collect(),
         shm_bytes: spec.shm_bytes,
     }
 }
@@ -185,36 +202,42 @@ fn tmpfs(mount: &wire::TmpfsMount) -> Tmpfs {
     }
 }
 
-fn host_folder(it: &wire::HostFolder) -> HostFolder {
-    HostFolder {
-        source: it.source.clone(),
-        path: it.path.clone(),
-        read_only: it.read_only,
+fn host_path(mount: &wire::BindMount) -> BindMount {
+    BindMount {
+        source: mount.source.clone(),
+        path: mount.path.clone(),
+        read_only: mount.read_only,
     }
 }
 
-/// Those of the service, and one that goes with the task for each folder that the image declares and nothing else covers.
+/// Returns the service's volumes, plus an anonymous volume for each image volume that no other mount covers.
 fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
     let spec = &assignment.spec;
     let mut named = assignment.volumes.iter();
-    let volumes = spec.volumes.iter().map(|it| {
-        let named = if it.source.is_empty() { None } else { named.next() };
+    let volumes = spec.volumes.iter().map(|mount| {
+        let named = if mount.source.is_empty() {
+            None
+        } else {
+            named.next()
+        };
         Volume {
-            volume: named.map(|it| assignment::volume(it.id)),
-            bytes: named.and_then(|it| it.sized).map_or(0, |(bytes, _)| bytes),
-            path: it.path.clone(),
-            read_only: it.read_only,
+            volume: named.map(|volume| assignment::volume(volume.id)),
+            bytes: named
+                .and_then(|volume| volume.sized)
+                .map_or(0, |(bytes, _)| bytes),
+            path: mount.path.clone(),
+            read_only: mount.read_only,
         }
     });
     let mut volumes: Vec<Volume> = volumes.collect();
     for declared in &image.config.volumes {
-        let path = folder(declared);
-        let within = |folder: &str| Path::new(&path).starts_with(folder);
-        let covered = OURS.iter().any(|ours| within(ours))
-            || volumes.iter().any(|it| it.path == path)
-            || spec.tmpfs.iter().any(|it| it.path == path)
-            || spec.host_folders.iter().any(|it| within(&it.path));
-        if !path.is_empty() && !covered && volumes.len() < limits::TASK_VOLUMES {
+        let path = normalize_path(declared);
+        let within = |directory: &str| Path::new(&path).starts_with(directory);
+        let covered = RESERVED_PATHS.iter().any(|reserved| within(reserved))
+            || volumes.iter().any(|volume| volume.path == path)
+            || spec.tmpfs.iter().any(|mount| mount.path == path)
+            || spec.bind_mounts.iter().any(|mount| within(&mount.path));
+        if !path.is_empty() && !covered && volumes.len() < limits::MAX_TASK_VOLUMES {
             volumes.push(Volume {
                 volume: None,
                 bytes: 0,
@@ -226,20 +249,22 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
     volumes
 }
 
-/// What was said; where nothing was, the default.
-pub(crate) fn or_default<T: Default + PartialEq>(said: T, default: T) -> T {
-    if said == T::default() { default } else { said }
+/// Returns `value`, or `default` if `value` is unset (the zero value).
+pub(crate) fn or_default<T: Default + PartialEq>(value: T, default: T) -> T {
+    if value == T::default() { default } else { value }
 }
 
-/// Whether a program that starts as this user has to become another one by itself, as images of databases and web servers do.
+/// Returns whether `user` is root. Such images, for example databases and web servers, usually switch to
+/// another user themselves.
 fn starts_as_root(user: &str) -> bool {
     matches!(user.split(':').next(), Some("" | "0" | "root"))
 }
 
-/// A folder as container engines read it: from the root, without detours. Empty for the root itself.
-fn folder(said: &str) -> String {
+/// Normalizes a path as container engines do: makes it absolute and resolves `.` and `..`. Returns an empty
+/// string for the root.
+fn normalize_path(path: &str) -> String {
     let mut parts = Vec::new();
-    for part in said.split('/') {
+    for part in path.split('/') {
         match part {
             "" | "." => {}
             ".." => drop(parts.pop()),
@@ -249,11 +274,12 @@ fn folder(said: &str) -> String {
     parts.iter().map(|part| format!("/{part}")).collect()
 }
 
-/// `service-slot`, within the 63 characters of a label (RFC 1035): of a long name the end goes, not the slot.
+/// Returns `service-slot`, limited to the 63 characters of a DNS label (RFC 1035). A long service name is
+/// truncated; the slot is kept.
 fn host_name(service: &str, slot: u32) -> String {
     let slot = format!("-{slot}");
-    let plain = service.replace('_', "-"); // some programs take no other host name
-    let name: String = plain.chars().take(limits::NAME_CHARS - slot.len()).collect();
+    let plain = service.replace('_', "-"); // some applications reject underscores in host names
+    let name: String = plain.chars().take(limits::MAX_NAME_CHARS - slot.len()).collect();
     name + &slot
 }
 
@@ -283,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_comes_from() {
+    fn argv_combines_service_and_image_commands() {
         let cases = [
             ("", "", "/entry -e", "cmd", Some("/entry -e cmd")),
             ("", "a b", "/entry", "cmd", Some("/entry a b")),
@@ -304,14 +330,14 @@ mod tests {
                 ..Default::default()
             };
             let got = spec_of(service, config).map(|spec| spec.argv.join(" "));
-            let none = "the image 'web:1' names no program; give one after `--`";
+            let none = "image 'web:1' has no entrypoint or command; specify one after `--`";
             let expected = expected.map(String::from).ok_or(none.to_owned());
             assert_eq!(got, expected);
         }
     }
 
     #[test]
-    fn the_services_variables_replace_the_images_in_place() {
+    fn service_env_overrides_image_env_in_place() {
         let service = wire::ServiceSpec {
             command: words("/x"),
             environment: words("B=2=3 C="),
@@ -380,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sandbox_follows_from_the_user_unless_it_is_said() {
+    fn default_sandbox_depends_on_user() {
         use wire::Sandbox::{Baseline, Restricted, Unspecified};
         let cases = [
             ("", "", Unspecified, None, (Sandbox::Baseline, true)),
@@ -410,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_the_image_declares_goes_with_the_task_unless_something_is_there() {
+    fn uncovered_image_volume_becomes_anonymous_volume() {
         let mount = |source: &str, path: &str| wire::VolumeMount {
             source: source.into(),
             path: path.into(),
@@ -430,26 +456,26 @@ mod tests {
             ..Default::default()
         };
         let spec = spec_of(service, config).expect("spec");
-        let paths: Vec<&str> = spec.volumes.iter().map(|it| &*it.path).collect();
+        let paths: Vec<&str> = spec.volumes.iter().map(|volume| &*volume.path).collect();
         assert_eq!(paths, ["/own", "/data", "/var/log"]);
-        assert!(spec.volumes.iter().all(|it| it.volume.is_none()));
+        assert!(spec.volumes.iter().all(|volume| volume.volume.is_none()));
     }
 
     #[test]
-    fn a_working_folder_is_read_as_container_engines_do() {
-        for (said, meant) in [
+    fn working_directory_is_normalized() {
+        for (path, expected) in [
             ("", ""),
             ("/", ""),
             ("/app/", "/app"),
             ("app", "/app"),
             ("/a/../b//c/.", "/b/c"),
         ] {
-            assert_eq!(folder(said), meant, "{said}");
+            assert_eq!(normalize_path(path), expected, "{path}");
         }
     }
 
     #[test]
-    fn a_host_name_is_one_label() {
+    fn host_name_is_a_valid_dns_label() {
         assert_eq!(host_name(&"x".repeat(63), 10_000).len(), 63);
         assert_eq!(host_name("shop_db_2", 1), "shop-db-2-1");
         assert!(host_name(&"x".repeat(63), 10_000).ends_with("x-10000"));

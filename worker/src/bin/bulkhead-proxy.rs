@@ -1,34 +1,35 @@
-//! `bulkhead-proxy`: carries the calls of a node's tasks, and its published ports. Started by `bulkhead-launcher`, without the node's key.
+//! `bulkhead-proxy` forwards the traffic of a node's tasks and published ports. `bulkhead-launcher` starts it
+//! without access to the node's key.
 
-use bulkhead_identity::process::Program;
-use bulkhead_worker::calls::way_out::WayOut;
+use bulkhead_identity::process::DaemonKind;
+use bulkhead_worker::calls::way_out::ForwardProxy;
 use bulkhead_worker::launched;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// Memory is wiped when it is freed: it had tasks' keys in it, and what they said to each other.
+/// Zeroizes memory when it is freed, because it may have held task keys and plaintext traffic.
 #[global_allocator]
 static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
     zeroizing_alloc::ZeroAlloc(std::alloc::System);
 
-/// Carries the calls of a node's tasks, and its published ports; started by bulkhead-launcher
+/// Proxy for the traffic of a node's tasks and published ports; started by bulkhead-launcher
 #[derive(Debug, Parser)]
 #[command(name = "bulkhead-proxy", version)]
 struct Arguments {
-    /// HTTP proxy for calls of tasks to places outside of the cluster, like http://proxy.example.com:3128
+    /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128
     #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
     https_proxy: Option<String>,
-    /// Destinations that are called without the HTTP proxy: names with their subdomains, IPv4 addresses and networks
+    /// Destinations that bypass the HTTP proxy: domains (including subdomains), IPv4 addresses and networks
     #[arg(long, env = "NO_PROXY", value_name = "LIST")]
     no_proxy: Option<String>,
 }
 
 fn main() -> ExitCode {
-    // Before anything is opened: nothing else may have the launcher's descriptor.
+    // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher::take_channel();
     let arguments = Arguments::parse();
-    let way_out = WayOut::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
-    launched::run(Program::Proxy, launcher, |launcher| {
-        Box::pin(bulkhead_worker::proxy::program::run(launcher, way_out))
+    let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
+    launched::run(DaemonKind::Proxy, launcher, |launcher| {
+        Box::pin(bulkhead_worker::proxy::program::run(launcher, forward_proxy))
     })
 }

@@ -1,37 +1,38 @@
-//! The virtual addresses of tasks and services, all in 10.64.0.0/12. They have a meaning only inside a task's
-//! own network. Each address is computed from its owner, so nobody has to allocate them.
+//! Virtual addresses of tasks and services, all in 10.64.0.0/12. They are only meaningful inside a task's
+//! network namespace. Each address is derived from a hash of its owner, so no allocator is needed.
 
 use bulkhead_launcher::twin;
 use bulkhead_proto::TaskId;
-use bulkhead_proto::egress::TASKS as TASKS_AND_SERVICES;
+use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
-/// Where programs ask for names.
-pub(crate) const NAMES: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
-/// The first address of tasks, and of services.
-const TASKS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
-const SERVICES: u32 = u32::from_be_bytes([10, 72, 0, 1]);
-/// How many there are of each, but for the first and last few.
-const PLACES: u32 = (1 << 19) - 8;
+/// Address of the DNS server.
+pub(crate) const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
+/// First address of the task range and of the service range.
+const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
+const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
+/// Number of addresses in each range, excluding a few reserved ones at both ends.
+const RANGE_SIZE: u32 = (1 << 19) - 8;
 
-/// A task's own address. Others see it as the caller's; two tasks may share one.
+/// Returns a task's address, which upstreams see as the source address. Two tasks may share an address.
 pub(crate) fn of_task(task: TaskId) -> Ipv4Addr {
-    Ipv4Addr::from_bits(TASKS + place(task.as_bytes()))
+    Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
 }
 
-/// The address of a name that a task calls. Nearly always a name has the same one everywhere; no two have one in one task.
+/// Returns the address for a name that a task resolves. A name almost always has the same address everywhere,
+/// and addresses are unique within one task.
 pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
-    let first = place(name.as_bytes());
-    let mut all = (first..PLACES)
+    let first = hash_offset(name.as_bytes());
+    let mut all = (first..RANGE_SIZE)
         .chain(0..first)
-        .map(|at| Ipv4Addr::from_bits(SERVICES + at));
+        .map(|at| Ipv4Addr::from_bits(FIRST_SERVICE_ADDRESS + at));
     all.find(|at| !is_taken(*at))
-        .expect("a task knows far fewer names")
+        .expect("a task has far fewer names than there are addresses")
 }
 
-/// The addresses of the names that one task knows from the beginning.
+/// Assigns addresses to the names that a task has from the start.
 pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();
@@ -43,29 +44,37 @@ pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<Str
     addresses.collect()
 }
 
-/// The address of a client outside of the cluster as a task sees it. One that could be a task's or a service's is not shown, nor localhost's,
-/// since programs go by them: a database may ask whoever comes from there for no password.
+/// Returns the source address that a task sees for an external client, or `None` if it must be hidden. Task,
+/// service and localhost addresses are hidden because applications trust them: a database may not require a
+/// password from them.
 pub(crate) fn of_client(client: IpAddr) -> Option<IpAddr> {
     let client = client.to_canonical();
     let is_shown = match client {
-        IpAddr::V4(client) => client != Ipv4Addr::LOCALHOST && !TASKS_AND_SERVICES.has_address(client),
-        // An address for one link means nothing on another.
+        IpAddr::V4(client) => client != Ipv4Addr::LOCALHOST && !TASKS_AND_SERVICES.matches_address(client),
+        // A link-local address is meaningless on another link.
         IpAddr::V6(address) => {
-            !address.is_loopback() && !address.is_unicast_link_local() && twin::meant(client).is_none()
+            !address.is_loopback() && !address.is_unicast_link_local() && twin::to_ipv4(client).is_none()
         }
     };
-    // Whoever binds to no address comes from localhost.
+    // A socket bound to the unspecified address would connect from localhost.
     (is_shown && !client.is_unspecified()).then_some(client)
 }
 
-/// What a program called: an address of its network, or the twin of one.
-pub(crate) fn called(place: SocketAddr) -> Option<SocketAddrV4> {
-    Some(SocketAddrV4::new(twin::meant(place.ip())?, place.port()))
+/// Returns the IPv4 destination of a task's connection. An IPv6 address is mapped to its IPv4 counterpart.
+pub(crate) fn ipv4_destination(destination: SocketAddr) -> Option<SocketAddrV4> {
+    Some(SocketAddrV4::new(
+        twin::to_ipv4(destination.ip())?,
+        destination.port(),
+    ))
 }
 
-fn place(of: &[u8]) -> u32 {
-    let digest = Sha256::digest(of);
-    u32::from_be_bytes(*digest.first_chunk().expect("32 bytes begin with 4")) % PLACES
+fn hash_offset(key: &[u8]) -> u32 {
+    let digest = Sha256::digest(key);
+    u32::from_be_bytes(
+        *digest
+            .first_chunk()
+            .expect("a SHA-256 digest has at least 4 bytes"),
+    ) % RANGE_SIZE
 }
 
 #[cfg(test)]
@@ -73,13 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_have_their_own_addresses_and_keep_them() {
+    fn service_addresses_are_unique_and_stable() {
         let names: Vec<String> = (0..5_000).map(|n| format!("s{n}")).collect();
         let all = of_names(names.iter().map(String::as_str));
         let different: BTreeSet<_> = all.values().collect();
         assert_eq!(different.len(), names.len());
         assert_eq!(of_names(["s1"].into_iter())["s1"], all["s1"]);
-        let shown = |text: &str| of_client(text.parse().expect("an address")).map(|it| it.to_string());
+        let shown =
+            |text: &str| of_client(text.parse().expect("an address")).map(|address| address.to_string());
         assert_eq!(shown("::ffff:203.0.113.5").as_deref(), Some("203.0.113.5"));
         assert_eq!(shown("2001:db8::1").as_deref(), Some("2001:db8::1"));
         for hidden in [
@@ -95,6 +105,9 @@ mod tests {
             assert_eq!(shown(hidden), None, "{hidden}");
         }
         let own = of_task(TaskId::from_bytes([1; 16])).octets();
-        assert!((own[0], own[1] & 0xf8) == (10, 64) && all.values().all(|it| it.octets()[1] & 0xf8 == 72));
+        assert!(
+            (own[0], own[1] & 0xf8) == (10, 64)
+                && all.values().all(|address| address.octets()[1] & 0xf8 == 72)
+        );
     }
 }

@@ -1,18 +1,20 @@
-//! Calls between nodes: one TLS connection for each pair of tasks, in which each call is an HTTP/2 stream (CONNECT, RFC 9113 §8.5).
+//! Tunnels between nodes. Each pair of tasks has one mTLS connection, and each proxied connection is an
+//! HTTP/2 stream in it (CONNECT, RFC 9113 §8.5).
 //!
-//! A handshake costs more than a thousand times as much as a stream, and both ends are tasks, so no connection serves two of them. What enters
-//! by a published port has a connection of its own to each task, and says whose call it is.
+//! A handshake costs over a thousand times as much as a stream. Both ends authenticate as tasks, so a tunnel
+//! is never shared between pairs. Ingress traffic from published ports has a separate tunnel to each task and
+//! carries the client's address in a header.
 
-use super::entered::{Entered, until};
-use super::identities::Caller;
-use super::inside::{Client, End, Visitor};
-use super::spread::{CONNECT, Origin};
-use super::{Calls, accept, address, datagrams};
+use super::entered::{InboundConnection, wait_for_table};
+use super::identities::SourceTask;
+use super::inside::{ClientKind, ExternalClient, StreamEndpoint};
+use super::spread::{CONNECT_TIMEOUT, Origin};
+use super::{Mesh, accept_loop, address, datagrams};
 use crate::lock;
-use bulkhead_identity::workload::{self, Party, Workload};
+use bulkhead_identity::workload::{self, Workload, WorkloadPath};
 use bulkhead_proto::TaskId;
-use bulkhead_proto::limits::HANDSHAKE;
-use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bytes::{Bytes, BytesMut};
 use futures::future::Either;
@@ -35,103 +37,110 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Bytes of one call that may be on their way, and of all calls of a pair of tasks. This node holds as many for a program that does not read:
-/// larger windows bring throughput between distant nodes, and cost that memory.
-const WINDOW: u32 = 256 << 10;
-const WINDOWS: u32 = 16 << 20;
-/// The same of what enters by a published port. Clients that do not know of each other share a connection there: each of them has room, however
-/// many read nothing.
-const ENTERING: (u32, u32) = (64 << 10, (64 << 10) * 1_024);
-/// Bytes of one frame: more make less work of much data, and hold up other calls for longer.
-const FRAME: u32 = 64 << 10;
-/// Calls of a pair of tasks at once.
-const STREAMS: u32 = 10_000;
-/// Connections from other nodes, each of a task to a task here, and those that have proven nothing yet.
-const CONNECTIONS: usize = 16_384;
-const STRANGERS: usize = 256;
-/// A connection in which no call began for so long is forgotten.
-const UNUSED: Duration = Duration::from_secs(60);
-/// A node that answers nothing for this long is lost, and its calls with it.
-const LOST: Duration = Duration::from_secs(3);
+/// HTTP/2 flow control windows in bytes, per stream and per tunnel. This node buffers that much for an
+/// application that does not read, so larger windows trade memory for throughput between distant nodes.
+const STREAM_WINDOW: u32 = 256 << 10;
+const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The stream and connection windows for ingress tunnels. Unrelated clients share such a tunnel, so the
+/// connection window is large enough that stalled clients do not block the others.
+const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * 1_024);
+/// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
+const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum number of concurrent streams per pair of tasks.
+const MAX_STREAMS: u32 = 10_000;
+/// Maximum number of inbound tunnels, and of connections that have not authenticated yet.
+const MAX_INBOUND_TUNNELS: usize = 16_384;
+const MAX_PENDING_HANDSHAKES: usize = 256;
+/// A tunnel is removed from the pool if no stream was opened in it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A tunnel and its streams fail if the peer node does not respond for this long.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The header that names the address from which a published port was called.
-const CLIENT: &str = "client";
-/// The header that names that port.
-const ENTRY: &str = "entry";
-/// The header of a call that carries datagrams, each with its length before it.
-const DATAGRAMS: &str = "datagrams";
+/// Header with the address of the external client.
+const CLIENT_HEADER: &str = "client";
+/// Header with the published port that the client connected to.
+const ENTRY_PORT_HEADER: &str = "entry";
+/// Header that marks a stream of length-prefixed datagrams.
+const DATAGRAMS_HEADER: &str = "datagrams";
 
-/// A connection with the certificate that it began with.
-type Kept = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
+/// A tunnel and the certificate with which it was established.
+type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
 
-/// The connection to one task, and when a call began in it last.
-struct Line {
-    kept: Kept,
-    used: Instant,
+/// The tunnel to one task, and the time at which its last stream was opened.
+struct PooledConnection {
+    slot: TunnelSlot,
+    last_used: Instant,
 }
 
-/// The connections to tasks on other nodes, by caller and called task.
+/// Tunnels to tasks on other nodes, keyed by source and destination task.
 #[derive(Default)]
-pub(super) struct Pool(Mutex<BTreeMap<(Caller, TaskId), Line>>);
+pub(super) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
 
-impl Pool {
-    /// Forgets connections between tasks of which one is gone, and those that nothing uses. Calls in them go on to their end.
-    pub(super) fn retain(&self, are_there: impl Fn(Caller, TaskId) -> bool) {
+impl TunnelPool {
+    /// Removes tunnels that are idle or whose source or destination task is gone. Their open streams run to
+    /// completion.
+    pub(super) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
         let mut pool = lock(&self.0);
-        pool.retain(|(caller, called), line| line.used.elapsed() < UNUSED && are_there(*caller, *called));
+        pool.retain(|(source, destination), entry| {
+            entry.last_used.elapsed() < IDLE_TIMEOUT && both_exist(*source, *destination)
+        });
     }
 
-    fn line(&self, caller: Caller, called: TaskId) -> Kept {
+    fn slot_for(&self, source: SourceTask, destination: TaskId) -> TunnelSlot {
         let mut pool = lock(&self.0);
-        let line = pool.entry((caller, called)).or_insert_with(|| Line {
-            kept: Kept::default(),
-            used: Instant::now(),
-        });
-        line.used = Instant::now();
-        line.kept.clone()
+        let entry = pool
+            .entry((source, destination))
+            .or_insert_with(|| PooledConnection {
+                slot: TunnelSlot::default(),
+                last_used: Instant::now(),
+            });
+        entry.last_used = Instant::now();
+        entry.slot.clone()
     }
 }
 
-impl Calls {
-    /// Calls a port of a task, or begins an exchange of datagrams with it, on another node, which takes calls `at` this address.
-    pub(super) async fn call_node(
+impl Mesh {
+    /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
+    pub(super) async fn open_tunnel_stream(
         &self,
         from: Origin,
-        called: TaskId,
+        destination: TaskId,
         at: SocketAddr,
         port: HostPort,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<TunnelStream> {
         let mut request = Request::connect(format!("task:{}", port.port()));
-        let mut caller = None;
+        let mut source = None;
         match from {
-            Origin::Task { task, .. } => caller = Some(task),
-            Origin::Outside(Visitor { address, port }) => {
-                request = request.header(CLIENT, address.to_string()).header(ENTRY, port);
+            Origin::Task { task, .. } => source = Some(task),
+            Origin::External(ExternalClient { address, port }) => {
+                request = request
+                    .header(CLIENT_HEADER, address.to_string())
+                    .header(ENTRY_PORT_HEADER, port);
             }
         }
-        let kept = self.pool.line(caller, called);
-        let own = self.identities.svid(caller).ok_or(io::ErrorKind::NotConnected)?;
-        let mut kept = kept.lock().await;
-        let ready = match kept.take() {
-            // A new certificate begins a new connection.
+        let slot = self.pool.slot_for(source, destination);
+        let own = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
+        let mut slot = slot.lock().await;
+        let ready = match slot.take() {
+            // A renewed certificate requires a new tunnel.
             Some((svid, connection)) if Arc::ptr_eq(&svid, &own) => connection.ready().await.ok(),
             _ => None,
         };
         let mut connection = match ready {
             Some(connection) => connection,
-            None => connect(self, &own, called, at).await?,
+            None => connect(self, &own, destination, at).await?,
         };
         if port.is_udp() {
-            request = request.header(DATAGRAMS, "1");
+            request = request.header(DATAGRAMS_HEADER, "1");
         }
         let request = request.body(()).map_err(io::Error::other)?;
         let sent = connection.send_request(request, false);
-        *kept = Some((own, connection));
-        drop(kept);
-        let (answer, send) = sent.map_err(io::Error::other)?;
-        let answer = answer.await.map_err(io::Error::other)?;
-        match answer.status() {
-            StatusCode::OK => Ok(Stream::new(send, answer.into_body())),
+        *slot = Some((own, connection));
+        drop(slot);
+        let (response, send) = sent.map_err(io::Error::other)?;
+        let response = response.await.map_err(io::Error::other)?;
+        match response.status() {
+            StatusCode::OK => Ok(TunnelStream::new(send, response.into_body())),
             StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }
@@ -139,222 +148,248 @@ impl Calls {
 }
 
 async fn connect(
-    calls: &Calls,
+    mesh: &Mesh,
     own: &workload::Svid,
     task: TaskId,
     at: SocketAddr,
 ) -> io::Result<SendRequest<Bytes>> {
-    let issuers = calls.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
+    let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
     let connector = TlsConnector::from(workload::client_config(own, &issuers, task));
     let stream = TcpStream::connect(at).await?;
-    watch(&stream)?;
+    set_keepalive(&stream)?;
     let stream = connector.connect(workload::server_name(task), stream).await?;
-    let (window, windows) = windows(&own.workload.party);
+    let (window, windows) = window_sizes(&own.workload.path);
     let (send, connection) = h2::client::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(windows)
-        .max_frame_size(FRAME)
+        .max_frame_size(MAX_FRAME_SIZE)
         .enable_push(false)
         .handshake(stream)
         .await
         .map_err(io::Error::other)?;
-    // It ends with the other node, or with the last call after the pool has forgotten it.
-    let ended = |error| tracing::debug!(%error, "a connection to a task on another node ended");
+    // The tunnel closes when the peer closes it, or with its last stream after it has left the pool.
+    let ended = |error| tracing::debug!(%error, "outbound tunnel closed");
     tokio::spawn(connection.unwrap_or_else(ended));
     send.ready().await.map_err(io::Error::other)
 }
 
-fn windows(caller: &Party) -> (u32, u32) {
+fn window_sizes(caller: &WorkloadPath) -> (u32, u32) {
     match caller {
-        Party::Task { .. } | Party::Program { .. } => (WINDOW, WINDOWS),
-        Party::Ingress(_) => ENTERING,
+        WorkloadPath::Task { .. } | WorkloadPath::Application { .. } => (STREAM_WINDOW, CONNECTION_WINDOW),
+        WorkloadPath::Ingress(_) => INGRESS_WINDOWS,
     }
 }
 
-/// Has the kernel notice that the other node is gone, also while nothing is said.
-fn watch(stream: &TcpStream) -> io::Result<()> {
+/// Enables TCP keepalive, so that the kernel detects a dead peer even on an idle connection.
+fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, LOST / 3)?;
-    sockopt::set_tcp_keepintvl(stream, LOST / 3)?;
+    sockopt::set_tcp_keepidle(stream, PEER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepintvl(stream, PEER_TIMEOUT / 3)?;
     sockopt::set_tcp_keepcnt(stream, 2)?;
-    sockopt::set_tcp_user_timeout(stream, u32::try_from(LOST.as_millis()).expect("seconds"))?;
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(PEER_TIMEOUT.as_millis()).expect("seconds"))?;
     Ok(())
 }
 
-/// Takes calls from other nodes.
-pub(super) async fn serve(listener: TcpListener, calls: Arc<Calls>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
-    let what = "a call of another node";
-    let serve = |stream: TcpStream, from: SocketAddr, stranger: OwnedSemaphorePermit| {
-        let ended = move |error| tracing::debug!(%from, %error, "a connection from another node ended");
-        connection(stream, calls.clone(), stranger, room.clone()).unwrap_or_else(ended)
+/// Accepts tunnels from other nodes.
+pub(super) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
+    let tunnel_limit = Arc::new(Semaphore::new(MAX_INBOUND_TUNNELS));
+    let what = "a tunnel from another node";
+    let serve = |stream: TcpStream, from: SocketAddr, handshake_permit: OwnedSemaphorePermit| {
+        let ended = move |error| tracing::debug!(%from, %error, "inbound tunnel closed");
+        serve_tunnel(stream, mesh.clone(), handshake_permit, tunnel_limit.clone()).unwrap_or_else(ended)
     };
-    accept(
-        &calls.listeners,
+    accept_loop(
+        &mesh.listeners,
         listener,
         what,
-        STRANGERS,
+        MAX_PENDING_HANDSHAKES,
         &mut JoinSet::new(),
         serve,
     )
     .await;
 }
 
-/// One connection, which is that of one caller to one task of this node.
-async fn connection(
+/// Serves one inbound tunnel, which connects one source to one task on this node.
+async fn serve_tunnel(
     stream: TcpStream,
-    shared: Arc<Calls>,
-    stranger: OwnedSemaphorePermit,
-    room: Arc<Semaphore>,
+    mesh: Arc<Mesh>,
+    handshake_permit: OwnedSemaphorePermit,
+    tunnel_limit: Arc<Semaphore>,
 ) -> io::Result<()> {
-    watch(&stream)?;
-    let issuers = shared.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
-    let acceptor = TlsAcceptor::from(workload::server_config(&shared.identities.tasks, &issuers));
-    let stream = timeout(HANDSHAKE, acceptor.accept(stream)).await??;
+    set_keepalive(&stream)?;
+    let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
+    let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
+    let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let (_, tls) = stream.get_ref();
-    let shown = tls.peer_certificates().and_then(|chain| chain.first());
-    let leaf = shown.ok_or(io::ErrorKind::PermissionDenied)?;
-    let mut caller = Workload::of_certificate(leaf).map_err(io::Error::other)?;
-    let over = workload::ends_in(leaf).unwrap_or_default();
+    let peer_cert = tls.peer_certificates().and_then(|chain| chain.first());
+    let leaf = peer_cert.ok_or(io::ErrorKind::PermissionDenied)?;
+    let mut caller = Workload::from_certificate(leaf).map_err(io::Error::other)?;
+    let over = workload::remaining_validity(leaf).unwrap_or_default();
     let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
-    let called: TaskId = name
-        .and_then(|it| it.parse().ok())
+    let destination: TaskId = name
+        .and_then(|id| id.parse().ok())
         .ok_or(io::ErrorKind::InvalidData)?;
-    if let Party::Program { service } = &caller.party {
-        if !planted(Bug::TakesProgramsForTasks) {
-            tracing::warn!(target: "audit", %caller, "a call was refused: a program's own certificate opens nothing here");
+    if let WorkloadPath::Application { service } = &caller.path {
+        if !is_injected(Bug::TakesProgramsForTasks) {
+            tracing::warn!(target: "audit", %caller, "connection denied: Workload API certificates are not accepted by the mesh");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let service = service.clone();
-        let task = called;
-        caller.party = Party::Task { service, task };
+        let task = destination;
+        caller.path = WorkloadPath::Task { service, task };
     }
     let caller = Arc::new(caller);
-    let (window, windows) = windows(&caller.party);
+    let (window, windows) = window_sizes(&caller.path);
     let handshake = h2::server::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(windows)
-        .max_frame_size(FRAME)
-        .max_concurrent_streams(STREAMS)
+        .max_frame_size(MAX_FRAME_SIZE)
+        .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(4 << 10)
         .handshake(stream);
-    let mut connection = timeout(HANDSHAKE, handshake).await?.map_err(io::Error::other)?;
-    drop(stranger);
-    // Where there is no room, the caller tries another replica.
-    let _room = room.try_acquire().map_err(io::Error::other)?;
-    let mut calls = JoinSet::new();
-    let gone = until(shared.table.subscribe(), |it| !it.parties.contains_key(&called));
-    let over = shared.listeners.draining.run_until_cancelled(timeout(over, gone));
+    let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await?
+        .map_err(io::Error::other)?;
+    drop(handshake_permit);
+    // If the limit is reached, the client tries another replica.
+    let _permit = tunnel_limit.try_acquire().map_err(io::Error::other)?;
+    let mut streams = JoinSet::new();
+    let gone = wait_for_table(mesh.table.subscribe(), |table| {
+        !table.local_tasks.contains_key(&destination)
+    });
+    let over = mesh.listeners.draining.run_until_cancelled(timeout(over, gone));
     let mut over = std::pin::pin!(over.fuse());
     let end = loop {
         tokio::select! {
             biased;
-            // From here on the caller needs a new certificate, or another replica. Calls that began go on to their end.
+            // The client now needs a new certificate or another replica. Open streams run to completion.
             _ = &mut over => connection.graceful_shutdown(),
             call = connection.accept() => match call {
                 None => break Ok(()),
                 Some(Err(error)) => break Err(io::Error::other(error)),
-                Some(Ok((request, answer))) => {
-                    calls.spawn(take(request, answer, caller.clone(), called, shared.clone()));
+                Some(Ok((request, respond))) => {
+                    streams.spawn(serve_stream(request, respond, caller.clone(), destination, mesh.clone()));
                 }
             },
         }
-        while calls.try_join_next().is_some() {}
+        while streams.try_join_next().is_some() {}
     };
-    // Each ends as it has to: where the other node is lost, the program here is told that the call broke off.
-    while calls.join_next().await.is_some() {}
+    // Let each stream finish, so that it resets the application's connection if the peer node is lost.
+    while streams.join_next().await.is_some() {}
     end
 }
 
-/// One call to a task of this node.
-async fn take(
+/// Serves one CONNECT stream to a task on this node.
+async fn serve_stream(
     request: Request<RecvStream>,
-    mut answer: SendResponse<Bytes>,
+    mut respond: SendResponse<Bytes>,
     caller: Arc<Workload>,
-    called: TaskId,
-    calls: Arc<Calls>,
+    destination: TaskId,
+    mesh: Arc<Mesh>,
 ) {
-    let entered = enter(&request, &caller, called, &calls).await;
+    let inbound = open_inbound(&request, &caller, destination, &mesh).await;
     let mut response = Response::new(());
-    *response.status_mut() = match entered.as_ref().err().map(io::Error::kind) {
+    *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
         None => StatusCode::OK,
         Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
         Some(io::ErrorKind::PermissionDenied) => {
             let port = request.uri().port_u16();
-            tracing::warn!(target: "audit", caller = %caller, task.id = %called, port, "a call was refused: the called service does not allow it");
+            tracing::warn!(target: "audit", caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
             StatusCode::FORBIDDEN
         }
         Some(_) => StatusCode::BAD_GATEWAY,
     };
-    let (Ok(send), Ok(entered)) = (answer.send_response(response, entered.is_err()), entered) else {
-        return; // it was refused, or the caller is gone
+    let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
+        return; // the connection failed, or the client is gone
     };
-    let stream = Stream::new(send, request.into_body());
-    match entered {
-        Either::Left(entered) => entered.carry(stream).await,
-        Either::Right(entered) => {
-            let _ = entered.exchange(&mut datagrams::far(stream)).await; // the caller hears nothing more
+    let stream = TunnelStream::new(send, request.into_body());
+    match inbound {
+        Either::Left(inbound) => inbound.proxy(stream).await,
+        Either::Right(inbound) => {
+            let _ = inbound.relay(&mut datagrams::frame_datagrams(stream)).await; // errors are not reported to the client
         }
     }
 }
 
-/// A way into the called task, for a connection or for datagrams.
-async fn enter(
+/// Authorizes a CONNECT request and opens a TCP or UDP socket to the destination task.
+async fn open_inbound(
     request: &Request<RecvStream>,
     caller: &Workload,
-    called: TaskId,
-    calls: &Calls,
-) -> io::Result<Either<Entered<TcpStream>, Entered<UdpSocket>>> {
+    destination: TaskId,
+    mesh: &Mesh,
+) -> io::Result<Either<InboundConnection<TcpStream>, InboundConnection<UdpSocket>>> {
     let port = request.uri().port_u16();
     let port = port.filter(|_| request.method() == Method::CONNECT);
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
-    let udp = request.headers().contains_key(DATAGRAMS);
-    let table = calls.table();
-    let party = table.party(called)?;
-    let (service, client) = match &caller.party {
-        Party::Task { task, service } => (Some(&**service), Client::Task(address::of_task(*task))),
-        Party::Ingress(_) if party.published.contains(&HostPort::new(port, udp)) => {
-            let said = |header| request.headers().get(header).and_then(|it| it.to_str().ok());
-            let shown = said(CLIENT).and_then(|it| address::of_client(it.parse().ok()?));
-            let port = said(ENTRY).and_then(|it| it.parse().ok()).unwrap_or(0);
-            // Another node's loopback says nothing here.
-            let shown = shown.filter(|it| !it.is_loopback());
-            (None, Client::Outside { shown, port })
+    let udp = request.headers().contains_key(DATAGRAMS_HEADER);
+    let table = mesh.table();
+    let party = table.task_routes(destination)?;
+    let (service, client) = match &caller.path {
+        WorkloadPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
+        WorkloadPath::Ingress(_) if party.published.contains(&HostPort::new(port, udp)) => {
+            let header_value = |header| {
+                request
+                    .headers()
+                    .get(header)
+                    .and_then(|value| value.to_str().ok())
+            };
+            let shown = header_value(CLIENT_HEADER).and_then(|value| address::of_client(value.parse().ok()?));
+            let port = header_value(ENTRY_PORT_HEADER)
+                .and_then(|value| value.parse().ok())
+                .unwrap_or(0);
+            // A loopback address of another node is meaningless here.
+            let shown = shown.filter(|ip| !ip.is_loopback());
+            (
+                None,
+                ClientKind::External {
+                    source_address: shown,
+                    port,
+                },
+            )
         }
-        Party::Ingress(_) | Party::Program { .. } => return Err(io::ErrorKind::PermissionDenied.into()),
+        WorkloadPath::Ingress(_) | WorkloadPath::Application { .. } => {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
     };
     if udp {
-        return Ok(Either::Right(calls.enter(service, client, called, port).await?));
+        return Ok(Either::Right(
+            mesh.open_inbound(service, client, destination, port).await?,
+        ));
     }
-    // The caller does not wait for longer, and asks another replica.
-    let entered = timeout(CONNECT, calls.enter(service, client, called, port)).await?;
-    entered.map(Either::Left)
+    // After this timeout the client has moved on to another replica.
+    let inbound = timeout(
+        CONNECT_TIMEOUT,
+        mesh.open_inbound(service, client, destination, port),
+    )
+    .await?;
+    inbound.map(Either::Left)
 }
 
-/// An HTTP/2 stream as bytes both ways.
+/// A bidirectional byte stream over an HTTP/2 stream.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct TunnelStream {
     send: SendStream<Bytes>,
     receive: RecvStream,
-    /// What came and was not read yet, by whom reads into a buffer.
+    /// Received bytes that `poll_read` has not consumed yet.
     unread: Bytes,
-    /// Bytes of the last part. The other node may send on once they have gone to the program.
-    passed_on: usize,
+    /// Size of the last chunk. Its flow control capacity is released once it has been written to the
+    /// application.
+    unreleased: usize,
 }
 
-impl Stream {
+impl TunnelStream {
     fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
         Self {
             send,
             receive,
             unread: Bytes::new(),
-            passed_on: 0,
+            unreleased: 0,
         }
     }
 
-    /// Has the next bytes unread; none at the end.
+    /// Fills `unread` with the next chunk. It stays empty at the end of the stream.
     fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             match ready!(self.receive.poll_data(cx)) {
@@ -370,18 +405,20 @@ impl Stream {
         released.map_err(io::Error::other)
     }
 
-    /// How many of these bytes may be sent now: at least one.
-    fn poll_room(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
+    /// Waits for send capacity and returns how many of `bytes` may be sent (at least one).
+    fn poll_send_capacity(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
         self.send.reserve_capacity(bytes);
         while self.send.capacity() == 0 {
-            let room = ready!(self.send.poll_capacity(cx));
-            room.ok_or(io::ErrorKind::BrokenPipe)?.map_err(io::Error::other)?;
+            let capacity = ready!(self.send.poll_capacity(cx));
+            capacity
+                .ok_or(io::ErrorKind::BrokenPipe)?
+                .map_err(io::Error::other)?;
         }
         Poll::Ready(Ok(self.send.capacity().min(bytes)))
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for TunnelStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -394,12 +431,12 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for TunnelStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let length = ready!(self.poll_room(cx, bytes.len()))?;
+        let length = ready!(self.poll_send_capacity(cx, bytes.len()))?;
         let part = Bytes::copy_from_slice(&bytes[..length]);
         self.send.send_data(part, false).map_err(io::Error::other)?;
         Poll::Ready(Ok(length))
@@ -410,29 +447,34 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let _ = self.send.send_data(Bytes::new(), true); // one that has ended has nothing more to end
+        let _ = self.send.send_data(Bytes::new(), true); // fails only if the stream is already closed
         Poll::Ready(Ok(()))
     }
 }
 
-/// Parts go through as they are: nothing is copied.
-impl End for Stream {
-    fn break_off(&mut self) {
+/// Forwards chunks without copying them.
+impl StreamEndpoint for TunnelStream {
+    fn reset(&mut self) {
         self.send.send_reset(h2::Reason::CONNECT_ERROR);
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>, _: &mut BytesMut, _: usize) -> Poll<io::Result<Bytes>> {
-        let passed_on = std::mem::take(&mut self.passed_on);
+    fn poll_read_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        _: &mut BytesMut,
+        _: usize,
+    ) -> Poll<io::Result<Bytes>> {
+        let passed_on = std::mem::take(&mut self.unreleased);
         self.release(passed_on)?;
         ready!(self.poll_unread(cx))?;
         let part = std::mem::take(&mut self.unread);
-        self.passed_on = part.len();
+        self.unreleased = part.len();
         Poll::Ready(Ok(part))
     }
 
-    fn poll_put(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
         while !part.is_empty() {
-            let length = ready!(self.poll_room(cx, part.len()))?;
+            let length = ready!(self.poll_send_capacity(cx, part.len()))?;
             let sent = self.send.send_data(part.split_to(length), false);
             sent.map_err(io::Error::other)?;
         }

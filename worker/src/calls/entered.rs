@@ -1,12 +1,12 @@
-//! Opens a connection into a task of this node, and applies the policy of the task's service to what the caller sends.
+//! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
-use super::inside::{self, Client, End};
-use super::seen::{Edge, Seen};
-use super::table::Table;
-use super::{Calls, datagrams, http};
-use bulkhead_identity::site::Site;
+use super::inside::{self, ClientKind, StreamEndpoint};
+use super::seen::{Edge, TrafficCounters};
+use super::table::RoutingTable;
+use super::{Mesh, datagrams, http};
+use bulkhead_identity::site::IngressCertificate;
 use bulkhead_proto::TaskId;
-use bulkhead_proto::limits::HANDSHAKE;
+use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::policy::{self, Access};
 use futures::FutureExt as _;
 use std::io;
@@ -16,180 +16,200 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
-/// Who calls which task of this node on which port, judged by what its service says at that moment.
+/// Authorizes traffic from one source to one port of a local task, against the service's current policy.
 #[derive(Debug, Clone)]
-pub(crate) struct Judge {
-    pub(super) table: watch::Receiver<Arc<Table>>,
-    pub(super) seen: Seen,
-    /// A service, or [`bulkhead_proto::policy::OUTSIDE`].
-    pub(super) caller: String,
-    pub(super) called: TaskId,
-    /// The port, as permissions name it.
-    pub(super) place: String,
-    /// As it is counted.
+pub(crate) struct Authorizer {
+    pub(super) table: watch::Receiver<Arc<RoutingTable>>,
+    pub(super) stats: TrafficCounters,
+    /// The source service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`].
+    pub(super) source: String,
+    pub(super) destination: TaskId,
+    /// The port as written in permissions, for example `tcp/80`.
+    pub(super) port_resource: String,
+    /// The key under which the traffic is counted.
     pub(super) edge: Edge,
 }
 
-impl Judge {
-    /// What may be said.
+impl Authorizer {
+    /// Returns the source's current access level.
     pub(super) fn access(&self) -> Access {
-        self.access_by(&self.table.borrow())
+        self.access_in(&self.table.borrow())
     }
 
-    fn access_by(&self, table: &Table) -> Access {
-        table.access(&self.caller, self.called, &self.place)
+    fn access_in(&self, table: &RoutingTable) -> Access {
+        table.access(&self.source, self.destination, &self.port_resource)
     }
 
-    /// Whether the request is let, or would be if the policy were not in audit.
-    pub(super) fn would_let(&self, method: &str, resource: &[u8]) -> bool {
-        self.would_let_by(&self.table.borrow(), method, resource)
+    /// Returns whether the policy allows the request, ignoring audit mode.
+    pub(super) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
+        self.would_allow_in(&self.table.borrow(), method, resource)
     }
 
-    fn would_let_by(&self, table: &Table, method: &str, resource: &[u8]) -> bool {
-        let say = table.say(self.called);
-        say.is_some_and(|it| it.would_let(&self.caller, &self.place, method, resource))
+    fn would_allow_in(&self, table: &RoutingTable, method: &str, resource: &[u8]) -> bool {
+        let inbound = table.inbound_policy(self.destination);
+        inbound.is_some_and(|rules| rules.would_allow(&self.source, &self.port_resource, method, resource))
     }
 
-    /// The same for all that is said on the port.
-    pub(super) fn would_let_all(&self) -> bool {
-        self.would_let(policy::CONNECT, self.place.as_bytes())
+    /// Returns whether the policy allows all traffic on the port, ignoring audit mode.
+    pub(super) fn would_allow_all(&self) -> bool {
+        self.would_allow(policy::CONNECT, self.port_resource.as_bytes())
     }
 
-    /// Waits until not everything may be said any more.
-    pub(super) async fn shut(&self) {
-        let is_shut = |table: &Table| matches!(self.access_by(table), Access::Refused | Access::Requests);
-        until(self.table.clone(), is_shut).await;
+    /// Waits until the policy no longer allows uninspected traffic.
+    pub(super) async fn connection_revoked(&self) {
+        let is_revoked =
+            |table: &RoutingTable| matches!(self.access_in(table), Access::Denied | Access::Requests);
+        wait_for_table(self.table.clone(), is_revoked).await;
     }
 
-    /// Waits until such a request is no longer let.
-    pub(super) async fn forbidden(&self, method: &str, resource: &[u8]) {
-        let is_forbidden = |table: &Table| match self.access_by(table) {
-            Access::Refused => true,
-            Access::Any | Access::Watched => false,
-            Access::Requests => !self.would_let_by(table, method, resource),
+    /// Waits until the policy no longer allows this request.
+    pub(super) async fn request_revoked(&self, method: &str, resource: &[u8]) {
+        let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
+            Access::Denied => true,
+            Access::Any | Access::Audited => false,
+            Access::Requests => !self.would_allow_in(table, method, resource),
         };
-        until(self.table.clone(), is_forbidden).await;
+        wait_for_table(self.table.clone(), is_forbidden).await;
     }
 }
 
-/// Waits until the table is like this; for ever, where nothing more is heard of it.
-pub(super) async fn until(mut table: watch::Receiver<Arc<Table>>, is_so: impl Fn(&Table) -> bool) {
-    if table.wait_for(|table| is_so(table)).await.is_err() {
+/// Waits until the routing table satisfies `predicate`. Never returns if the sender is dropped first.
+pub(super) async fn wait_for_table(
+    mut table: watch::Receiver<Arc<RoutingTable>>,
+    predicate: impl Fn(&RoutingTable) -> bool,
+) {
+    if table.wait_for(|table| predicate(table)).await.is_err() {
         std::future::pending().await
     }
 }
 
-/// A socket inside of a task: a connection, or one for datagrams.
-pub(super) trait Socket: Sized {
-    /// Whether it is for datagrams.
+/// A TCP or UDP socket in a task's network namespace.
+pub(super) trait TaskSocket: Sized {
+    /// Whether this is a UDP socket.
     const UDP: bool;
 
-    /// One that leads to a port of a task of this node, whose program sees the client's address.
-    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self>;
+    /// Connects to a port of a local task, so that the application sees the client's address.
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self>;
 }
 
-impl Socket for TcpStream {
+impl TaskSocket for TcpStream {
     const UDP: bool = false;
 
-    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self> {
-        inside::connect(|| calls.sockets.take(&calls.runtime, task), task, port, client).await
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+        inside::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
     }
 }
 
-impl Socket for UdpSocket {
+impl TaskSocket for UdpSocket {
     const UDP: bool = true;
 
-    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self> {
-        inside::exchange(calls.runtime.socket(task, true).await?, task, port, client)
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+        inside::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
     }
 }
 
-impl Calls {
-    /// A way into a task of this node, as far as its service lets the caller: a service, or nobody of the cluster.
-    pub(super) async fn enter<S: Socket>(
+impl Mesh {
+    /// Opens a socket to a local task if its service's policy allows `caller`, which is a service name or
+    /// `None` for an external client.
+    pub(super) async fn open_inbound<S: TaskSocket>(
         &self,
         caller: Option<&str>,
-        client: Client,
+        client: ClientKind,
         called: TaskId,
         port: u16,
-    ) -> io::Result<Entered<S>> {
+    ) -> io::Result<InboundConnection<S>> {
         let table = self.table();
-        let edge = Edge::new(caller.unwrap_or_default(), &table.party(called)?.service, port);
-        let judge = Judge {
-            place: policy::place(port, S::UDP),
-            caller: caller.unwrap_or(policy::OUTSIDE).to_owned(),
-            seen: self.seen.clone(),
+        let edge = Edge::new(
+            caller.unwrap_or_default(),
+            &table.task_routes(called)?.service,
+            port,
+        );
+        let authorizer = Authorizer {
+            port_resource: policy::port_resource(port, S::UDP),
+            source: caller.unwrap_or(policy::EXTERNAL_CLIENT).to_owned(),
+            stats: self.stats.clone(),
             table: self.table.subscribe(),
-            called,
-            edge: if S::UDP { edge.of("UDP".into()) } else { edge },
+            destination: called,
+            edge: if S::UDP {
+                edge.with_request("UDP".into())
+            } else {
+                edge
+            },
         };
-        match judge.access() {
-            Access::Any | Access::Watched => {}
+        match authorizer.access() {
+            Access::Any | Access::Audited => {}
             Access::Requests if !S::UDP => {}
-            Access::Requests | Access::Refused => {
-                // A task that calls is counted where it does, once for all replicas that it tries.
+            Access::Requests | Access::Denied => {
+                // Denials for tasks are counted on the source node, once for all replicas that were tried.
                 if caller.is_none() {
-                    self.seen.refused(&judge.edge, 1, "");
+                    self.stats.record_denied(&authorizer.edge, 1, "");
                 }
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
         }
         let site = match client {
-            Client::Outside { port, .. } if !S::UDP => table.site(called, port)?,
-            Client::Outside { .. } | Client::Check | Client::Task(_) => None,
+            ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(called, port)?,
+            ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
         };
         let server = S::open(self, called, port, client).await?;
-        Ok(Entered { server, judge, site })
+        Ok(InboundConnection {
+            server,
+            authorizer: authorizer,
+            tls: site,
+        })
     }
 }
 
-/// A connection to the program of a task, or a socket for an exchange of datagrams with it.
+/// A TCP connection or UDP socket to a task's application, with its authorizer.
 #[derive(Debug)]
-pub(crate) struct Entered<S> {
+pub(crate) struct InboundConnection<S> {
     pub(super) server: S,
-    pub(super) judge: Judge,
-    /// With what the client's TLS ends here.
-    pub(super) site: Option<Site>,
+    pub(super) authorizer: Authorizer,
+    /// The certificate with which the client's TLS is terminated, if any.
+    pub(super) tls: Option<IngressCertificate>,
 }
 
-impl Entered<UdpSocket> {
-    /// Carries datagrams, which nobody looks into.
-    pub(super) async fn exchange(mut self, client: &mut impl datagrams::End) -> io::Result<()> {
-        let listed = self.judge.would_let_all();
-        let _open = self.judge.seen.begin(self.judge.edge.clone(), listed);
-        datagrams::carry(client, &mut self.server, self.judge.shut()).await
+impl InboundConnection<UdpSocket> {
+    /// Relays datagrams without inspecting them.
+    pub(super) async fn relay(mut self, client: &mut impl datagrams::DatagramEndpoint) -> io::Result<()> {
+        let listed = self.authorizer.would_allow_all();
+        let _open = self
+            .authorizer
+            .stats
+            .record_allowed(self.authorizer.edge.clone(), listed);
+        datagrams::relay(client, &mut self.server, self.authorizer.connection_revoked()).await
     }
 }
 
-impl Entered<TcpStream> {
-    /// Carries what client and program say, as far as the service lets it.
-    pub(super) async fn carry<C: End>(self, client: C) {
-        let Some(site) = &self.site else {
-            return self.carry_plain(client).await;
+impl InboundConnection<TcpStream> {
+    /// Proxies traffic between the client and the application, as far as the policy allows.
+    pub(super) async fn proxy<C: StreamEndpoint>(self, client: C) {
+        let Some(site) = &self.tls else {
+            return self.proxy_plaintext(client).await;
         };
         let accepting = async {
-            let begun = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client).await?;
-            let config = site.config(begun.client_hello().alpn().into_iter().flatten());
-            begun.into_stream(config).await
+            let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client).await?;
+            let config = site.config(handshake.client_hello().alpn().into_iter().flatten());
+            handshake.into_stream(config).await
         };
-        match timeout(HANDSHAKE, accepting).await {
-            Ok(Ok(client)) => self.carry_plain(client).boxed().await,
-            Ok(Err(error)) => tracing::debug!(%error, "a client's TLS did not begin"),
-            Err(_elapsed) => tracing::debug!("a client's TLS did not begin in time"),
+        match timeout(HANDSHAKE_TIMEOUT, accepting).await {
+            Ok(Ok(client)) => self.proxy_plaintext(client).boxed().await,
+            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake with a client failed"),
+            Err(_elapsed) => tracing::debug!("TLS handshake with a client timed out"),
         }
     }
 
-    async fn carry_plain<C: End>(self, mut client: C) {
+    async fn proxy_plaintext<C: StreamEndpoint>(self, mut client: C) {
         let mut server = self.server;
-        let judge = self.judge;
-        match judge.access() {
-            Access::Refused => client.break_off(),
+        let authorizer = self.authorizer;
+        match authorizer.access() {
+            Access::Denied => client.reset(),
             Access::Any => {
-                let _open = judge.seen.begin(judge.edge.clone(), true);
-                inside::carry(&mut client, &mut server, judge.shut()).await;
+                let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
+                inside::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
             }
-            Access::Watched => http::watch(client, server, judge).boxed().await,
-            Access::Requests => http::carry(client, server, judge).boxed().await,
+            Access::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
+            Access::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,
         }
     }
 }

@@ -7,9 +7,9 @@
 //!
 //! The two proxies can be of different versions, so the messages in this module must stay compatible.
 
-use super::{Calls, proven};
-use crate::runtime::{Runtime, RuntimeError, register};
-use crate::{chain, lock};
+use super::{Mesh, required_identities};
+use crate::runtime::{LauncherClient, RuntimeError, register};
+use crate::{error_chain, lock};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::Request;
 use bulkhead_proto::NodeId;
@@ -36,7 +36,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a replaced proxy serves its open connections. It receives no policy changes during this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most sockets that a proxy inherits: every TCP and every UDP port.
+/// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port.
 const MAX_INHERITED_SOCKETS: usize = 2 << 16;
 
 /// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
@@ -146,18 +146,18 @@ impl Listeners {
 /// Prepares this proxy and inherits the sockets of its predecessor. Returns immediately if there is no predecessor.
 ///
 /// If the transfer fails, the proxy binds its ports after the launcher has killed the predecessor.
-pub(crate) async fn take_over(calls: &Calls, node: NodeId) -> anyhow::Result<()> {
-    let Some(predecessor) = calls.runtime.handover_socket(Request::Predecessor).await? else {
+pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> anyhow::Result<()> {
+    let Some(predecessor) = mesh.runtime.handover_socket(Request::Predecessor).await? else {
         return Ok(());
     };
     let predecessor = register(predecessor)?;
     let certified = async {
         loop {
-            let wanted = proven(&calls.table(), node);
-            match calls.identities.keep(wanted).await {
+            let wanted = required_identities(&mesh.table(), node);
+            match mesh.identities.reconcile(wanted).await {
                 // A manager withholds certificates only from tasks that are no longer assigned here.
                 Ok(_) => return,
-                Err(error) => tracing::debug!(error = %chain(&*error), "no certificates yet"),
+                Err(error) => tracing::debug!(error = %error_chain(&*error), "no certificates yet"),
             }
             sleep(CERTIFICATE_RETRY_DELAY).await;
         }
@@ -165,7 +165,7 @@ pub(crate) async fn take_over(calls: &Calls, node: NodeId) -> anyhow::Result<()>
     if timeout(CERTIFICATE_TIMEOUT, certified).await.is_err() {
         tracing::warn!("taking over from the previous proxy without certificates for all tasks");
     }
-    match within_transfer_timeout(calls.listeners.inherit(&predecessor)).await {
+    match within_transfer_timeout(mesh.listeners.inherit(&predecessor)).await {
         Ok(()) => tracing::info!("took over the listening sockets of the previous proxy"),
         Err(error) => {
             tracing::warn!(%error, "could not take over the listening sockets of the previous proxy")
@@ -175,10 +175,10 @@ pub(crate) async fn take_over(calls: &Calls, node: NodeId) -> anyhow::Result<()>
 }
 
 /// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
-pub(crate) async fn wait_for_successor(runtime: &Runtime) -> anyhow::Result<AsyncFd<Connection>> {
+pub(crate) async fn wait_for_successor(runtime: &LauncherClient) -> anyhow::Result<AsyncFd<Connection>> {
     loop {
         let successor = runtime.handover_socket(Request::Successor).await?;
-        let successor = register(successor.ok_or(RuntimeError::Unfitting)?)?;
+        let successor = register(successor.ok_or(RuntimeError::UnexpectedResponse)?)?;
         let request = successor.async_io(Interest::READABLE, Connection::receive::<()>);
         // A successor that exits before it is ready is restarted by the launcher.
         if let Ok(Some(_)) = request.await {

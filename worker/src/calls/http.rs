@@ -1,9 +1,10 @@
-//! Proxies HTTP request by request, where the policy of the called service names methods and paths.
+//! Proxies HTTP request by request, for services whose policy specifies methods and paths.
 //!
-//! Each connection of a caller gets a connection of its own to the program, with the same version of HTTP and the same lifetime. So no request
-//! can get into another caller's connection. A request is checked as the program will read it, and one that could be read in two ways is refused.
+//! Each client connection gets its own connection to the application, with the same HTTP version and
+//! lifetime, so a request can never end up in another client's connection. A request is authorized as the
+//! application will interpret it, and ambiguous requests are rejected.
 
-use super::entered::Judge;
+use super::entered::Authorizer;
 use super::seen::{self, Edge};
 use crate::{Duplex, lock};
 use bulkhead_identity::seam::{SystemEntropy, random};
@@ -31,251 +32,284 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Bytes of all headers of one request, and requests of one HTTP/2 connection at once.
-const HEADERS: u32 = 64 << 10;
-const STREAMS: u32 = 256;
-/// The beginning of a connection by which its protocol is told.
-const BEGINNING: usize = 24;
-/// How one of HTTP/2 begins, and none of HTTP/1 (RFC 9113, section 3.4).
-const HTTP2: &[u8] = b"PRI";
+/// Maximum size of a request's headers in bytes, and maximum number of concurrent requests per HTTP/2
+/// connection.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
+const MAX_STREAMS: u32 = 256;
+/// Number of bytes that are read to detect the protocol.
+const DETECT_BYTES: usize = 24;
+/// Start of the HTTP/2 preface, which no HTTP/1 request shares (RFC 9113, section 3.4).
+const HTTP2_PREFIX: &[u8] = b"PRI";
 
-type Answer = Response<UnsyncBoxBody<Bytes, io::Error>>;
+type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
-/// Why a request has no answer. Its caller hears what it would hear from the program.
+/// A failure to forward a request. The client sees what it would see on a direct connection to the
+/// application.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
-    #[error("the connection to the program broke")]
+enum ForwardError {
+    #[error("the connection to the application failed")]
     Broken(#[from] io::Error),
-    /// Over HTTP/2 the caller is told to ask again on another connection.
-    #[error("the program takes no more requests on this connection")]
-    NotTaken(#[source] h2::Error),
+    /// An HTTP/2 client is told to retry on another connection.
+    #[error("the application accepts no more requests on this connection")]
+    RefusedStream(#[source] h2::Error),
 }
 
-/// The first words of a connection.
-enum First {
+/// The side of a connection that sent data first.
+enum FirstSender {
     Client(Vec<u8>),
-    Program,
-    /// One of them closed it without a word, as those do that only look whether somebody listens.
-    Nobody,
+    Server,
+    /// One side closed the connection without sending data, as a TCP probe does.
+    Neither,
 }
 
-/// Whether the program greets as a server of HTTP/2 does, with a SETTINGS frame, which may come before its client says anything (RFC 9113,
-/// section 3.4): gRPC's servers do so.
+/// Returns whether the server sent an HTTP/2 SETTINGS frame. It may do so before the client sends anything
+/// (RFC 9113, section 3.4), as gRPC servers do.
 fn is_settings(greeting: &[u8]) -> bool {
     matches!(greeting, [_, _, _, 4, 0, 0, 0, 0, 0])
 }
 
-/// Waits for the first words. That a server of HTTP/2 greets says nothing yet. Of a client that is `judged` there are enough to tell which HTTP it
-/// speaks; one that is only watched may say a single letter and wait.
-/// The connection that is given back has those words to be read again.
-async fn begin<C: Duplex>(mut client: C, server: &TcpStream, judged: bool) -> (impl Duplex + use<C>, First) {
-    let (mut beginning, mut greeting) = ([0; BEGINNING], [0; 9]);
-    let greets = async {
+/// Waits until one side sends data, ignoring an HTTP/2 server preface.
+///
+/// If the policy is `enforced`, reads enough of the client's data to determine the HTTP version. In audit
+/// mode the client may send a single byte and wait. The returned connection replays the bytes that were read.
+async fn detect_protocol<C: Duplex>(
+    mut client: C,
+    server: &TcpStream,
+    enforced: bool,
+) -> (impl Duplex + use<C>, FirstSender) {
+    let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
+    let server_data = async {
         let read = server.peek(&mut greeting).await?;
         match is_settings(&greeting[..read]) {
             true => std::future::pending().await,
             false => io::Result::Ok(read),
         }
     };
-    let says = async {
-        let mut read = client.read(&mut beginning).await?;
-        while judged && (1..HTTP2.len()).contains(&read) && HTTP2.starts_with(&beginning[..read]) {
-            match client.read(&mut beginning[read..]).await? {
+    let client_data = async {
+        let mut read = client.read(&mut prefix).await?;
+        while enforced && (1..HTTP2_PREFIX.len()).contains(&read) && HTTP2_PREFIX.starts_with(&prefix[..read])
+        {
+            match client.read(&mut prefix[read..]).await? {
                 0 => break,
                 more => read += more,
             }
         }
-        io::Result::Ok(beginning[..read].to_vec())
+        io::Result::Ok(prefix[..read].to_vec())
     };
     let first = tokio::select! {
-        said = says => match said {
-            Ok(said) if !said.is_empty() => First::Client(said),
-            Ok(_) | Err(_) => First::Nobody,
+        data = client_data => match data {
+            Ok(data) if !data.is_empty() => FirstSender::Client(data),
+            Ok(_) | Err(_) => FirstSender::Neither,
         },
-        said = greets => match said {
-            Ok(0) | Err(_) => First::Nobody,
-            Ok(_) => First::Program,
+        data = server_data => match data {
+            Ok(0) | Err(_) => FirstSender::Neither,
+            Ok(_) => FirstSender::Server,
         },
     };
-    let said = match &first {
-        First::Client(said) => said.clone(),
-        First::Program | First::Nobody => Vec::new(),
+    let data = match &first {
+        FirstSender::Client(data) => data.clone(),
+        FirstSender::Server | FirstSender::Neither => Vec::new(),
     };
     let (rest, write) = tokio::io::split(client);
-    let client = tokio::io::join(io::Cursor::new(said).chain(rest), write);
+    let client = tokio::io::join(io::Cursor::new(data).chain(rest), write);
     (client, first)
 }
 
-/// Carries a connection whose requests are judged, to its end.
-pub(super) async fn carry(client: impl Duplex, server: TcpStream, judge: Judge) {
-    if let (client, First::Client(said)) = begin(client, &server, true).await {
-        serve(client, &said, server, judge).await; // or both are closed: in HTTP the client speaks first
+/// Proxies a connection and authorizes each request, until the connection closes.
+pub(super) async fn proxy_enforced(client: impl Duplex, server: TcpStream, authorizer: Authorizer) {
+    if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
+        serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
     }
 }
 
-async fn serve(client: impl Duplex, said: &[u8], server: TcpStream, judge: Judge) {
-    let program = match Program::begin(server, said.starts_with(HTTP2)).await {
+async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer: Authorizer) {
+    let program = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
         Ok(program) => program,
-        Err(error) => return tracing::debug!(%error, "the called program does not accept an HTTP connection"),
+        Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
     };
-    let call = Arc::new(Call {
-        judge,
-        program,
+    let proxy = Arc::new(HttpProxy {
+        authorizer: authorizer,
+        upstream: program,
         upgraded: Mutex::default(),
     });
-    let serving = call.clone();
+    let serving = proxy.clone();
     let service = service_fn(move |request| {
-        let call = serving.clone();
-        async move { call.pass_on(request).await }
+        let proxy = serving.clone();
+        async move { proxy.forward(request).await }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
         .auto_date_header(false)
-        .preserve_header_case(true) // some old programs know one spelling
-        .max_buf_size(HEADERS as usize);
+        .preserve_header_case(true) // some legacy applications are case-sensitive
+        .max_buf_size(MAX_HEADER_BYTES as usize);
     builder
         .http2()
         .auto_date_header(false)
-        .max_header_list_size(HEADERS)
-        .max_concurrent_streams(STREAMS);
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_concurrent_streams(MAX_STREAMS);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(client), service);
     let mut connection = pin!(connection);
-    let ended = tokio::select! {
-        ended = &mut connection => ended,
-        // The program closed an idle connection: so does this.
-        () = call.program.ended.cancelled() => {
+    let result = tokio::select! {
+        result = &mut connection => result,
+        // The application closed an idle connection, so close the client's too.
+        () = proxy.upstream.closed.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "an HTTP connection whose requests are checked ended early");
+    if let Err(error) = result {
+        tracing::debug!(%error, "inspected HTTP connection closed with an error");
     }
-    let upgraded = lock(&call.upgraded).take();
+    let upgraded = lock(&proxy.upgraded).take();
     if let Some(web_socket) = upgraded {
         web_socket.await;
     }
 }
 
-/// Carries a connection of which nothing is refused, and counts its requests if it is HTTP.
-pub(super) async fn watch(client: impl Duplex, mut server: TcpStream, judge: Judge) {
-    let (mut client, first) = begin(client, &server, false).await;
+/// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
+pub(super) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, authorizer: Authorizer) {
+    let (mut client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
-        First::Client(said) if is_http(&said) => return serve(client, &said, server, judge).await,
-        First::Client(_) | First::Program => {
-            let edge = judge.edge.of(format!("{} {}", policy::CONNECT, judge.place));
-            judge.seen.begin(edge, judge.would_let_all())
+        FirstSender::Client(prefix) if is_http(&prefix) => {
+            return serve(client, &prefix, server, authorizer).await;
         }
-        First::Nobody => judge.seen.begin(judge.edge.clone(), true),
+        FirstSender::Client(_) | FirstSender::Server => {
+            let edge =
+                authorizer
+                    .edge
+                    .with_request(format!("{} {}", policy::CONNECT, authorizer.port_resource));
+            authorizer
+                .stats
+                .record_allowed(edge, authorizer.would_allow_all())
+        }
+        FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
     tokio::select! {
         biased;
-        () = judge.shut() => {} // requests are judged from now on, and nobody listened to these
-        _ = copy_bidirectional(&mut client, &mut server) => {} // both ends close with it
+        () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected
+        _ = copy_bidirectional(&mut client, &mut server) => {} // both sides close afterwards
     }
 }
 
-/// Whether a connection begins with a request line (RFC 9112, section 3) or HTTP/2's preface (RFC 9113, section 3.4).
-fn is_http(beginning: &[u8]) -> bool {
-    let method = beginning.iter().take_while(|it| it.is_ascii_uppercase()).count();
-    let after = beginning.get(method..method + 2);
-    method >= 3 && after.is_some_and(|it| it == b" /" || it == b" *")
+/// Returns whether a connection starts with a request line (RFC 9112, section 3) or the HTTP/2 preface (RFC
+/// 9113, section 3.4).
+fn is_http(prefix: &[u8]) -> bool {
+    let method = prefix.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    let after = prefix.get(method..method + 2);
+    method >= 3 && after.is_some_and(|bytes| bytes == b" /" || bytes == b" *")
 }
 
-/// One connection of a caller, with the one to the program.
-struct Call {
-    judge: Judge,
-    program: Program,
-    /// Carries the connection once it speaks another protocol.
+/// The state of one client connection, including its connection to the application.
+struct HttpProxy {
+    authorizer: Authorizer,
+    upstream: UpstreamConnection,
+    /// Proxies the connection after a protocol upgrade.
     upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
-impl Call {
-    async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Answer, Failed> {
+impl HttpProxy {
+    async fn forward(&self, mut request: Request<Incoming>) -> Result<ProxyResponse, ForwardError> {
         let method = request.method().as_str().to_owned();
-        let switches = keep_protocol(request.headers_mut());
-        let (resource, unclear) = match meaning(&request) {
+        let wants_upgrade = filter_upgrade(request.headers_mut());
+        let (resource, ambiguity) = match unambiguous_resource(&request) {
             Ok(resource) => (resource, None),
-            Err(why) => (request.uri().path().as_bytes().to_vec(), Some(why)),
+            Err(reason) => (request.uri().path().as_bytes().to_vec(), Some(reason)),
         };
-        let edge = self.judge.edge.of(seen::request(&method, &resource));
-        let listed = unclear.is_none() && self.judge.would_let(&method, &resource);
-        match (self.judge.access(), unclear) {
-            (Access::Any | Access::Watched, _) => {}
+        let edge = self
+            .authorizer
+            .edge
+            .with_request(seen::request_pattern(&method, &resource));
+        let listed = ambiguity.is_none() && self.authorizer.would_allow(&method, &resource);
+        match (self.authorizer.access(), ambiguity) {
+            (Access::Any | Access::Audited, _) => {}
             (Access::Requests, None) if listed => {}
-            (Access::Requests, Some(why)) => {
-                self.judge.seen.refused(&edge, 1, "");
-                return Ok(refusal(StatusCode::BAD_REQUEST, &why));
+            (Access::Requests, Some(reason)) => {
+                self.authorizer.stats.record_denied(&edge, 1, "");
+                return Ok(error_response(StatusCode::BAD_REQUEST, &reason));
             }
-            (Access::Requests | Access::Refused, _) => return Ok(self.refuse(&edge, &method, &resource)),
+            (Access::Requests | Access::Denied, _) => return Ok(self.deny(&edge, &method, &resource)),
         }
-        let judge = self.judge.clone();
-        let open = self.judge.seen.begin(edge, listed);
-        let mut forbidden: Forbidden = Box::pin(async move {
+        let authorizer = self.authorizer.clone();
+        let open = self.authorizer.stats.record_allowed(edge, listed);
+        let mut forbidden: Revocation = Box::pin(async move {
             let _open = open;
-            judge.forbidden(&method, &resource).await;
+            authorizer.request_revoked(&method, &resource).await;
         });
         let from_client = hyper::upgrade::on(&mut request);
-        let mut answer = tokio::select! {
+        let mut response = tokio::select! {
             biased;
             () = &mut forbidden => return Err(io::Error::from(io::ErrorKind::PermissionDenied).into()),
-            answer = self.program.send(request, switches) => answer?,
+            response = self.upstream.send(request, wants_upgrade) => response?,
         };
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            if !(switches && is_web_socket(answer.headers())) {
-                return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // nobody asked for that
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            if !(wants_upgrade && is_web_socket(response.headers())) {
+                return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // the client did not request this upgrade
             }
-            let ends = [from_client, hyper::upgrade::on(&mut answer)];
-            *lock(&self.upgraded) = Some(Box::pin(carry_upgraded(ends, forbidden)));
-            return Ok(answer.map(|body| body.map_err(io::Error::other).boxed_unsync()));
+            let ends = [from_client, hyper::upgrade::on(&mut response)];
+            *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
+            return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(answer.map(|body| Allowed { body, forbidden }.boxed_unsync()))
+        Ok(response.map(|body| RevocableBody { body, forbidden }.boxed_unsync()))
     }
 
-    /// Whoever called hears that it was refused, and by which word an operator finds it.
-    fn refuse(&self, edge: &Edge, method: &str, resource: &[u8]) -> Answer {
-        let reference = random(&SystemEntropy).unwrap_or_default(); // without randomness it is only harder to find
+    /// Logs a denial and returns a 403 response, with a reference that an operator can find in the audit log.
+    fn deny(&self, edge: &Edge, method: &str, resource: &[u8]) -> ProxyResponse {
+        let reference = random(&SystemEntropy).unwrap_or_default(); // without entropy the log entry is only harder to find
         let reference = format!("{:08x}", u32::from_ne_bytes(reference));
         let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
-        let Judge { caller, called, .. } = &self.judge;
-        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "a request was refused: no permission of the called service allows it");
-        self.judge.seen.refused(edge, 1, &reference);
-        let why = format!("'{}' does not let this request ({reference})", edge.called);
-        refusal(StatusCode::FORBIDDEN, &why)
+        let Authorizer {
+            source: caller,
+            destination: called,
+            ..
+        } = &self.authorizer;
+        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "request denied: no permission of the destination service allows it");
+        self.authorizer.stats.record_denied(edge, 1, &reference);
+        let reason = format!(
+            "the policy of '{}' does not allow this request ({reference})",
+            edge.destination
+        );
+        error_response(StatusCode::FORBIDDEN, &reason)
     }
 }
 
-fn refusal(status: StatusCode, why: &str) -> Answer {
-    let body = Full::from(format!("refused by Bulkhead: {why}\n")).map_err(|never| match never {});
-    let mut answer = Response::new(body.boxed_unsync());
-    *answer.status_mut() = status;
-    answer
+fn error_response(status: StatusCode, reason: &str) -> ProxyResponse {
+    let body = Full::from(format!("denied by Bulkhead: {reason}\n")).map_err(|never| match never {});
+    let mut response = Response::new(body.boxed_unsync());
+    *response.status_mut() = status;
+    response
 }
 
-/// What a request asks for, where every program reads it in the same way; or why nobody can say that.
-fn meaning<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
+/// Returns the normalized path of a request, or the reason why applications could interpret the request
+/// differently.
+fn unambiguous_resource<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
     let (uri, headers) = (request.uri(), request.headers());
     if request.version() != Version::HTTP_2 && uri.authority().is_some() {
-        return Err("it uses an absolute URL, as for a proxy; send the path alone".into());
+        return Err("the request target is an absolute URL; send only the path".into());
     }
     if headers.get_all(HOST).iter().nth(1).is_some() {
-        return Err("it has more than one header 'host'".into());
+        return Err("the request has more than one 'host' header".into());
     }
-    if let Some(name) = headers.keys().find(|name| policy::is_disguise(name.as_str())) {
+    if let Some(name) = headers
+        .keys()
+        .find(|name| policy::is_override_header(name.as_str()))
+    {
         return Err(format!(
-            "its header '{name}' could override its method or path; leave it out"
+            "header '{name}' could override the request's method or path; remove it"
         ));
     }
-    if uri.query().is_some_and(policy::names_method) {
-        return Err("'_method' in its query could override its method; send that method itself".into());
+    if uri.query().is_some_and(policy::has_method_override) {
+        return Err(
+            "query parameter '_method' could override the request's method; use that method directly".into(),
+        );
     }
-    policy::resource(uri.path()).map_err(|error| format!("its path cannot be judged: {error}"))
+    policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
 }
 
-/// Leaves out the wish for another protocol, but for web sockets: after a change to HTTP/2 further requests would not be seen. A server may do
-/// so (RFC 9110, section 7.8). Whether a wish is left.
-fn keep_protocol(headers: &mut HeaderMap) -> bool {
+/// Removes any upgrade request other than WebSocket, and returns whether one remains. After an upgrade to
+/// HTTP/2, further requests would bypass inspection. A server may ignore an upgrade request (RFC 9110,
+/// section 7.8).
+fn filter_upgrade(headers: &mut HeaderMap) -> bool {
     if !headers.contains_key(UPGRADE) {
         return false;
     }
@@ -285,8 +319,8 @@ fn keep_protocol(headers: &mut HeaderMap) -> bool {
     headers.remove(UPGRADE);
     headers.remove("http2-settings");
     let values = headers.get_all(CONNECTION).into_iter();
-    let mut words = values.flat_map(|it| it.to_str().unwrap_or_default().split(','));
-    let closes = words.any(|it| it.trim().eq_ignore_ascii_case("close"));
+    let mut words = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let closes = words.any(|word| word.trim().eq_ignore_ascii_case("close"));
     headers.remove(CONNECTION);
     if closes {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
@@ -294,89 +328,89 @@ fn keep_protocol(headers: &mut HeaderMap) -> bool {
     false
 }
 
-/// Whether that is the one protocol that is named.
+/// Returns whether WebSocket is the only protocol in the `Upgrade` header.
 fn is_web_socket(headers: &HeaderMap) -> bool {
     let mut named = headers.get_all(UPGRADE).into_iter();
     let only = named.next().filter(|_| named.next().is_none());
-    only.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    only.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The connection to the program, which speaks the same version of HTTP as its client.
-struct Program {
+/// The connection to the application, which uses the same HTTP version as the client.
+struct UpstreamConnection {
     sender: Sender,
-    _driving: AbortOnDropHandle<()>,
-    /// The program has closed it.
-    ended: CancellationToken,
-    /// A request asked for another protocol: HTTP's end is not the connection's then.
-    switches: Arc<AtomicBool>,
+    _driver: AbortOnDropHandle<()>,
+    /// Canceled when the application closes the connection.
+    closed: CancellationToken,
+    /// Set while a request asks for an upgrade, in which case the connection outlives its HTTP phase.
+    upgrading: Arc<AtomicBool>,
 }
 
 enum Sender {
-    /// One request after the other, as they came.
+    /// Sends requests one at a time, in order.
     Http1(tokio::sync::Mutex<http1::SendRequest<Incoming>>),
     Http2(http2::SendRequest<Incoming>),
 }
 
-impl Program {
-    async fn begin(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
+impl UpstreamConnection {
+    async fn handshake(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
         let stream = TokioIo::new(stream);
         let ended = CancellationToken::new();
         let switches = Arc::<AtomicBool>::default();
         let (over, switched) = (ended.clone(), switches.clone());
         let end = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
-                tracing::debug!(%error, "the called program broke off an HTTP connection");
+                tracing::debug!(%error, "HTTP connection to the application failed");
             }
             if !switched.load(Ordering::Relaxed) {
                 over.cancel();
             }
         };
-        // It moves the connection's bytes for as long as this is there.
-        let (sender, driving) = if is_http2 {
+        // The spawned task drives the connection until this value is dropped.
+        let (sender, driver) = if is_http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
-            let driving = tokio::spawn(async move { end(connection.await) });
-            (Sender::Http2(sender), driving)
+            let driver = tokio::spawn(async move { end(connection.await) });
+            (Sender::Http2(sender), driver)
         } else {
             let mut builder = http1::Builder::new();
             let (sender, connection) = builder.preserve_header_case(true).handshake(stream).await?;
-            let driving = tokio::spawn(async move { end(connection.with_upgrades().await) });
-            (Sender::Http1(sender.into()), driving)
+            let driver = tokio::spawn(async move { end(connection.with_upgrades().await) });
+            (Sender::Http1(sender.into()), driver)
         };
         Ok(Self {
             sender,
-            _driving: AbortOnDropHandle::new(driving),
-            ended,
-            switches,
+            _driver: AbortOnDropHandle::new(driver),
+            closed: ended,
+            upgrading: switches,
         })
     }
 
     async fn send(
         &self,
         mut request: Request<Incoming>,
-        switches: bool,
-    ) -> Result<Response<Incoming>, Failed> {
+        wants_upgrade: bool,
+    ) -> Result<Response<Incoming>, ForwardError> {
         match &self.sender {
             Sender::Http1(sender) => {
                 let mut sender = sender.lock().await;
-                self.switches.store(switches, Ordering::Relaxed);
+                self.upgrading.store(wants_upgrade, Ordering::Relaxed);
                 sender.ready().await.map_err(io::Error::other)?;
-                let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-                if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-                    self.switches.store(false, Ordering::Relaxed);
+                let response = sender.send_request(request).await.map_err(io::Error::other)?;
+                if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                    self.upgrading.store(false, Ordering::Relaxed);
                 }
-                Ok(answer)
+                Ok(response)
             }
             Sender::Http2(sender) => {
                 let mut sender = sender.clone();
                 if request.uri().authority().is_none() {
-                    *request.version_mut() = Version::HTTP_11; // by which the client's library lets a host alone pass
+                    *request.version_mut() = Version::HTTP_11; // makes hyper accept a request with only a `host` header
                 }
-                let answer = match sender.ready().await {
+                let response = match sender.ready().await {
                     Ok(()) => sender.send_request(request).await,
                     Err(error) => Err(error),
                 };
-                answer.map_err(|error| match error.is_canceled() || error.is_closed() {
-                    true => Failed::NotTaken(h2::Reason::REFUSED_STREAM.into()),
+                response.map_err(|error| match error.is_canceled() || error.is_closed() {
+                    true => ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into()),
                     false => io::Error::other(error).into(),
                 })
             }
@@ -384,16 +418,16 @@ impl Program {
     }
 }
 
-/// Ends when a request is no longer let. The request counts as open for as long as this is held.
-type Forbidden = BoxFuture<'static, ()>;
+/// Completes when a request is no longer allowed. The request counts as open while this future exists.
+type Revocation = BoxFuture<'static, ()>;
 
-/// An answer on its way, for as long as its request is let.
-struct Allowed {
+/// A response body that fails as soon as its request is no longer allowed.
+struct RevocableBody {
     body: Incoming,
-    forbidden: Forbidden,
+    forbidden: Revocation,
 }
 
-impl Body for Allowed {
+impl Body for RevocableBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -413,16 +447,16 @@ impl Body for Allowed {
     }
 }
 
-/// Carries a connection that speaks another protocol now: a web socket.
-async fn carry_upgraded([client, program]: [OnUpgrade; 2], forbidden: Forbidden) {
-    let (Ok(client), Ok(program)) = tokio::join!(client, program) else {
+/// Proxies a connection that was upgraded to WebSocket.
+async fn proxy_upgraded([client, server]: [OnUpgrade; 2], forbidden: Revocation) {
+    let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
         return;
     };
-    let [mut client, mut program] = [client, program].map(TokioIo::<Upgraded>::new);
+    let [mut client, mut server] = [client, server].map(TokioIo::<Upgraded>::new);
     tokio::select! {
         biased;
         () = forbidden => {}
-        _ = copy_bidirectional(&mut client, &mut program) => {} // both ends close with it
+        _ = copy_bidirectional(&mut client, &mut server) => {} // both sides close afterwards
     }
 }
 

@@ -1,12 +1,12 @@
-//! The keys and certificates of this node's tasks, and the one for calls that enter by published ports. The proxy makes the keys, a manager
-//! signs them, and each is renewed after half of its life.
+//! The keys and certificates of this node's tasks, and the ingress certificate for published ports. The proxy
+//! generates the keys and a manager signs them. Each certificate is renewed after half of its lifetime.
 
-use crate::link::Worker;
+use crate::link::WorkerClient;
 use crate::lock;
 use anyhow::{Context as _, anyhow, bail};
 use bulkhead_identity::Key;
-use bulkhead_identity::workload::{Issuers, Party, Svid, Tasks, Workload, WorkloadError};
-use bulkhead_proto::limits::{TASK_KEYS, WORKLOAD_CERTIFICATE};
+use bulkhead_identity::workload::{Issuers, Svid, TaskCertResolver, Workload, WorkloadError, WorkloadPath};
+use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_CERTIFICATE_VALIDITY};
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
@@ -16,132 +16,152 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Other nodes hear of a new issuer a little later, and show certificates of the former one until then.
-const FORMER: Duration = Duration::from_secs(60);
+/// How long a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
+/// certificates from the previous one until then.
+const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
-/// Whose turn it is to ask managers. It ends with their answer, also where nobody waits for that any more: however often somebody asks,
-/// managers have one question of each kind to answer.
-type Turn = Arc<tokio::sync::Mutex<()>>;
+/// Serializes signing requests. The lock is held until the managers respond, even if the requester is
+/// canceled, so at most one request of each kind is in flight.
+type RequestLock = Arc<tokio::sync::Mutex<()>>;
 
-/// Who calls: a task of this node, or nobody of the cluster, by one of its published ports.
-pub(super) type Caller = Option<TaskId>;
+/// The source of a connection: a task on this node, or `None` for an external client on a published port.
+pub(super) type SourceTask = Option<TaskId>;
 
 #[derive(Debug, Clone)]
-struct Held {
+struct CachedSvid {
     svid: Arc<Svid>,
     renew_at: Instant,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    held: BTreeMap<Caller, Held>,
-    /// DER, and until when each counts that managers no longer name.
+    svids: BTreeMap<SourceTask, CachedSvid>,
+    /// Issuer certificates (DER). Those that the managers no longer list have a deadline until which they
+    /// stay trusted.
     issuers: Vec<(Vec<u8>, Option<Instant>)>,
     verifier: Option<Issuers>,
 }
 
-/// All of them. It is shared by everything that calls or is called.
+/// The store of all workload identities on this node, shared by inbound and outbound connections.
 #[derive(Debug)]
 pub(super) struct Identities {
     /// The trust domain.
     pub(super) cluster: ClusterId,
-    /// The certificates that other nodes are shown.
-    pub(super) tasks: Tasks,
-    worker: Worker,
-    own: Turn,
-    /// Apart, so that no program holds the node's own questions up.
-    programs: Turn,
+    /// The certificates that are presented to other nodes.
+    pub(super) tasks: TaskCertResolver,
+    worker: WorkerClient,
+    proxy_requests: RequestLock,
+    /// A separate lock, so that Workload API requests cannot delay the proxy's own.
+    workload_api_requests: RequestLock,
     inner: Mutex<Inner>,
 }
 
 impl Identities {
-    pub(super) fn new(cluster: ClusterId, worker: Worker) -> Self {
+    pub(super) fn new(cluster: ClusterId, worker: WorkerClient) -> Self {
         Self {
             cluster,
             worker,
-            tasks: Tasks::default(),
-            own: Turn::default(),
-            programs: Turn::default(),
+            tasks: TaskCertResolver::default(),
+            proxy_requests: RequestLock::default(),
+            workload_api_requests: RequestLock::default(),
             inner: Mutex::default(),
         }
     }
 
-    pub(super) fn svid(&self, caller: Caller) -> Option<Arc<Svid>> {
-        lock(&self.inner).held.get(&caller).map(|it| it.svid.clone())
+    pub(super) fn svid(&self, caller: SourceTask) -> Option<Arc<Svid>> {
+        lock(&self.inner)
+            .svids
+            .get(&caller)
+            .map(|cached| cached.svid.clone())
     }
 
     pub(super) fn issuers(&self) -> Option<Issuers> {
         lock(&self.inner).verifier.clone()
     }
 
-    /// Every certificate is to be renewed: managers have another issuer.
-    pub(super) fn outdate(&self) {
+    /// Marks every certificate for renewal, because the managers have a new issuer.
+    pub(super) fn schedule_renewal(&self) {
         let now = Instant::now();
         lock(&self.inner)
-            .held
+            .svids
             .values_mut()
-            .for_each(|it| it.renew_at = now);
+            .for_each(|cached| cached.renew_at = now);
     }
 
-    /// When the next one is to be renewed.
-    pub(super) fn due(&self) -> Option<Instant> {
-        lock(&self.inner).held.values().map(|it| it.renew_at).min()
+    /// Returns the time of the next renewal.
+    pub(super) fn next_renewal(&self) -> Option<Instant> {
+        lock(&self.inner)
+            .svids
+            .values()
+            .map(|cached| cached.renew_at)
+            .min()
     }
 
-    /// Has certificates for these and no others. Whether all have one.
-    pub(super) async fn keep(&self, wanted: BTreeMap<Caller, Party>) -> anyhow::Result<bool> {
+    /// Obtains or renews the certificates for `wanted` and drops all others. Returns whether every entry has
+    /// a certificate.
+    pub(super) async fn reconcile(&self, wanted: BTreeMap<SourceTask, WorkloadPath>) -> anyhow::Result<bool> {
         let now = Instant::now();
         let wanted_count = wanted.len();
-        let missing: Vec<(Caller, Party)> = {
+        let missing: Vec<(SourceTask, WorkloadPath)> = {
             let mut inner = lock(&self.inner);
-            inner.held.retain(|caller, _| wanted.contains_key(caller));
-            let fresh = |caller: &Caller| inner.held.get(caller).is_some_and(|it| it.renew_at > now);
+            inner.svids.retain(|caller, _| wanted.contains_key(caller));
+            let fresh = |caller: &SourceTask| {
+                inner
+                    .svids
+                    .get(caller)
+                    .is_some_and(|cached| cached.renew_at > now)
+            };
             wanted.into_iter().filter(|(caller, _)| !fresh(caller)).collect()
         };
-        for part in missing.chunks(TASK_KEYS) {
-            let made = self.certify(part, &self.own).await?;
-            let renew_at = Instant::now() + WORKLOAD_CERTIFICATE / 2;
+        for part in missing.chunks(MAX_TASK_KEYS) {
+            let issued = self.certify(part, &self.proxy_requests).await?;
+            let renew_at = Instant::now() + WORKLOAD_CERTIFICATE_VALIDITY / 2;
             let callers = part.iter().map(|(caller, _)| *caller);
-            let made = callers.zip(made).filter_map(|(caller, svid)| {
+            let issued = callers.zip(issued).filter_map(|(caller, svid)| {
                 let svid = Arc::new(svid?);
-                Some((caller, Held { svid, renew_at }))
+                Some((caller, CachedSvid { svid, renew_at }))
             });
-            lock(&self.inner).held.extend(made);
+            lock(&self.inner).svids.extend(issued);
             self.tasks
-                .set(lock(&self.inner).held.values().map(|it| &*it.svid));
+                .set(lock(&self.inner).svids.values().map(|cached| &*cached.svid));
         }
-        Ok(lock(&self.inner).held.len() == wanted_count)
+        Ok(lock(&self.inner).svids.len() == wanted_count)
     }
 
-    /// New keys, each with its certificate; nothing for tasks that the managers do not know here.
-    async fn certify(&self, parties: &[(Caller, Party)], turn: &Turn) -> anyhow::Result<Vec<Option<Svid>>> {
+    /// Generates keys and requests their certificates. The result is `None` for tasks that the managers have
+    /// not assigned to this node.
+    async fn certify(
+        &self,
+        parties: &[(SourceTask, WorkloadPath)],
+        request_lock: &RequestLock,
+    ) -> anyhow::Result<Vec<Option<Svid>>> {
         let keys: Result<Vec<Key>, _> = parties.iter().map(|_| Key::generate()).collect();
-        let keys = keys.context("a key could not be made")?;
-        let asked = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
+        let keys = keys.context("could not generate a key")?;
+        let pending = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
             task_id: task.map_or_else(Vec::new, TaskId::to_wire),
             public_key: key.public(),
-            program: matches!(party, Party::Program { .. }),
+            program: matches!(party, WorkloadPath::Application { .. }),
         });
-        let tasks = asked.collect();
-        let question = FromProxy::Certify(CertifyTasksRequest { tasks });
-        let turn = turn.clone().lock_owned().await;
+        let tasks = pending.collect();
+        let request = FromProxy::Certify(CertifyTasksRequest { tasks });
+        let request_lock = request_lock.clone().lock_owned().await;
         let worker = self.worker.clone();
-        let asked = tokio::spawn(async move {
-            let _turn = turn;
-            worker.ask(question).await
+        let pending = tokio::spawn(async move {
+            let _guard = request_lock;
+            worker.request(request).await
         });
-        let answer = asked
+        let response = pending
             .await?
-            .map_err(|why| anyhow!("no manager vouches for them: {why}"))?;
-        let ToProxy::Certified(answer) = answer else {
-            bail!("no manager vouches for them: the worker's answer does not match the question");
+            .map_err(|reason| anyhow!("could not obtain certificates from a manager: {reason}"))?;
+        let ToProxy::Certified(response) = response else {
+            bail!("could not obtain certificates from a manager: unexpected response from the worker");
         };
-        self.trust(answer.issuers)?;
-        let made = parties.iter().zip(keys).zip(answer.certificates);
-        let made = made.map(|(((_, party), key), certificate)| {
+        self.trust(response.issuers)?;
+        let issued = parties.iter().zip(keys).zip(response.certificates);
+        let issued = issued.map(|(((_, party), key), certificate)| {
             let workload = Workload {
                 cluster: self.cluster,
-                party: party.clone(),
+                path: party.clone(),
             };
             (!certificate.is_empty()).then_some(Svid {
                 workload,
@@ -149,17 +169,22 @@ impl Identities {
                 key,
             })
         });
-        Ok(made.collect())
+        Ok(issued.collect())
     }
 
-    /// A key for a program of this task itself, with its certificate.
-    pub(super) async fn for_program(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
-        let party = (Some(task), Party::Program { service });
-        let made = self.certify(&[party], &self.programs).await?.pop().flatten();
-        made.context("the managers know no such task here, or its service did not ask for keys")
+    /// Issues a key and certificate for the task's application, for the Workload API.
+    pub(super) async fn issue_for_application(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
+        let party = (Some(task), WorkloadPath::Application { service });
+        let issued = self
+            .certify(&[party], &self.workload_api_requests)
+            .await?
+            .pop()
+            .flatten();
+        issued
+            .context("the task is not assigned to this node, or its service does not enable the Workload API")
     }
 
-    /// Whose certificates count, DER.
+    /// Returns the trusted issuer certificates (DER).
     pub(super) fn issuer_ders(&self) -> Vec<Vec<u8>> {
         lock(&self.inner)
             .issuers
@@ -168,15 +193,19 @@ impl Identities {
             .collect()
     }
 
-    /// These issuers count, and for a while those that counted before.
-    fn trust(&self, named: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
+    /// Trusts the given issuers, and keeps trusting the previous ones for a grace period.
+    fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
         let now = Instant::now();
         let mut inner = lock(&self.inner);
-        let former = std::mem::take(&mut inner.issuers).into_iter();
-        let former = former.filter(|(der, _)| !named.contains(der));
-        let former = former.map(|(der, until)| (der, Some(until.unwrap_or(now + FORMER))));
-        let former: Vec<_> = former.filter(|(_, until)| *until > Some(now)).collect();
-        inner.issuers = named.into_iter().map(|der| (der, None)).chain(former).collect();
+        let previous = std::mem::take(&mut inner.issuers).into_iter();
+        let previous = previous.filter(|(der, _)| !current.contains(der));
+        let previous = previous.map(|(der, until)| (der, Some(until.unwrap_or(now + PREVIOUS_ISSUER_GRACE))));
+        let previous: Vec<_> = previous.filter(|(_, until)| *until > Some(now)).collect();
+        inner.issuers = current
+            .into_iter()
+            .map(|der| (der, None))
+            .chain(previous)
+            .collect();
         inner.verifier = Some(Issuers::from_ders(inner.issuers.iter().map(|(der, _)| &der[..]))?);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The last step of a call: connects to the program inside the called task, and copies bytes both ways until the call ends.
+//! The last hop of a connection: connects to the application in the destination task, and copies bytes in
+//! both directions.
 
 use super::address;
 use crate::Duplex;
@@ -17,46 +18,47 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::server::TlsStream;
 use tokio_util::io::poll_read_buf;
 
-/// Bytes that are read at once. Larger parts bring no more throughput.
-const PARTS: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
+/// Range of read sizes in bytes. Larger reads do not improve throughput.
+const READ_SIZES: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
 
-/// Whom a program sees in place of a client whose address cannot be shown: nobody has it. Its own address would not do, since programs may
-/// trust that one.
-const SOMEBODY: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
-/// The same in a network that has nothing but a loopback.
-const STRANGER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+/// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
+/// address is unsuitable, because applications may trust it.
+const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
+/// The equivalent for a network namespace that has only a loopback interface.
+const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// Who is behind a connection into a task.
+/// The origin of a connection into a task.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Client {
-    /// This node itself, which asks whether the program does its work: as from inside of the task.
-    Check,
-    /// Somebody outside of the cluster, on a port of some node's that the service published.
-    Outside {
-        /// The address that the program sees, if there is one that may be shown.
-        shown: Option<IpAddr>,
-        /// The node's port.
+pub(crate) enum ClientKind {
+    /// A health check by this node. It appears to come from inside the task.
+    HealthCheck,
+    /// An external client on a published port of any node.
+    External {
+        /// The source address that the application sees, or `None` if it must be hidden.
+        source_address: Option<IpAddr>,
+        /// The published port.
         port: u16,
     },
-    /// A task.
+    /// Another task, with its virtual address.
     Task(Ipv4Addr),
 }
 
-/// A client outside of the cluster, and the port of a node that it called.
+/// An external client and the published port that it connected to.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Visitor {
-    /// Where it comes from.
+pub(crate) struct ExternalClient {
+    /// The client's address.
     pub address: IpAddr,
-    /// What it called.
+    /// The published port.
     pub port: u16,
 }
 
-impl Visitor {
-    /// Who comes `from` there to a port that answers at this address. Loopback addresses tell clients apart only where nodes have such
-    /// themselves, as in a cluster on one machine; anywhere else each program of the node may take any of them.
+impl ExternalClient {
+    /// Creates a client that connected from `from` to a port bound to `at`. A loopback source identifies a
+    /// client only if the nodes themselves use loopback addresses, as in a single-machine cluster. Otherwise
+    /// any local process could choose any such address, so it is hidden.
     pub(crate) fn new(from: IpAddr, at: SocketAddr) -> Self {
-        let tells = at.ip().is_loopback() && at.ip() != Ipv4Addr::LOCALHOST;
-        let hidden = from.to_canonical().is_loopback() && !tells;
+        let is_loopback_cluster = at.ip().is_loopback() && at.ip() != Ipv4Addr::LOCALHOST;
+        let hidden = from.to_canonical().is_loopback() && !is_loopback_cluster;
         Self {
             address: if hidden { Ipv4Addr::LOCALHOST.into() } else { from },
             port: at.port(),
@@ -64,56 +66,63 @@ impl Visitor {
     }
 }
 
-impl From<Visitor> for Client {
-    fn from(Visitor { address, port }: Visitor) -> Self {
+impl From<ExternalClient> for ClientKind {
+    fn from(ExternalClient { address, port }: ExternalClient) -> Self {
         let shown = address::of_client(address);
-        Client::Outside { shown, port }
+        ClientKind::External {
+            source_address: shown,
+            port,
+        }
     }
 }
 
-/// From where a connection into a task comes, if that is to be seen, and where it goes.
-type Way = (Option<IpAddr>, IpAddr);
+/// The source address to bind, if any, and the destination address of a connection into a task.
+type AddressPair = (Option<IpAddr>, IpAddr);
 
-/// The ways into a task in the order in which they are tried: a program may listen on its own address or on localhost, with IPv4 or IPv6.
-fn ways(own: Ipv4Addr, client: Client) -> Vec<Way> {
-    let (own, twin) = (IpAddr::V4(own), IpAddr::V6(twin::of(own)));
+/// Returns the address pairs to try, in order. An application may listen on the task's address or on
+/// localhost, over IPv4 or IPv6.
+fn candidate_addresses(own: Ipv4Addr, client: ClientKind) -> Vec<AddressPair> {
+    let (own, twin) = (IpAddr::V4(own), IpAddr::V6(twin::to_ipv6(own)));
     let [localhost, localhost_v6] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     match client {
-        Client::Check => [own, localhost, twin, localhost_v6].map(|to| (None, to)).into(),
-        Client::Task(from) => {
-            let [from, from_v6] = [from.into(), twin::of(from).into()];
+        ClientKind::HealthCheck => [own, localhost, twin, localhost_v6].map(|to| (None, to)).into(),
+        ClientKind::Task(from) => {
+            let [from, from_v6] = [from.into(), twin::to_ipv6(from).into()];
             vec![(Some(from), own), (Some(from_v6), twin), (Some(from), localhost)]
         }
-        Client::Outside { shown, .. } => {
-            let v4 = shown.filter(IpAddr::is_ipv4).unwrap_or(SOMEBODY.into());
+        ClientKind::External {
+            source_address: shown,
+            ..
+        } => {
+            let v4 = shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into());
             let v6 = shown.filter(IpAddr::is_ipv6);
             let others = [(v4, own), (v4, localhost)].map(|(from, to)| (Some(from), to));
-            let somebody = v6.unwrap_or(twin::of(SOMEBODY).into());
-            let others_v6 = [twin, localhost_v6].map(|to| (Some(somebody), to));
-            // Its address is shown if the program listens with IPv6.
+            let source_v6 = v6.unwrap_or(twin::to_ipv6(ANONYMOUS_SOURCE).into());
+            let others_v6 = [twin, localhost_v6].map(|to| (Some(source_v6), to));
+            // An IPv6 client's address is visible only if the application listens on IPv6.
             let first = v6.map(|from| (Some(from), twin));
             first.into_iter().chain(others).chain(others_v6).collect()
         }
     }
 }
 
-/// A socket inside of a task, and whether it is one of IPv6, which reaches both.
-struct Inside<'a> {
+/// A socket in a task's network namespace. An IPv6 socket is dual-stack.
+struct NamespaceSocket<'a> {
     socket: BorrowedFd<'a>,
     has_v6: bool,
 }
 
-impl<'a> Inside<'a> {
+impl<'a> NamespaceSocket<'a> {
     fn new(socket: &'a impl AsFd) -> io::Result<Self> {
         let has_v6 = sockopt::socket_domain(socket)? == AddressFamily::INET6;
         if has_v6 {
-            sockopt::set_ipv6_v6only(socket, false)?; // the task may have another default
+            sockopt::set_ipv6_v6only(socket, false)?; // the task may have a different default
         }
         let socket = socket.as_fd();
         Ok(Self { socket, has_v6 })
     }
 
-    /// An address as the socket has it.
+    /// Converts an address to the socket's address family.
     fn address(&self, address: IpAddr, port: u16) -> io::Result<SocketAddr> {
         match address {
             IpAddr::V4(address) if self.has_v6 => Ok((address.to_ipv6_mapped(), port).into()),
@@ -122,22 +131,23 @@ impl<'a> Inside<'a> {
         }
     }
 
-    /// Gives it the address that a program is to see.
-    fn show(&self, from: IpAddr) -> io::Result<()> {
+    /// Binds the socket to the source address that the application should see.
+    fn bind_source(&self, from: IpAddr) -> io::Result<()> {
         let bind = |from| io::Result::Ok(rustix::net::bind(self.socket, &self.address(from, 0)?)?);
         if from.is_ipv4() {
-            // The first fails where the task has a loopback only. Databases ask 127.0.0.1 for no password: nobody else may come from there.
-            return bind(from).or_else(|_| bind(STRANGER.into()));
+            // The first bind fails if the task has only a loopback interface. Never use 127.0.0.1: databases
+            // often require no password from it.
+            return bind(from).or_else(|_| bind(ANONYMOUS_LOOPBACK_SOURCE.into()));
         }
-        // In IPv6 the kernel wants to be asked for an address that no interface has.
+        // IPv6 requires `IPV6_FREEBIND` to bind an address that no interface has.
         sockopt::set_ipv6_freebind(self.socket, true)?;
         bind(from)
     }
 }
 
-async fn enter(socket: OwnedFd, (from, to): Way, port: u16) -> io::Result<TcpStream> {
-    let inside = Inside::new(&socket)?;
-    from.map_or(Ok(()), |from| inside.show(from))?;
+async fn connect_socket(socket: OwnedFd, (from, to): AddressPair, port: u16) -> io::Result<TcpStream> {
+    let inside = NamespaceSocket::new(&socket)?;
+    from.map_or(Ok(()), |from| inside.bind_source(from))?;
     let to = inside.address(to, port)?;
     let socket = std::net::TcpStream::from(socket);
     socket.set_nonblocking(true)?;
@@ -146,82 +156,92 @@ async fn enter(socket: OwnedFd, (from, to): Way, port: u16) -> io::Result<TcpStr
     Ok(connected)
 }
 
-/// Connects to a port of a task of this node. Its program sees the client's address. `socket` gives a new socket of the task's network.
+/// Connects to a port of a local task, so that the application sees the client's address. `socket` creates a
+/// socket in the task's network namespace.
 pub(crate) async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
     socket: impl Fn() -> F,
     task: TaskId,
     port: u16,
-    client: Client,
+    client: ClientKind,
 ) -> io::Result<TcpStream> {
-    // Whether the task has addresses of its own, and nobody listens there.
-    let mut at_own = false;
-    let mut why = None;
-    for way in ways(address::of_task(task), client) {
+    // Set if the task has its own addresses and refused a connection on them.
+    let mut own_refused = false;
+    let mut failure = None;
+    for pair in candidate_addresses(address::of_task(task), client) {
         let is_open = match client {
-            Client::Check => true,
-            // What listens on localhost only is not meant for other tasks.
-            Client::Task(_) => !way.1.is_loopback() || !at_own,
-            // Without addresses of its own an answer would not find its way back.
-            Client::Outside { .. } => way.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || at_own,
+            ClientKind::HealthCheck => true,
+            // A port that listens only on localhost is not meant for other tasks.
+            ClientKind::Task(_) => !pair.1.is_loopback() || !own_refused,
+            // Unless the task has its own addresses, a reply would have no route back.
+            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || own_refused,
         };
         if !is_open {
             continue;
         }
-        match enter(socket().await?, way, port).await {
+        match connect_socket(socket().await?, pair, port).await {
             Ok(connected) => return Ok(connected),
             Err(error) => {
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                at_own |= refused && !way.1.is_loopback();
-                if refused || why.is_none() {
-                    why = Some(error);
+                own_refused |= refused && !pair.1.is_loopback();
+                if refused || failure.is_none() {
+                    failure = Some(error);
                 }
             }
         }
     }
-    Err(why.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+    Err(failure.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
 }
 
-/// Leads a socket for datagrams, which is of a task's network, to a port of that task. Its program sees the client's address.
-pub(super) fn exchange(socket: OwnedFd, task: TaskId, port: u16, client: Client) -> io::Result<UdpSocket> {
+/// Connects a UDP socket in a task's network namespace to a port of that task, so that the application sees
+/// the client's address.
+pub(super) fn connect_udp(
+    socket: OwnedFd,
+    task: TaskId,
+    port: u16,
+    client: ClientKind,
+) -> io::Result<UdpSocket> {
     let own = IpAddr::V4(address::of_task(task));
-    // Nothing says whether a program listens with IPv6, so all go the way that nearly all programs take.
+    // UDP does not reveal whether the application listens on IPv6, so always use IPv4, as nearly all do.
     let shown = match client {
-        Client::Check => own,
-        Client::Outside { shown, .. } => shown.filter(IpAddr::is_ipv4).unwrap_or(SOMEBODY.into()),
-        Client::Task(address) => address.into(),
+        ClientKind::HealthCheck => own,
+        ClientKind::External {
+            source_address: shown,
+            ..
+        } => shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into()),
+        ClientKind::Task(address) => address.into(),
     };
-    let inside = Inside::new(&socket)?;
-    inside.show(shown)?;
+    let inside = NamespaceSocket::new(&socket)?;
+    inside.bind_source(shown)?;
     let to = |address| io::Result::Ok(rustix::net::connect(&socket, &inside.address(address, port)?)?);
     to(own).or_else(|_| to(Ipv4Addr::LOCALHOST.into()))?;
     UdpSocket::from_std(std::net::UdpSocket::from(socket))
 }
 
-/// An end of a call: a program's connection, or a stream to another node.
-pub(crate) trait End: Duplex {
-    /// Tells the program there that the call broke off: it did not close, so what came is not all.
-    fn break_off(&mut self);
+/// One side of a proxied connection: an application's socket or a tunnel stream.
+pub(crate) trait StreamEndpoint: Duplex {
+    /// Resets the connection, so that the peer does not mistake truncated data for a clean close.
+    fn reset(&mut self);
 
-    /// Waits until there is something to read, where that can be told without room for it.
+    /// Waits until data is readable, if that can be determined without allocating a buffer.
     fn poll_ready(&self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
-    /// The next bytes, about as many as `size`; none at the end.
-    fn poll_next(
+    /// Reads the next chunk of about `size` bytes. An empty chunk means end of stream.
+    fn poll_read_chunk(
         &mut self,
         cx: &mut Context<'_>,
-        room: &mut BytesMut,
+        buffer: &mut BytesMut,
         size: usize,
     ) -> Poll<io::Result<Bytes>> {
         ready!(self.poll_ready(cx))?;
-        room.reserve(size);
-        ready!(poll_read_buf(Pin::new(self), cx, room))?;
-        Poll::Ready(Ok(room.split().freeze()))
+        buffer.reserve(size);
+        ready!(poll_read_buf(Pin::new(self), cx, buffer))?;
+        Poll::Ready(Ok(buffer.split().freeze()))
     }
 
-    /// Sends all of it.
-    fn poll_put(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
+    /// Writes all of `part`.
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
         while !part.is_empty() {
             match ready!(Pin::new(&mut *self).poll_write(cx, part))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -232,9 +252,10 @@ pub(crate) trait End: Duplex {
     }
 }
 
-impl End for TcpStream {
-    fn break_off(&mut self) {
-        // With no time to linger the kernel sends a reset; without it the program would read a complete answer.
+impl StreamEndpoint for TcpStream {
+    fn reset(&mut self) {
+        // A zero linger time makes the kernel send RST. Otherwise the application would see a complete
+        // response.
         let _ = sockopt::set_socket_linger(&*self, Some(Duration::ZERO));
     }
 
@@ -243,53 +264,62 @@ impl End for TcpStream {
     }
 }
 
-/// A client's connection in which TLS ends here.
-impl<C: End> End for TlsStream<C> {
-    fn break_off(&mut self) {
-        self.get_mut().0.break_off();
+/// A client connection whose TLS is terminated here.
+impl<C: StreamEndpoint> StreamEndpoint for TlsStream<C> {
+    fn reset(&mut self) {
+        self.get_mut().0.reset();
     }
 }
 
-/// One direction of a call.
+/// One direction of a proxied connection.
 #[derive(Default)]
 struct Direction {
-    /// What came, and was not sent on yet.
-    part: Bytes,
-    /// Room that the parts before had. None is held while nothing comes.
-    room: BytesMut,
-    /// Bytes of the last part: the next one is as large, or larger where that filled its room.
+    /// Data that was read but not yet written.
+    pending: Bytes,
+    /// Read buffer, reused between chunks. It is freed while the connection is idle.
+    buffer: BytesMut,
+    /// Size of the next read: that of the last chunk, or larger if the last chunk filled the buffer.
     size: usize,
-    is_over: bool,
-    is_told: bool,
+    read_closed: bool,
+    write_closed: bool,
 }
 
 impl Direction {
-    fn poll(&mut self, cx: &mut Context<'_>, from: &mut impl End, to: &mut impl End) -> Poll<io::Result<()>> {
-        while !self.is_told {
-            ready!(to.poll_put(cx, &mut self.part))?;
-            self.part = Bytes::new(); // even an empty one would keep its room from being used again
-            if self.is_over {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl StreamEndpoint,
+        to: &mut impl StreamEndpoint,
+    ) -> Poll<io::Result<()>> {
+        while !self.write_closed {
+            ready!(to.poll_write_chunk(cx, &mut self.pending))?;
+            self.pending = Bytes::new(); // even an empty chunk would prevent the buffer from being reused
+            if self.read_closed {
                 ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
-                self.is_told = true;
+                self.write_closed = true;
                 break;
             }
-            let size = self.size.clamp(*PARTS.start(), *PARTS.end());
-            let Poll::Ready(part) = from.poll_next(cx, &mut self.room, size)? else {
-                self.room = BytesMut::new();
+            let size = self.size.clamp(*READ_SIZES.start(), *READ_SIZES.end());
+            let Poll::Ready(part) = from.poll_read_chunk(cx, &mut self.buffer, size)? else {
+                self.buffer = BytesMut::new();
                 ready!(Pin::new(&mut *to).poll_flush(cx))?;
                 return Poll::Pending;
             };
             self.size = if part.len() >= size { size * 4 } else { part.len() };
-            self.is_over = part.is_empty();
-            self.part = part;
+            self.read_closed = part.is_empty();
+            self.pending = part;
         }
         Poll::Ready(Ok(()))
     }
 }
 
-/// Carries a call to its end, or until it is `forbidden`. An end that has finished sending may still receive; what breaks off at one end
-/// does at the other.
-pub(super) async fn carry(one: &mut impl End, other: &mut impl End, forbidden: impl Future<Output = ()>) {
+/// Copies data in both directions until both are closed or `revoked` completes. Half-closed connections are
+/// supported, and an error on one side resets both.
+pub(super) async fn relay(
+    one: &mut impl StreamEndpoint,
+    other: &mut impl StreamEndpoint,
+    revoked: impl Future<Output = ()>,
+) {
     let (mut there, mut back) = (Direction::default(), Direction::default());
     let both = poll_fn(|cx| {
         let there = there.poll(cx, one, other)?;
@@ -297,14 +327,14 @@ pub(super) async fn carry(one: &mut impl End, other: &mut impl End, forbidden: i
         ready!(there);
         back.map(io::Result::Ok)
     });
-    let carried = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = forbidden => Err(io::ErrorKind::PermissionDenied.into()),
-        carried = both => carried,
+        () = revoked => Err(io::ErrorKind::PermissionDenied.into()),
+        result = both => result,
     };
-    if carried.is_err() {
-        one.break_off();
-        other.break_off();
+    if result.is_err() {
+        one.reset();
+        other.reset();
     }
 }
 
@@ -315,10 +345,11 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn on_a_real_node_no_loopback_address_is_a_customer_s() {
+    fn loopback_source_is_hidden_unless_node_uses_loopback_address() {
         let seen = |from: &str, at: &str| {
             let from = from.parse().expect("an address");
-            address::of_client(Visitor::new(from, at.parse().expect("a place")).address).is_some()
+            address::of_client(ExternalClient::new(from, at.parse().expect("a socket address")).address)
+                .is_some()
         };
         for (from, at, is_seen) in [
             ("127.9.8.7", "127.77.0.2:80", true),
@@ -331,30 +362,33 @@ mod tests {
         }
     }
 
-    /// Whoever comes from a loopback address may be trusted by the program, so nobody but its own health check does.
+    /// Applications may trust loopback addresses, so only the health check may connect from one.
     #[test]
-    fn nobody_comes_from_localhost() {
+    fn clients_never_appear_as_localhost() {
         let own = Ipv4Addr::new(10, 64, 0, 3);
-        let ways = |client| ways(own, client);
+        let ways = |client| candidate_addresses(own, client);
         let port = 80;
         for shown in ["203.0.113.5", "2001:db8::1"] {
             let shown = Some(shown.parse().expect("an address"));
-            let ways = ways(Client::Outside { shown, port });
-            assert_eq!(ways[0].0, shown, "the program sees who comes");
-            let trusted = |it: IpAddr| it.is_loopback() || twin::meant(it) == Some(own);
-            assert!(ways.iter().all(|(from, _)| from.is_some_and(|it| !trusted(it))));
+            let ways = ways(ClientKind::External {
+                source_address: shown,
+                port,
+            });
+            assert_eq!(ways[0].0, shown, "the application sees the client's address");
+            let trusted = |ip: IpAddr| ip.is_loopback() || twin::to_ipv4(ip) == Some(own);
+            assert!(ways.iter().all(|(from, _)| from.is_some_and(|ip| !trusted(ip))));
         }
-        let others = ways(Client::Task(Ipv4Addr::new(10, 64, 0, 9)));
+        let others = ways(ClientKind::Task(Ipv4Addr::new(10, 64, 0, 9)));
         assert!(
             others
                 .iter()
-                .all(|(from, _)| from.is_some_and(|it| !it.is_loopback()))
+                .all(|(from, _)| from.is_some_and(|ip| !ip.is_loopback()))
         );
     }
 
-    /// A turn of the runtime is shorter than this.
+    /// The transfer is larger than what one poll of the runtime can move.
     #[tokio::test]
-    async fn much_data_passes_in_more_than_one_turn() {
+    async fn large_transfer_spans_multiple_polls() {
         const BYTES: usize = 64 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let connected = TcpStream::connect(listener.local_addr().expect("an address"));
@@ -365,9 +399,9 @@ mod tests {
                 from.write_all(&vec![7; 1 << 20]).await.expect("it is read");
             }
         });
-        let (mut read, mut room) = (0, BytesMut::new());
+        let (mut read, mut buffer) = (0, BytesMut::new());
         while read < BYTES {
-            let part = poll_fn(|cx| to.poll_next(cx, &mut room, *PARTS.end())).await;
+            let part = poll_fn(|cx| to.poll_read_chunk(cx, &mut buffer, *READ_SIZES.end())).await;
             read += part.expect("no error").len();
         }
         sending.await.expect("no panic");

@@ -1,19 +1,21 @@
-//! A read-only part of Docker's API at `cluster.internal:2375`, for tasks whose service may see the cluster. Reverse proxies and monitors that know
-//! Swarm can discover services through it without an engine's socket, which would make them root of its host.
+//! The discovery API: a read-only subset of the Docker Engine API at `cluster.internal:2375`, for tasks whose
+//! service enables it. Reverse proxies and monitoring tools that support Swarm can discover services through
+//! it without an engine socket, which would give them root on the host.
 //!
-//! The worker fetches the lists from a manager. They are cached, so managers are asked at most once a second.
+//! The worker fetches the lists from a manager. They are cached, so each list is requested at most once per
+//! second.
 
 use super::address;
 use super::local_task::LocalTask;
-use super::table::Party;
-use crate::link::Worker;
+use super::table::TaskRoutes;
+use crate::link::WorkerClient;
 use bulkhead_docker::view::{self, Addresses};
-use bulkhead_docker::{Body, Cluster, Failure, Query, look, parts, text};
+use bulkhead_docker::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
 use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::discovery_response::Answer;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
-use bulkhead_proto::wire::seen_cluster::Answer;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
-use bulkhead_proto::wire::{ClusterStatus, Kind, LookRequest, SeenCluster};
+use bulkhead_proto::wire::{ClusterStatus, DiscoveryRequest, DiscoveryResponse, Kind};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -27,71 +29,80 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-/// For so long an answer counts as new.
-const NEW: Duration = Duration::from_secs(1);
-/// The worker answers within this time, or not at all.
-const ANSWER: Duration = Duration::from_secs(10);
-/// Connections of one task that are answered at once. An answer may be large, and waits until its program takes it.
-pub(super) const CONNECTIONS: usize = 8;
-/// Pages of one list: as many objects as a cluster can have.
-const PAGES: usize = 1_000;
-/// Why there is nothing to see.
-const NOBODY: &str = "no manager answers now; ask again";
-const OTHER: &str = "the worker's answer does not match the question";
+/// How long a response is cached.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// Maximum time to wait for the worker's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent connections per task. A response may be large and is buffered until the
+/// application reads it.
+pub(super) const MAX_CONNECTIONS: usize = 8;
+/// Maximum number of pages per list, enough for the largest cluster.
+const MAX_PAGES: usize = 1_000;
+/// Error messages.
+const NO_MANAGER: &str = "no manager is responding; try again later";
+const UNEXPECTED_RESPONSE: &str = "unexpected response from the worker";
 
-/// One whole list, or the state of the cluster; or why there is none.
-type Heard = Result<Arc<Answer>, String>;
+/// A complete list or the cluster status, or an error message.
+type FetchResult = Result<Arc<Answer>, String>;
 
-/// What this node heard of the cluster, for all tasks that may look.
+/// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
 #[derive(Debug)]
-pub(super) struct Lookout {
-    worker: Worker,
-    known: Mutex<BTreeMap<Kind, (Instant, Heard)>>,
+pub(super) struct DiscoveryCache {
+    worker: WorkerClient,
+    entries: Mutex<BTreeMap<Kind, (Instant, FetchResult)>>,
 }
 
-impl Lookout {
-    pub(super) fn new(worker: Worker) -> Self {
+impl DiscoveryCache {
+    pub(super) fn new(worker: WorkerClient) -> Self {
         let known = Mutex::default();
-        Self { worker, known }
+        Self {
+            worker,
+            entries: known,
+        }
     }
 
-    async fn ask(&self, task: TaskId, kind: Kind, after: Vec<u8>) -> Result<Answer, String> {
-        let question = FromProxy::Look(LookRequest {
+    async fn fetch_page(&self, task: TaskId, kind: Kind, after: Vec<u8>) -> Result<Answer, String> {
+        let request = FromProxy::Look(DiscoveryRequest {
             task_id: task.to_wire(),
             kind: kind.into(),
             after,
         });
-        match timeout(ANSWER, self.worker.ask(question)).await {
-            Ok(Ok(ToProxy::Seen(SeenCluster { answer: Some(seen) }))) => Ok(seen),
-            Ok(Ok(_)) => Err(OTHER.into()),
-            Ok(Err(why)) => Err(why),
-            Err(_elapsed) => Err(NOBODY.into()),
+        match timeout(RESPONSE_TIMEOUT, self.worker.request(request)).await {
+            Ok(Ok(ToProxy::Seen(DiscoveryResponse {
+                answer: Some(response),
+            }))) => Ok(response),
+            Ok(Ok(_)) => Err(UNEXPECTED_RESPONSE.into()),
+            Ok(Err(reason)) => Err(reason),
+            Err(_elapsed) => Err(NO_MANAGER.into()),
         }
     }
 
-    /// Others who want the same wait for the same answer.
-    async fn fetch(&self, task: TaskId, kind: Kind) -> Heard {
-        let mut known = self.known.lock().await;
-        if let Some((at, list)) = known.get(&kind)
-            && at.elapsed() < NEW
+    /// Returns the cached result, or fetches a new one. Concurrent callers wait for the same request.
+    async fn fetch(&self, task: TaskId, kind: Kind) -> FetchResult {
+        let mut entries = self.entries.lock().await;
+        if let Some((at, list)) = entries.get(&kind)
+            && at.elapsed() < CACHE_TTL
         {
             return list.clone();
         }
-        let list = self.whole(task, kind).await.map(Arc::new);
-        known.insert(kind, (Instant::now(), list.clone()));
+        let list = self.fetch_all_pages(task, kind).await.map(Arc::new);
+        entries.insert(kind, (Instant::now(), list.clone()));
         list
     }
 
-    /// All pages of a list as one.
-    async fn whole(&self, task: TaskId, kind: Kind) -> Result<Answer, String> {
-        let mut all = self.ask(task, kind, Vec::new()).await?;
-        for _ in 0..PAGES {
+    /// Fetches all pages of a list and merges them.
+    async fn fetch_all_pages(&self, task: TaskId, kind: Kind) -> Result<Answer, String> {
+        let mut all = self.fetch_page(task, kind, Vec::new()).await?;
+        for _ in 0..MAX_PAGES {
             let Answer::List(list) = &mut all else { break };
             if list.next.is_empty() {
                 break;
             }
-            let Answer::List(page) = self.ask(task, kind, std::mem::take(&mut list.next)).await? else {
-                return Err(OTHER.into());
+            let Answer::List(page) = self
+                .fetch_page(task, kind, std::mem::take(&mut list.next))
+                .await?
+            else {
+                return Err(UNEXPECTED_RESPONSE.into());
             };
             list.objects.extend(page.objects);
             list.next = page.next;
@@ -100,40 +111,41 @@ impl Lookout {
     }
 }
 
-/// The cluster for one task.
-struct View<'a> {
-    party: &'a Party,
+/// The cluster as seen by one task.
+struct TaskClusterView<'a> {
+    routes: &'a TaskRoutes,
     task: &'a Arc<LocalTask>,
-    seat: &'a Arc<OwnedSemaphorePermit>,
+    permit: &'a Arc<OwnedSemaphorePermit>,
 }
 
-impl View<'_> {
-    /// What is new enough. What was asked goes on when who wanted it leaves, and keeps its seat until then.
-    async fn seen(&self, kind: Kind) -> Result<Arc<Answer>, Failure> {
+impl TaskClusterView<'_> {
+    /// Returns a fresh result. If the client disconnects, the request continues and holds its permit until it
+    /// completes.
+    async fn fetch(&self, kind: Kind) -> Result<Arc<Answer>, ApiError> {
         let task = self.task.clone();
-        let seat = self.seat.clone();
-        let asked = tokio::spawn(async move {
-            let _seat = seat;
-            task.calls.lookout.fetch(task.id, kind).await
+        let permit = self.permit.clone();
+        let request = tokio::spawn(async move {
+            let _permit = permit;
+            task.mesh.discovery.fetch(task.id, kind).await
         });
-        asked.await.map_err(unavailable)?.map_err(unavailable)
+        request.await.map_err(unavailable)?.map_err(unavailable)
     }
 
-    async fn status(&self) -> Result<ClusterStatus, Failure> {
-        match &*self.seen(Kind::Cluster).await? {
+    async fn status(&self) -> Result<ClusterStatus, ApiError> {
+        match &*self.fetch(Kind::Cluster).await? {
             Answer::Status(status) => Ok(status.clone()),
-            Answer::List(_) => Err(unavailable(OTHER)),
+            Answer::List(_) => Err(unavailable(UNEXPECTED_RESPONSE)),
         }
     }
 }
 
-fn unavailable(why: impl ToString) -> Failure {
-    (StatusCode::SERVICE_UNAVAILABLE, why.to_string())
+fn unavailable(reason: impl ToString) -> ApiError {
+    (StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
 }
 
-impl Addresses for View<'_> {
+impl Addresses for TaskClusterView<'_> {
     fn service(&self, name: &str) -> Option<Ipv4Addr> {
-        self.party.names.get(name).copied()
+        self.routes.names.get(name).copied()
     }
 
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr> {
@@ -141,56 +153,67 @@ impl Addresses for View<'_> {
     }
 }
 
-impl Cluster for View<'_> {
-    async fn list(&self, kind: Kind) -> Result<Vec<Value>, Failure> {
+impl ClusterReader for TaskClusterView<'_> {
+    async fn list(&self, kind: Kind) -> Result<Vec<Value>, ApiError> {
         if !matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network) {
-            let why = "tasks see services, tasks, nodes and networks of the cluster, and nothing else";
-            return Err((StatusCode::FORBIDDEN, why.to_owned()));
+            let reason = "tasks may only list services, tasks, nodes and networks";
+            return Err((StatusCode::FORBIDDEN, reason.to_owned()));
         }
         let status = match kind {
             Kind::Node => self.status().await?,
             _ => ClusterStatus::default(),
         };
-        let Answer::List(all) = &*self.seen(kind).await? else {
-            return Err(unavailable(OTHER));
+        let Answer::List(all) = &*self.fetch(kind).await? else {
+            return Err(unavailable(UNEXPECTED_RESPONSE));
         };
         let objects = all.objects.iter();
-        Ok(objects.filter_map(|it| view::object(it, &status, self)).collect())
+        Ok(objects
+            .filter_map(|object| view::object(object, &status, self))
+            .collect())
     }
 
-    async fn info(&self) -> Result<Value, Failure> {
+    async fn info(&self) -> Result<Value, ApiError> {
         let nodes = self.list(Kind::Node).await?;
         Ok(view::info(&self.status().await?, &nodes))
     }
 }
 
-/// Answers a program of a task that may look. Each answer is by the table as it is then.
-pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, seat: Arc<OwnedSemaphorePermit>) {
-    bulkhead_docker::serve(client, |request| answer(task, &seat, request)).await;
+/// Serves the discovery API on one connection. Each request uses the current routing table.
+pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
+    bulkhead_docker::serve(client, |request| handle_request(task, &permit, request)).await;
 }
 
-async fn answer(
+async fn handle_request(
     task: &Arc<LocalTask>,
     seat: &Arc<OwnedSemaphorePermit>,
     request: Request<Incoming>,
-) -> Result<(StatusCode, Body), Failure> {
-    let table = task.calls.table();
+) -> Result<(StatusCode, Body), ApiError> {
+    let table = task.mesh.table();
     let gone = || {
         (
             StatusCode::FORBIDDEN,
-            "this task may no longer read the cluster's API".to_owned(),
+            "this task no longer has access to the discovery API".to_owned(),
         )
     };
-    let party = table.parties.get(&task.id).ok_or_else(gone)?;
+    let party = table.local_tasks.get(&task.id).ok_or_else(gone)?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
-        let why = "the cluster's API is read-only for tasks";
-        return Err((StatusCode::FORBIDDEN, why.to_owned()));
+        let reason = "the discovery API is read-only";
+        return Err((StatusCode::FORBIDDEN, reason.to_owned()));
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
-    if parts(path)[..] == ["_ping"] {
+    if path_segments(path)[..] == ["_ping"] {
         let pong = Full::new(Bytes::from_static(b"OK"));
         return Ok((StatusCode::OK, pong.boxed_unsync()));
     }
-    let answer = look(&View { party, task, seat }, path, &Query::of(query)).await?;
-    Ok((StatusCode::OK, text(&answer)))
+    let response = handle_get(
+        &TaskClusterView {
+            routes: party,
+            task,
+            permit: seat,
+        },
+        path,
+        &Query::parse(query),
+    )
+    .await?;
+    Ok((StatusCode::OK, json_body(&response)))
 }

@@ -1,9 +1,10 @@
-//! Carries calls from and to tasks. Each task that calls others has a listener in its own network, and the
-//! kernel redirects the task's connections to that listener.
+//! The service mesh, which proxies traffic from and to tasks. Each task with upstreams has a listener in its
+//! own network namespace, and the kernel redirects the task's connections to that listener.
 //!
-//! Who calls is known by whose listener it is, never by an address. The called service names those that may call it; this node judges for
-//! its callers, and the called task's node once more. Between nodes both tasks prove themselves with certificates of their own. What comes in
-//! by a published port goes the same way to tasks of other nodes.
+//! The source of a connection is identified by the listener that accepted it, never by an address. The
+//! destination service lists the services that may connect to it. The source node enforces that list, and the
+//! destination node enforces it again. Between nodes, both tasks authenticate with their own certificates.
+//! Ingress traffic from published ports reaches tasks on other nodes through the same tunnels.
 
 pub(crate) mod address;
 mod between;
@@ -24,121 +25,128 @@ pub(crate) mod table;
 pub mod way_out;
 mod workload_api;
 
-use crate::link::Worker;
+use crate::link::WorkerClient;
 use crate::proxy::balancer::Balancer;
-use crate::runtime::{Runtime, RuntimeError, launched};
-use crate::{chain, lock, tell};
+use crate::runtime::{LauncherClient, RuntimeError, launcher_task_id};
+use crate::{error_chain, lock, send_if_changed};
 use bulkhead_identity::workload;
-use bulkhead_launcher::message::{Destination, RefusalCode, Request};
-use bulkhead_proto::wire::{Carried, SeenCall};
+use bulkhead_launcher::message::{Destination, LauncherErrorCode, Request};
+use bulkhead_proto::wire::{ProxyConfig, TrafficStats};
 use bulkhead_proto::{ClusterId, NodeId, TaskId};
 use futures::future::join_all;
 use handover::Listeners;
-use identities::{Caller, Identities};
+use identities::{Identities, SourceTask};
 use local_task::LocalTask;
-use lookout::Lookout;
-use ready::Ready;
-use seen::Seen;
+use lookout::DiscoveryCache;
+use ready::SocketPool;
+use seen::TrafficCounters;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use table::{Meant, Table};
+use table::{RoutingTable, Target};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::net::Listener;
 use tokio_util::task::AbortOnDropHandle;
-use way_out::WayOut;
+use way_out::ForwardProxy;
 
-/// What did not work is tried again after this time.
-const AGAIN: Duration = Duration::from_secs(1);
-/// Connections to other nodes that nothing uses are looked for this often.
-const LOOK: Duration = Duration::from_secs(60);
-/// Tasks tell within this time what they called in vain.
-const ANSWER: Duration = Duration::from_secs(1);
-/// After a failed accept, which is almost always a lack of descriptors: give connections time to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a failed operation is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which idle tunnels are removed and the kernel's denial counters are read.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum time to wait for the tasks' denial counters.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay after a failed `accept`. The cause is almost always descriptor exhaustion, so give connections time
+/// to close.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What calls of one node are carried by.
-pub(crate) struct Calls {
-    runtime: Runtime,
+/// The shared state of one node's service mesh.
+pub(crate) struct Mesh {
+    runtime: LauncherClient,
     pub(crate) listeners: Listeners,
-    sockets: Ready,
+    sockets: SocketPool,
     identities: Identities,
-    /// Who calls whom.
-    pub(crate) table: watch::Sender<Arc<Table>>,
-    lookout: Lookout,
-    /// Changes with the managers' issuer.
+    /// The current routing table.
+    pub(crate) table: watch::Sender<Arc<RoutingTable>>,
+    discovery: DiscoveryCache,
+    /// The key ring generation, which changes when the managers have a new issuer.
     pub(crate) key_ring: watch::Sender<u32>,
     balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
-    pool: between::Pool,
-    seen: Seen,
-    way_out: WayOut,
+    pool: between::TunnelPool,
+    stats: TrafficCounters,
+    forward_proxy: ForwardProxy,
 }
 
-impl Calls {
-    /// Those of one node. By way of the `worker` managers vouch for tasks, and tell what those may see.
-    pub(crate) fn new(runtime: Runtime, cluster: ClusterId, worker: Worker, way_out: WayOut) -> Arc<Self> {
+impl Mesh {
+    /// Creates the mesh of one node. Certificate and discovery requests reach the managers through `worker`.
+    pub(crate) fn new(
+        runtime: LauncherClient,
+        cluster: ClusterId,
+        worker: WorkerClient,
+        way_out: ForwardProxy,
+    ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
             listeners: Listeners::default(),
-            sockets: Ready::default(),
+            sockets: SocketPool::default(),
             identities: Identities::new(cluster, worker.clone()),
             table: watch::Sender::default(),
-            lookout: Lookout::new(worker),
+            discovery: DiscoveryCache::new(worker),
             key_ring: watch::Sender::default(),
             balancers: Mutex::default(),
-            pool: between::Pool::default(),
-            seen: Seen::default(),
-            way_out,
+            pool: between::TunnelPool::default(),
+            stats: TrafficCounters::default(),
+            forward_proxy: way_out,
         })
     }
 
-    /// Goes by what the worker told last.
-    pub(crate) fn update(&self, carried: &Carried) {
+    /// Applies a new configuration from the worker.
+    pub(crate) fn update(&self, config: &ProxyConfig) {
         let before = self.table();
-        let now = Arc::new(before.next(carried));
-        tell(&self.table, now.clone());
-        now.judging_anew(&before).for_each(|it| self.seen.judged_anew(it));
+        let now = Arc::new(before.updated(config));
+        send_if_changed(&self.table, now.clone());
+        now.changed_policies(&before)
+            .for_each(|service| self.stats.reset_audit_counts(service));
     }
 
-    /// What was called here since this program began.
-    pub(crate) async fn seen(&self) -> Vec<SeenCall> {
-        self.look().await;
-        self.seen.told()
+    /// Returns the traffic statistics since the proxy started.
+    pub(crate) async fn traffic_stats(&self) -> Vec<TrafficStats> {
+        self.collect_kernel_denials().await;
+        self.stats.snapshot()
     }
 
-    fn table(&self) -> Arc<Table> {
+    fn table(&self) -> Arc<RoutingTable> {
         self.table.borrow().clone()
     }
 
-    /// Hears of what the kernel refused to the tasks of this node.
-    async fn look(&self) {
+    /// Collects the counts of connections that the kernel denied to this node's tasks.
+    async fn collect_kernel_denials(&self) {
         let table = self.table();
-        let asked = table.parties.iter().map(async |(task, party)| {
-            // One that ended, or began without a network of its own, has nothing to tell. One that could not be asked tells all of it later: what
-            // is known of it stays, or it would count twice.
-            if let Ok(refused) = self.runtime.refused_calls(launched(*task)).await {
-                self.seen.in_vain(*task, party, &refused);
+        let requests = table.local_tasks.iter().map(async |(task, routes)| {
+            // A task that has exited or has no network namespace has nothing to report. If a request fails,
+            // keep the task's previous counters: they are cumulative, and would otherwise be counted twice.
+            if let Ok(denied) = self.runtime.denied_connections(launcher_task_id(*task)).await {
+                self.stats.record_kernel_denials(*task, routes, &denied);
             }
         });
-        let _ = timeout(ANSWER, join_all(asked)).await; // what one does not tell now it tells later
-        self.seen.retain(|task| table.parties.contains_key(&task));
+        let _ = timeout(RESPONSE_TIMEOUT, join_all(requests)).await; // late counters are collected next time
+        self.stats.retain(|task| table.local_tasks.contains_key(&task));
     }
 
-    /// Who takes a call: one of a service's replicas, or the one that is meant.
-    fn balancer(&self, meant: &Meant<'_>) -> Arc<Mutex<Balancer>> {
-        let Some(only) = meant.only else {
-            return self.replicas(meant.service);
+    /// Returns the balancer for a target: over all replicas of the service, or over one specific task.
+    fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
+        let Some(only) = target.backend else {
+            return self.service_balancer(target.service);
         };
         let mut balancer = Balancer::default();
         balancer.set(&[only]);
         Arc::new(Mutex::new(balancer))
     }
 
-    fn replicas(&self, service: &str) -> Arc<Mutex<Balancer>> {
+    fn service_balancer(&self, service: &str) -> Arc<Mutex<Balancer>> {
         lock(&self.balancers)
             .entry(service.to_owned())
             .or_default()
@@ -146,132 +154,139 @@ impl Calls {
     }
 }
 
-/// A task whose calls are taken.
-struct Calling {
+/// The outbound listener of one task.
+struct OutboundListener {
     serving: AbortOnDropHandle<()>,
-    /// What the kernel was told last; nothing where that is not sure.
+    /// The allowed destinations that were last installed in the kernel, or `None` if unknown.
     open: Option<Vec<Destination>>,
 }
 
-/// Carries the calls of this node, for ever. Those of other nodes arrive at the `door`.
-pub(crate) async fn run(shared: Arc<Calls>, node: NodeId, door: SocketAddr) -> Infallible {
-    let mut table = shared.table.subscribe();
-    let mut key_ring = shared.key_ring.subscribe();
-    let mut callers: BTreeMap<TaskId, Calling> = BTreeMap::new();
-    let mut from_others = None;
-    let mut looked = Instant::now();
+/// Runs the mesh of this node. Tunnels from other nodes are accepted on `listen_address`.
+pub(crate) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
+    let mut table = mesh.table.subscribe();
+    let mut key_ring = mesh.key_ring.subscribe();
+    let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
+    let mut tunnel_listener = None;
+    let mut last_sweep = Instant::now();
     loop {
         let now = table.borrow_and_update().clone();
-        let mut again = follow(&shared, &now, &mut callers).await.is_err();
-        if looked.elapsed() >= LOOK {
-            shared.look().await;
-            looked = Instant::now();
+        let mut retry = apply_table(&mesh, &now, &mut outbound).await.is_err();
+        if last_sweep.elapsed() >= SWEEP_INTERVAL {
+            mesh.collect_kernel_denials().await;
+            last_sweep = Instant::now();
         }
-        let kept = tokio::select! {
+        let certified = tokio::select! {
             biased;
-            kept = shared.identities.keep(proven(&now, node)) => kept,
-            // A manager that is slow holds up no new task and no new replica.
+            certified = mesh.identities.reconcile(required_identities(&now, node)) => certified,
+            // A slow manager must not delay new tasks or new replicas.
             _ = table.changed() => continue,
         };
-        match kept {
-            Ok(all) => again |= !all,
+        match certified {
+            Ok(all) => retry |= !all,
             Err(error) => {
-                tracing::warn!(error = %chain(&*error), "tasks have no certificates for calls to other nodes yet");
-                again = true;
+                tracing::warn!(error = %error_chain(&*error), "could not obtain task certificates for connections to other nodes; will retry");
+                retry = true;
             }
         }
-        if from_others.is_none() && now.parties.values().any(|it| now.is_called(it)) {
-            match shared.listeners.bind_tcp(door).await {
+        if tunnel_listener.is_none() && now.local_tasks.values().any(|routes| now.accepts_inbound(routes)) {
+            match mesh.listeners.bind_tcp(listen_address).await {
                 Ok((listener, registration)) => {
-                    tokio::spawn(between::serve(listener, shared.clone()));
-                    from_others = Some(registration);
+                    tokio::spawn(between::serve(listener, mesh.clone()));
+                    tunnel_listener = Some(registration);
                 }
                 Err(error) => {
-                    tracing::error!(address = %door, %error, "calls from other nodes cannot be accepted: free the port, or choose another with --calls-port");
-                    again = true;
+                    tracing::error!(address = %listen_address, %error, "cannot listen for connections from other nodes; free the port or choose another with --mesh-port");
+                    retry = true;
                 }
             }
         }
-        let has_parties = now.leads_on || !now.parties.is_empty();
-        let wake = wake(Instant::now(), again, has_parties, shared.identities.due());
+        let has_routes = now.has_remote_ingress || !now.local_tasks.is_empty();
+        let wake = next_wake_time(Instant::now(), retry, has_routes, mesh.identities.next_renewal());
         tokio::select! {
             biased;
             _ = table.changed() => {}
-            Ok(()) = key_ring.changed() => shared.identities.outdate(),
+            Ok(()) = key_ring.changed() => mesh.identities.schedule_renewal(),
             () = async { sleep_until(wake.unwrap_or_else(Instant::now)).await }, if wake.is_some() => {}
         }
     }
 }
 
-/// Who needs a certificate: tasks that call or are called, and callers of published ports where those lead to other nodes.
-fn proven(table: &Table, node: NodeId) -> BTreeMap<Caller, workload::Party> {
-    let parties = table.parties.iter();
-    let proven = parties.filter(|(_, it)| !it.calls.is_empty() || table.is_called(it));
+/// Returns the identities that need a certificate: tasks that open or accept mesh connections, and the node's
+/// ingress identity if published ports route to other nodes.
+fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTask, workload::WorkloadPath> {
+    let parties = table.local_tasks.iter();
+    let proven = parties.filter(|(_, routes)| !routes.upstreams.is_empty() || table.accepts_inbound(routes));
     let tasks = proven.map(|(task, party)| {
         let (service, task) = (party.service.clone(), *task);
-        (Some(task), workload::Party::Task { service, task })
+        (Some(task), workload::WorkloadPath::Task { service, task })
     });
-    let entrance = table.leads_on.then_some((None, workload::Party::Ingress(node)));
-    tasks.chain(entrance).collect()
+    let ingress = table
+        .has_remote_ingress
+        .then_some((None, workload::WorkloadPath::Ingress(node)));
+    tasks.chain(ingress).collect()
 }
 
-/// When there is something to do though nothing was heard: what did not work, a certificate that is `due`, or connections to look after.
-fn wake(now: Instant, again: bool, has_parties: bool, due: Option<Instant>) -> Option<Instant> {
-    let soon = now + AGAIN;
-    let look = has_parties.then_some(now + LOOK);
-    let wake = due.into_iter().chain(look).chain(again.then_some(soon)).min();
-    // Whatever is due, managers are not asked more often than this.
+/// Returns the time of the next timed event: a retry, a certificate renewal that is `due`, or a sweep.
+fn next_wake_time(now: Instant, retry: bool, has_routes: bool, due: Option<Instant>) -> Option<Instant> {
+    let soon = now + RETRY_INTERVAL;
+    let sweep = has_routes.then_some(now + SWEEP_INTERVAL);
+    let wake = due.into_iter().chain(sweep).chain(retry.then_some(soon)).min();
+    // Rate-limit requests to the managers, even if something is overdue.
     wake.map(|at| at.max(soon))
 }
 
-/// Takes the calls of every task that makes some, and tells the kernel which of them are answered.
-async fn follow(
-    shared: &Arc<Calls>,
-    table: &Table,
-    callers: &mut BTreeMap<TaskId, Calling>,
+/// Applies the routing table: updates the balancers, serves each task's outbound listener, and installs its
+/// allowed destinations in the kernel.
+async fn apply_table(
+    mesh: &Arc<Mesh>,
+    table: &RoutingTable,
+    outbound: &mut BTreeMap<TaskId, OutboundListener>,
 ) -> Result<(), RuntimeError> {
-    callers.retain(|task, caller| table.parties.contains_key(task) && !caller.serving.is_finished());
-    shared.sockets.retain(|task| table.parties.contains_key(&task));
-    let named = &table.services;
-    shared.pool.retain(|caller, called| match caller {
+    outbound.retain(|task, caller| table.local_tasks.contains_key(task) && !caller.serving.is_finished());
+    mesh.sockets.retain(|task| table.local_tasks.contains_key(&task));
+    let services = &table.services;
+    mesh.pool.retain(|caller, called| match caller {
         Some(caller) => {
-            table.parties.contains_key(&caller) && named.values().any(|it| it.tasks.contains_key(&called))
+            table.local_tasks.contains_key(&caller)
+                && services
+                    .values()
+                    .any(|service| service.tasks.contains_key(&called))
         }
-        None => table.leads_on,
+        None => table.has_remote_ingress,
     });
-    lock(&shared.balancers).retain(|name, _| named.contains_key(name));
-    for (name, called) in named {
+    lock(&mesh.balancers).retain(|name, _| services.contains_key(name));
+    for (name, called) in services {
         let tasks = called.tasks.iter().map(|(task, at)| table.backend(*task, *at));
-        lock(&shared.replicas(name)).set(&tasks.collect::<Vec<_>>());
+        lock(&mesh.service_balancer(name)).set(&tasks.collect::<Vec<_>>());
     }
     let mut failed = Ok(());
-    for (task, party) in &table.parties {
-        let open = party.open(&table.services);
-        if callers.get(task).and_then(|it| it.open.as_ref()) == Some(&open) {
+    for (task, routes) in &table.local_tasks {
+        let open = routes.allowed_destinations(&table.services);
+        if outbound.get(task).and_then(|listener| listener.open.as_ref()) == Some(&open) {
             continue;
         }
         let request = Request::Reach {
-            task: launched(*task),
+            task: launcher_task_id(*task),
             open: open.clone(),
         };
-        let told = shared.runtime.done(request).await;
-        let open = told.is_ok().then_some(open);
-        failed = failed.and(told);
-        if let Some(known) = callers.get_mut(task) {
+        let result = mesh.runtime.execute(request).await;
+        let open = result.is_ok().then_some(open);
+        failed = failed.and(result);
+        if let Some(known) = outbound.get_mut(task) {
             known.open = open;
             continue;
         }
-        let serving = match shared.runtime.calls(launched(*task)).await {
+        let serving = match mesh.runtime.outbound_sockets(launcher_task_id(*task)).await {
             Ok(sockets) => {
-                let local = LocalTask::new(*task, shared.clone());
+                let local = LocalTask::new(*task, mesh.clone());
                 tokio::spawn(async move {
                     if let Err(error) = local.serve(sockets).await {
-                        tracing::warn!(task.id = %local.id, %error, "a task's calls are no longer accepted");
+                        tracing::warn!(task.id = %local.id, %error, "stopped accepting outbound connections of a task");
                     }
                 })
             }
-            // It began before it had a reason for a network; the next task in its place has one.
-            Err(RuntimeError::Refused(refusal)) if refusal.code == RefusalCode::Unsupported => {
+            // The task was started before it needed a network. Its replacement will have one.
+            Err(RuntimeError::Rejected(refusal)) if refusal.code == LauncherErrorCode::Unsupported => {
                 tokio::spawn(std::future::pending())
             }
             Err(error) => {
@@ -280,33 +295,34 @@ async fn follow(
             }
         };
         let serving = AbortOnDropHandle::new(serving);
-        callers.insert(*task, Calling { serving, open });
+        outbound.insert(*task, OutboundListener { serving, open });
     }
-    failed.inspect_err(|error| tracing::debug!(%error, "a task's calls cannot be accepted yet"))
+    failed.inspect_err(|error| tracing::debug!(%error, "cannot accept outbound connections of a task yet"))
 }
 
-/// Serves each connection that comes, for as long as it is awaited. Each has a permit of `most`; further ones wait in the kernel, where they cost
-/// no memory here. When a successor takes over, the listener is dropped and the open connections continue.
-pub(crate) async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
+/// Accepts and serves connections until the future is dropped. At most `max_connections` are served
+/// concurrently; further ones wait in the listen backlog and use no proxy memory. When a successor takes
+/// over, the listener is dropped and the open connections continue.
+pub(crate) async fn accept_loop<L: Listener, F: Future<Output = ()> + Send + 'static>(
     listeners: &Listeners,
     mut listener: L,
     what: &'static str,
-    most: usize,
+    max_connections: usize,
     served: &mut JoinSet<()>,
     serve: impl Fn(L::Io, L::Addr, OwnedSemaphorePermit) -> F,
 ) {
-    let room = Arc::new(Semaphore::new(most));
+    let permits = Arc::new(Semaphore::new(max_connections));
     let connections = &listeners.connections;
     let accepting = async move {
-        while let Ok(permit) = room.clone().acquire_owned().await {
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             while served.try_join_next().is_some() {}
             match listener.accept().await {
                 Ok((client, from)) => {
                     drop(served.spawn(connections.track_future(serve(client, from, permit))))
                 }
                 Err(error) => {
-                    tracing::warn!(what, %error, "accepting failed");
-                    sleep(ACCEPT_PAUSE).await;
+                    tracing::warn!(what, %error, "could not accept a connection");
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -323,14 +339,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_did_not_work_is_tried_soon_and_managers_are_never_asked_without_a_pause() {
+    fn wake_time_is_earliest_event_but_rate_limited() {
         let now = Instant::now();
         let in_time = |time| Some(now + time);
-        assert_eq!(wake(now, false, false, None), None, "a node without tasks rests");
-        assert_eq!(wake(now, false, true, None), in_time(LOOK));
-        assert_eq!(wake(now, false, true, in_time(LOOK / 2)), in_time(LOOK / 2));
-        assert_eq!(wake(now, false, true, in_time(LOOK * 2)), in_time(LOOK));
-        assert_eq!(wake(now, false, true, Some(now)), in_time(AGAIN), "overdue");
-        assert_eq!(wake(now, true, false, in_time(LOOK)), in_time(AGAIN));
+        assert_eq!(
+            next_wake_time(now, false, false, None),
+            None,
+            "a node without tasks is idle"
+        );
+        assert_eq!(next_wake_time(now, false, true, None), in_time(SWEEP_INTERVAL));
+        assert_eq!(
+            next_wake_time(now, false, true, in_time(SWEEP_INTERVAL / 2)),
+            in_time(SWEEP_INTERVAL / 2)
+        );
+        assert_eq!(
+            next_wake_time(now, false, true, in_time(SWEEP_INTERVAL * 2)),
+            in_time(SWEEP_INTERVAL)
+        );
+        assert_eq!(
+            next_wake_time(now, false, true, Some(now)),
+            in_time(RETRY_INTERVAL),
+            "overdue"
+        );
+        assert_eq!(
+            next_wake_time(now, true, false, in_time(SWEEP_INTERVAL)),
+            in_time(RETRY_INTERVAL)
+        );
     }
 }

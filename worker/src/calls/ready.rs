@@ -1,7 +1,8 @@
-//! A stock of sockets inside each task's network. Without it, each connection into a task would wait for the launcher and the supervisor.
+//! A pool of pre-created sockets in each task's network namespace. Without it, every inbound connection would
+//! wait for the launcher and the supervisor.
 
 use crate::lock;
-use crate::runtime::{Runtime, launched};
+use crate::runtime::{LauncherClient, launcher_task_id};
 use bulkhead_launcher::message::MAX_SOCKETS;
 use bulkhead_proto::TaskId;
 use std::collections::BTreeMap;
@@ -9,49 +10,50 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
-/// Sockets that are asked for at once: more each time, since a question costs as much as a call. Each is a descriptor here, and some KiB of the
-/// kernel's.
-const MORE: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
-/// They are asked for while so many are left.
-const FEW: usize = 4;
+/// Number of sockets per refill. It doubles each time, because a request costs as much as a connection. Each
+/// socket uses a descriptor and a few KiB of kernel memory.
+const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
+/// A refill starts when fewer sockets than this are left.
+const LOW_WATERMARK: usize = 4;
 
-/// Sockets of the tasks' networks that are not connected yet. Clones share them.
+/// Unconnected sockets by task. Clones share the pool.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ready(Arc<Mutex<BTreeMap<TaskId, Stock>>>);
+pub(super) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSockets>>>);
 
 #[derive(Debug, Default)]
-struct Stock {
+struct IdleSockets {
     sockets: Vec<OwnedFd>,
-    /// More are on their way.
-    asked: bool,
-    /// How many were asked for last.
-    last: u32,
+    /// Whether a refill is in flight.
+    refilling: bool,
+    /// Size of the last refill.
+    last_refill_size: u32,
 }
 
-impl Ready {
-    /// Closes those of tasks that are gone, whose networks they would keep.
-    pub(super) fn retain(&self, is_there: impl Fn(TaskId) -> bool) {
-        lock(&self.0).retain(|task, _| is_there(*task));
+impl SocketPool {
+    /// Closes the sockets of removed tasks, which would otherwise keep their network namespaces alive.
+    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+        lock(&self.0).retain(|task, _| exists(*task));
     }
 
-    async fn refill(self, runtime: Runtime, task: TaskId, count: u32) {
-        let more = runtime.sockets(launched(task), count, false).await;
-        if let Some(stock) = lock(&self.0).get_mut(&task) {
-            stock.asked = false;
-            stock.sockets.extend(more.unwrap_or_default()); // the next connection asks by itself
+    async fn refill(self, runtime: LauncherClient, task: TaskId, count: u32) {
+        let more = runtime.sockets(launcher_task_id(task), count, false).await;
+        if let Some(idle) = lock(&self.0).get_mut(&task) {
+            idle.refilling = false;
+            idle.sockets.extend(more.unwrap_or_default()); // on failure, the next connection requests its own
         }
     }
 
-    /// One of a task's sockets.
-    pub(super) async fn take(&self, runtime: &Runtime, task: TaskId) -> io::Result<OwnedFd> {
+    /// Takes a socket from the task's pool, or requests one if the pool is empty.
+    pub(super) async fn take(&self, runtime: &LauncherClient, task: TaskId) -> io::Result<OwnedFd> {
         let ready = {
             let mut tasks = lock(&self.0);
-            let stock = tasks.entry(task).or_default();
-            let ready = stock.sockets.pop();
-            if stock.sockets.len() < FEW && !stock.asked {
-                stock.asked = true;
-                stock.last = (stock.last * 2).clamp(*MORE.start(), *MORE.end());
-                tokio::spawn(self.clone().refill(runtime.clone(), task, stock.last));
+            let idle = tasks.entry(task).or_default();
+            let ready = idle.sockets.pop();
+            if idle.sockets.len() < LOW_WATERMARK && !idle.refilling {
+                idle.refilling = true;
+                idle.last_refill_size =
+                    (idle.last_refill_size * 2).clamp(*REFILL_SIZES.start(), *REFILL_SIZES.end());
+                tokio::spawn(self.clone().refill(runtime.clone(), task, idle.last_refill_size));
             }
             ready
         };

@@ -1,10 +1,10 @@
-//! Statistics of the calls that this node carried or refused since the proxy started: who called whom, how
-//! often and for how long.
+//! Statistics of the traffic that this node has allowed or denied since the proxy started: source,
+//! destination, count and duration.
 
-use super::table::Party;
+use super::table::TaskRoutes;
 use crate::lock;
-use bulkhead_launcher::message::{Destination, RefusedCall};
-use bulkhead_proto::wire::SeenCall;
+use bulkhead_launcher::message::{DeniedTraffic, Destination};
+use bulkhead_proto::wire::TrafficStats;
 use bulkhead_proto::{TaskId, limits, policy};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,36 +12,37 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Requests of one caller on one port that are told apart. Programs whose paths have no shape in common would fill all room.
-const SHAPES: usize = 64;
-/// In place of further ones.
-const OTHERS: &str = "…";
+/// Maximum number of distinct request patterns per source and port. Otherwise an application with arbitrary
+/// paths would fill the table.
+const MAX_REQUEST_PATTERNS: usize = 64;
+/// The pattern under which further requests are counted.
+const OVERFLOW_PATTERN: &str = "…";
 
-/// Who calls whom: an arrow in the picture of an application.
+/// An edge in the service graph: the key under which traffic is counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Edge {
-    /// A service; empty: whoever is outside of the cluster.
-    pub(super) caller: String,
-    /// A service, or a place outside.
-    pub(super) called: String,
+    /// The source service. Empty for external clients.
+    pub(super) source: String,
+    /// The destination service or egress host.
+    pub(super) destination: String,
     pub(super) port: u16,
-    /// Method and shape of the path; empty for connections.
+    /// Method and path pattern. Empty for plain connections.
     pub(super) request: String,
 }
 
 impl Edge {
-    /// Connections of a service, or of nobody of the cluster, to a port of somebody.
+    /// Creates the edge for connections from a service (empty for external clients) to a destination port.
     pub(super) fn new(caller: &str, called: &str, port: u16) -> Self {
         Self {
-            caller: caller.to_owned(),
-            called: called.to_owned(),
+            source: caller.to_owned(),
+            destination: called.to_owned(),
             port,
             request: String::new(),
         }
     }
 
-    /// The part of it that such requests have.
-    pub(super) fn of(&self, request: String) -> Self {
+    /// Returns this edge restricted to one request pattern.
+    pub(super) fn with_request(&self, request: String) -> Self {
         Self {
             request,
             ..self.clone()
@@ -50,59 +51,63 @@ impl Edge {
 }
 
 #[derive(Debug, Default)]
-struct Count {
-    /// The counters, as managers are told them.
-    calls: SeenCall,
-    lasted: Duration,
-    last: Option<Instant>,
+struct EdgeCounters {
+    /// The counters, in the form that is sent to the managers.
+    stats: TrafficStats,
+    total_duration: Duration,
+    last_seen: Option<Instant>,
 }
 
-/// How many calls of one task the kernel refused, by where they went and whether they were datagrams.
-type InVain = BTreeMap<(Destination, bool), u64>;
+/// Number of connections of one task that the kernel denied, by destination and by whether they were UDP.
+type KernelDenials = BTreeMap<(Destination, bool), u64>;
 
-/// All of it. Clones share it.
+/// The traffic counters of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
-    edges: Arc<Mutex<BTreeMap<Edge, Count>>>,
-    in_vain: Arc<Mutex<BTreeMap<TaskId, InVain>>>,
+pub(super) struct TrafficCounters {
+    edges: Arc<Mutex<BTreeMap<Edge, EdgeCounters>>>,
+    denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
 }
 
-/// A call under way. It has ended when this is dropped.
+/// A guard that counts a connection or request as open until it is dropped.
 #[derive(Debug)]
-pub(super) struct Open {
-    seen: Seen,
+pub(super) struct OpenGuard {
+    counters: TrafficCounters,
     edge: Edge,
     since: Instant,
 }
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
-        let lasted = self.since.elapsed();
-        self.seen.change(&self.edge, |count| {
-            count.calls.open = count.calls.open.saturating_sub(1);
-            count.lasted += lasted;
+        let duration = self.since.elapsed();
+        self.counters.update(&self.edge, |count| {
+            count.stats.open = count.stats.open.saturating_sub(1);
+            count.total_duration += duration;
         });
     }
 }
 
-impl Seen {
-    fn change(&self, edge: &Edge, change: impl FnOnce(&mut Count)) {
+impl TrafficCounters {
+    fn update(&self, edge: &Edge, change: impl FnOnce(&mut EdgeCounters)) {
         let mut edges = lock(&self.edges);
         if let Some(count) = edges.get_mut(edge) {
             return change(count);
         }
         let mut edge = edge.clone();
-        let first = edge.of(String::new());
-        let is_alike =
-            |it: &Edge| (&it.caller, &it.called, it.port) == (&edge.caller, &edge.called, edge.port);
+        let first = edge.with_request(String::new());
+        let is_alike = |other: &Edge| {
+            (&other.source, &other.destination, other.port) == (&edge.source, &edge.destination, edge.port)
+        };
         let alike = edges.range(first..).take_while(|(known, _)| is_alike(known));
-        if !edge.request.is_empty() && alike.count() > SHAPES {
-            edge.request = OTHERS.into();
+        if !edge.request.is_empty() && alike.count() > MAX_REQUEST_PATTERNS {
+            edge.request = OVERFLOW_PATTERN.into();
         }
-        if edges.len() >= limits::SEEN_CALLS && !edges.contains_key(&edge) {
-            // Whoever calls many places must not hide what others do.
-            let over = edges.iter().filter(|(_, it)| it.calls.open == 0);
-            let oldest = over.min_by_key(|(_, it)| it.last).map(|(edge, _)| edge.clone());
+        if edges.len() >= limits::MAX_TRAFFIC_ENTRIES_PER_NODE && !edges.contains_key(&edge) {
+            // Evict the least recently used edge, so that a client with many destinations cannot hide other
+            // traffic.
+            let idle = edges.iter().filter(|(_, count)| count.stats.open == 0);
+            let oldest = idle
+                .min_by_key(|(_, count)| count.last_seen)
+                .map(|(edge, _)| edge.clone());
             if let Some(oldest) = oldest {
                 edges.remove(&oldest);
             }
@@ -110,89 +115,103 @@ impl Seen {
         change(edges.entry(edge).or_default());
     }
 
-    /// A call is let through. `listed`: by a permission, or since nothing judges it.
-    pub(super) fn begin(&self, edge: Edge, listed: bool) -> Open {
-        self.change(&edge, |count| {
-            count.calls.passed += 1;
-            count.calls.unlisted += u64::from(!listed);
-            count.calls.open += 1;
-            count.last = Some(Instant::now());
+    /// Records an allowed connection or request. `listed` is false if only audit mode let it through.
+    pub(super) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenGuard {
+        self.update(&edge, |count| {
+            count.stats.allowed += 1;
+            count.stats.unlisted += u64::from(!listed);
+            count.stats.open += 1;
+            count.last_seen = Some(Instant::now());
         });
         let (seen, since) = (self.clone(), Instant::now());
-        Open { seen, edge, since }
+        OpenGuard {
+            counters: seen,
+            edge,
+            since,
+        }
     }
 
-    /// The policy of a service is another one: what the one before would have refused says nothing of it.
-    pub(super) fn judged_anew(&self, service: &str) {
+    /// Resets a service's count of requests that only audit mode allowed, because its policy has changed.
+    pub(super) fn reset_audit_counts(&self, service: &str) {
         let mut edges = lock(&self.edges);
-        let of_it = edges.iter_mut().filter(|(edge, _)| edge.called == service);
-        of_it.for_each(|(_, count)| count.calls.unlisted = 0);
+        let matching = edges.iter_mut().filter(|(edge, _)| edge.destination == service);
+        matching.for_each(|(_, count)| count.stats.unlisted = 0);
     }
 
-    /// Calls were refused. `reference`: what the caller was told, to find it by.
-    pub(super) fn refused(&self, edge: &Edge, calls: u64, reference: &str) {
-        self.change(edge, |count| {
-            count.calls.refused += calls;
-            count.last = Some(Instant::now());
-            reference.clone_into(&mut count.calls.reference);
+    /// Records denied connections or requests. `reference` is the identifier that was returned to the client.
+    pub(super) fn record_denied(&self, edge: &Edge, denied: u64, reference: &str) {
+        self.update(edge, |count| {
+            count.stats.denied += denied;
+            count.last_seen = Some(Instant::now());
+            reference.clone_into(&mut count.stats.reference);
         });
     }
 
-    /// What the kernel refused to a task since it began.
-    pub(super) fn in_vain(&self, task: TaskId, party: &Party, refused: &[RefusedCall]) {
-        let now = refused.iter().map(|it| ((it.place, it.datagrams), it.count));
-        let before = lock(&self.in_vain)
+    /// Records the kernel's cumulative denial counters for a task.
+    pub(super) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
+        let now = denials
+            .iter()
+            .map(|denial| ((denial.place, denial.datagrams), denial.count));
+        let before = lock(&self.denied_by_kernel)
             .insert(task, now.collect())
             .unwrap_or_default();
-        for it in refused {
-            let known = before.get(&(it.place, it.datagrams)).copied().unwrap_or(0);
-            let new = it.count.checked_sub(known).unwrap_or(it.count);
+        for denial in denials {
+            let known = before
+                .get(&(denial.place, denial.datagrams))
+                .copied()
+                .unwrap_or(0);
+            let new = denial.count.checked_sub(known).unwrap_or(denial.count);
             if new > 0 {
-                let name = party.name_at(it.place.address).cloned();
+                let name = routes.name_at(denial.place.address).cloned();
                 let edge = Edge {
-                    caller: party.service.clone(),
-                    called: name.unwrap_or_else(|| shown(it.place.address)),
-                    port: it.place.port,
-                    request: if it.datagrams { "UDP".into() } else { String::new() },
+                    source: routes.service.clone(),
+                    destination: name.unwrap_or_else(|| display_address(denial.place.address)),
+                    port: denial.place.port,
+                    request: if denial.datagrams {
+                        "UDP".into()
+                    } else {
+                        String::new()
+                    },
                 };
-                self.refused(&edge, new, "");
+                self.record_denied(&edge, new, "");
             }
         }
     }
 
-    /// Forgets the tasks that are gone, not what they did.
-    pub(super) fn retain(&self, is_there: impl Fn(TaskId) -> bool) {
-        lock(&self.in_vain).retain(|task, _| is_there(*task));
+    /// Drops the kernel counters of removed tasks. Their edges are kept.
+    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+        lock(&self.denied_by_kernel).retain(|task, _| exists(*task));
     }
 
-    /// As managers are told.
-    pub(super) fn told(&self) -> Vec<SeenCall> {
+    /// Returns a snapshot of all counters for the managers.
+    pub(super) fn snapshot(&self) -> Vec<TrafficStats> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let one = |(edge, count): (&Edge, &Count)| SeenCall {
-            caller: edge.caller.clone(),
-            called: edge.called.clone(),
+        let one = |(edge, count): (&Edge, &EdgeCounters)| TrafficStats {
+            source: edge.source.clone(),
+            destination: edge.destination.clone(),
             port: edge.port.into(),
             request: edge.request.clone(),
-            lasted_ms: millis(count.lasted),
-            last_ms_ago: millis(count.last.map(|it| it.elapsed()).unwrap_or_default()),
-            ..count.calls.clone()
+            lasted_ms: millis(count.total_duration),
+            last_ms_ago: millis(count.last_seen.map(|at| at.elapsed()).unwrap_or_default()),
+            ..count.stats.clone()
         };
         lock(&self.edges).iter().map(one).collect()
     }
 }
 
-/// An address that was called in vain. Of those of IPv6 the kernel's program keeps none.
-fn shown(address: Ipv4Addr) -> String {
+/// Formats a denied destination. The BPF program does not record IPv6 addresses.
+fn display_address(address: Ipv4Addr) -> String {
     match address.is_unspecified() {
         true => "(IPv6)".to_owned(),
         false => address.to_string(),
     }
 }
 
-/// A request as it is counted with others of its kind. Whoever calls chooses it: it is cut to what a line of a table holds.
-pub(super) fn request(method: &str, resource: &[u8]) -> String {
-    let whole = format!("{method} {}", policy::shape(resource));
-    whole.chars().take(limits::SEEN_REQUEST_CHARS).collect()
+/// Returns the pattern under which a request is counted. The client controls the request, so the pattern is
+/// truncated to fit a table row.
+pub(super) fn request_pattern(method: &str, resource: &[u8]) -> String {
+    let whole = format!("{method} {}", policy::route_template(resource));
+    whole.chars().take(limits::MAX_TRAFFIC_REQUEST_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -202,51 +221,57 @@ mod tests {
 
     fn edge(request: &str) -> Edge {
         Edge {
-            caller: "web".into(),
-            called: "api".into(),
+            source: "web".into(),
+            destination: "api".into(),
             port: 80,
             request: request.into(),
         }
     }
 
     #[test]
-    fn calls_are_counted_while_they_last_and_afterwards() {
-        let seen = Seen::default();
-        let one = seen.begin(edge(""), true);
-        drop(seen.begin(edge(""), true));
-        seen.refused(&edge("DELETE /user/*"), 1, "4f2a");
-        let told = seen.told();
-        let shown: Vec<_> = told
+    fn open_and_closed_connections_are_counted() {
+        let counters = TrafficCounters::default();
+        let one = counters.record_allowed(edge(""), true);
+        drop(counters.record_allowed(edge(""), true));
+        counters.record_denied(&edge("DELETE /user/*"), 1, "4f2a");
+        let snapshot = counters.snapshot();
+        let shown: Vec<_> = snapshot
             .iter()
-            .map(|it| (&*it.request, it.passed, it.open, it.refused))
+            .map(|stats| (&*stats.request, stats.allowed, stats.open, stats.denied))
             .collect();
         assert_eq!(shown, [("", 2, 1, 0), ("DELETE /user/*", 0, 0, 1)]);
-        assert_eq!(told[1].reference, "4f2a");
+        assert_eq!(snapshot[1].reference, "4f2a");
         drop(one);
-        assert_eq!(seen.told()[0].open, 0);
-        drop(seen.begin(edge(""), false));
-        assert_eq!(seen.told()[0].unlisted, 1);
-        seen.judged_anew("api");
-        assert_eq!((seen.told()[0].unlisted, seen.told()[0].passed), (0, 3));
+        assert_eq!(counters.snapshot()[0].open, 0);
+        drop(counters.record_allowed(edge(""), false));
+        assert_eq!(counters.snapshot()[0].unlisted, 1);
+        counters.reset_audit_counts("api");
+        assert_eq!(
+            (counters.snapshot()[0].unlisted, counters.snapshot()[0].allowed),
+            (0, 3)
+        );
     }
 
     #[test]
-    fn a_caller_cannot_fill_the_memory_with_different_requests() {
-        let seen = Seen::default();
-        for n in 0..10 * SHAPES {
+    fn request_patterns_per_source_are_bounded() {
+        let counters = TrafficCounters::default();
+        for n in 0..10 * MAX_REQUEST_PATTERNS {
             let path = format!("/x{}", "y".repeat(n));
-            drop(seen.begin(edge(&request("GET", path.as_bytes())), true));
+            drop(counters.record_allowed(edge(&request_pattern("GET", path.as_bytes())), true));
         }
-        let told = seen.told();
-        assert!(told.len() <= SHAPES + 2, "{}", told.len());
-        assert_eq!(told.iter().map(|it| it.passed).sum::<u64>(), 10 * SHAPES as u64);
+        let snapshot = counters.snapshot();
+        assert!(snapshot.len() <= MAX_REQUEST_PATTERNS + 2, "{}", snapshot.len());
+        assert_eq!(
+            snapshot.iter().map(|stats| stats.allowed).sum::<u64>(),
+            10 * MAX_REQUEST_PATTERNS as u64
+        );
     }
 
     #[test]
-    fn what_the_kernel_refused_is_counted_once() {
-        let seen = Seen::default();
-        let party = Party::new("web", &ServiceSpec::default(), &Default::default());
-        let refused = |count| RefusedCall {
+    fn kernel_denials_are_counted_once() {
+        let counters = TrafficCounters::default();
+        let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+        let refused = |count| DeniedTraffic {
             place: Destination {
                 address: [8, 8, 8, 8].into(),
                 port: 443,
@@ -255,11 +280,11 @@ mod tests {
             count,
         };
         let task = TaskId::from_bytes([1; 16]);
-        seen.in_vain(task, &party, &[refused(2)]);
-        seen.in_vain(task, &party, &[refused(3)]);
-        let told = seen.told();
+        counters.record_kernel_denials(task, &party, &[refused(2)]);
+        counters.record_kernel_denials(task, &party, &[refused(3)]);
+        let snapshot = counters.snapshot();
         assert_eq!(
-            (&*told[0].called, told[0].port, told[0].refused),
+            (&*snapshot[0].destination, snapshot[0].port, snapshot[0].denied),
             ("8.8.8.8", 443, 3)
         );
     }

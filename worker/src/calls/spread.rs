@@ -1,9 +1,9 @@
-//! Gives a call to the least busy replica that accepts it, on this node or another, and carries it there.
+//! Routes a connection to the least loaded replica that accepts it, on this node or another.
 
-use super::between::Stream;
-use super::entered::{Entered, Socket, until};
-use super::inside::{self, Client, End as _, Visitor};
-use super::{Calls, address, datagrams};
+use super::between::TunnelStream;
+use super::entered::{InboundConnection, TaskSocket, wait_for_table};
+use super::inside::{self, ClientKind, ExternalClient, StreamEndpoint as _};
+use super::{Mesh, address, datagrams};
 use crate::lock;
 use crate::proxy::balancer::{Backend, Balancer};
 use bulkhead_proto::TaskId;
@@ -15,151 +15,168 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Replicas that one call tries: all, but not more than these.
-const TRIES: std::ops::RangeInclusive<usize> = 3..=16;
-/// One of them. Its node may be cut off, and others wait.
-pub(super) const CONNECT: Duration = Duration::from_secs(1);
-/// Between two tries, where the replica may answer a moment later.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Number of attempts per connection: one per replica, clamped to this range.
+const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
+/// Timeout of one attempt. The replica's node may be unreachable while others are available.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between attempts after an error that may be transient.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a connection to a local replica waits for a launcher that is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who calls.
+/// The source of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Origin {
-    /// A task of this node, and what it called.
+    /// A task on this node, and the address that it connected to.
     Task { task: TaskId, to: SocketAddrV4 },
-    /// Somebody outside of the cluster, by a published port.
-    Outside(Visitor),
+    /// An external client on a published port.
+    External(ExternalClient),
 }
 
-/// A replica's end of a call.
-enum Reached<S> {
-    /// It runs on this node.
-    Here(Entered<S>),
-    /// It runs on another one.
-    There(Stream),
+/// An established connection to a replica.
+enum ReplicaConnection<S> {
+    /// The replica runs on this node.
+    Local(InboundConnection<S>),
+    /// The replica runs on another node.
+    Remote(TunnelStream),
 }
 
-impl Calls {
-    /// Connects a client to a replica and carries what they say, to its end or until it is forbidden. Where no replica takes it, the client is
-    /// told that the connection broke off, and the error says why the last one did not.
-    pub(crate) async fn connect(
+impl Mesh {
+    /// Connects a client to a replica and proxies the traffic until the connection closes or the policy
+    /// denies it. If no replica accepts, resets the client's connection and returns the last error.
+    pub(crate) async fn proxy_tcp(
         &self,
         mut client: TcpStream,
         from: Origin,
         balancer: &Mutex<Balancer>,
     ) -> Result<(), io::ErrorKind> {
-        let _ = client.set_nodelay(true); // a failure costs speed only
-        let (_taken, reached) = self
-            .find::<TcpStream>(from, balancer)
+        let _ = client.set_nodelay(true); // a failure only affects latency
+        let (_lease, connection) = self
+            .pick_replica::<TcpStream>(from, balancer)
             .await
-            .inspect_err(|_| client.break_off())?;
-        match reached {
-            Reached::Here(entered) => entered.carry(client).await,
-            Reached::There(mut server) => inside::carry(&mut client, &mut server, self.forbidden(from)).await,
+            .inspect_err(|_| client.reset())?;
+        match connection {
+            ReplicaConnection::Local(inbound) => inbound.proxy(client).await,
+            ReplicaConnection::Remote(mut server) => {
+                inside::relay(&mut client, &mut server, self.revoked(from)).await
+            }
         }
         Ok(())
     }
 
-    /// The same for an exchange of datagrams.
-    pub(super) async fn exchange(
+    /// Connects a UDP flow to a replica and relays its datagrams.
+    pub(super) async fn proxy_udp(
         &self,
-        mut client: impl datagrams::End,
+        mut client: impl datagrams::DatagramEndpoint,
         from: Origin,
         balancer: &Mutex<Balancer>,
     ) -> io::Result<()> {
-        let (_taken, reached) = self.find(from, balancer).await?;
-        match reached {
-            Reached::Here(entered) => entered.exchange(&mut client).await,
-            Reached::There(stream) => {
-                datagrams::carry(&mut client, &mut datagrams::far(stream), self.forbidden(from)).await
+        let (_lease, connection) = self.pick_replica(from, balancer).await?;
+        match connection {
+            ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
+            ReplicaConnection::Remote(stream) => {
+                datagrams::relay(
+                    &mut client,
+                    &mut datagrams::frame_datagrams(stream),
+                    self.revoked(from),
+                )
+                .await
             }
         }
     }
 
-    /// Waits until a task may no longer call where it did. Clients outside are judged by the called task's node alone.
-    async fn forbidden(&self, from: Origin) {
+    /// Waits until the source task may no longer connect to the destination. External clients are authorized
+    /// only on the destination node.
+    async fn revoked(&self, from: Origin) {
         match from {
             Origin::Task { task, to } => {
-                until(self.table.subscribe(), |it| it.called(task, to).is_none()).await
+                wait_for_table(self.table.subscribe(), |table| {
+                    table.resolve_target(task, to).is_none()
+                })
+                .await
             }
-            Origin::Outside(_) => std::future::pending().await,
+            Origin::External(_) => std::future::pending().await,
         }
     }
 
-    /// Calls a replica. One on this node is reached without leaving it.
-    async fn reach<S: Socket>(&self, from: Origin, called: Backend) -> io::Result<Reached<S>> {
+    /// Connects to one replica: directly if it is local, otherwise through a tunnel.
+    async fn connect_replica<S: TaskSocket>(
+        &self,
+        from: Origin,
+        backend: Backend,
+    ) -> io::Result<ReplicaConnection<S>> {
         let port = match from {
             Origin::Task { to, .. } => to.port(),
-            Origin::Outside(_) => called.port,
+            Origin::External(_) => backend.port,
         };
-        if let Some(at) = called.at {
-            let stream = self.call_node(from, called.task, at, HostPort::new(port, S::UDP));
-            return stream.await.map(Reached::There);
+        if let Some(at) = backend.node_address {
+            let stream = self.open_tunnel_stream(from, backend.task, at, HostPort::new(port, S::UDP));
+            return stream.await.map(ReplicaConnection::Remote);
         }
         let table = self.table();
         let (service, client) = match from {
-            Origin::Outside(visitor) => (None, visitor.into()),
+            Origin::External(external) => (None, external.into()),
             Origin::Task { task, .. } => (
-                Some(&*table.party(task)?.service),
-                Client::Task(address::of_task(task)),
+                Some(&*table.task_routes(task)?.service),
+                ClientKind::Task(address::of_task(task)),
             ),
         };
-        let entered = self.enter(service, client, called.task, port).await;
-        entered.map(Reached::Here)
+        let inbound = self.open_inbound(service, client, backend.task, port).await;
+        inbound.map(ReplicaConnection::Local)
     }
 
-    /// Finds a replica that takes a call. It counts as busy with that until what is given back first is dropped.
-    async fn find<'a, S: Socket>(
+    /// Finds a replica that accepts the connection. The connection counts toward the replica's load until the
+    /// returned lease is dropped.
+    async fn pick_replica<'a, S: TaskSocket>(
         &self,
         from: Origin,
         balancer: &'a Mutex<Balancer>,
-    ) -> Result<(Taken<'a>, Reached<S>), io::ErrorKind> {
+    ) -> Result<(BackendLease<'a>, ReplicaConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
-        let mut attempts_left = replicas.clamp(*TRIES.start(), *TRIES.end());
+        let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
         while attempts_left > 0 {
-            let Some(backend) = lock(balancer).take(&tried) else {
+            let Some(backend) = lock(balancer).acquire(&tried) else {
                 break;
             };
-            let taken = Taken { balancer, backend };
-            let error = match timeout(CONNECT, self.reach(from, backend)).await {
-                Ok(Ok(reached)) => return Ok((taken, reached)),
+            let lease = BackendLease { balancer, backend };
+            let error = match timeout(CONNECT_TIMEOUT, self.connect_replica(from, backend)).await {
+                Ok(Ok(connection)) => return Ok((lease, connection)),
                 Ok(Err(error)) => error,
                 Err(_elapsed) => io::ErrorKind::TimedOut.into(),
             };
-            tracing::debug!(task.id = %backend.task, %error, "a replica does not answer");
+            tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica");
             // A local replica needs a socket from the launcher. An attempt that waited for a restarting launcher does not count.
-            let awaits_launcher =
-                backend.at.is_none() && self.runtime.is_disconnected() && Instant::now() < restart_deadline;
+            let awaits_launcher = backend.node_address.is_none()
+                && self.runtime.is_disconnected()
+                && Instant::now() < restart_deadline;
             if !(awaits_launcher && error.kind() == io::ErrorKind::TimedOut) {
                 attempts_left -= 1;
             }
-            lock(balancer).failed(backend);
+            lock(balancer).record_failure(backend);
             tried.push(backend);
             last = error.kind();
             match last {
-                io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nobody listens there
+                io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nothing listens on the port
                 io::ErrorKind::ConnectionRefused => {}
-                // Its node may hear a moment later that it may be called, or have no certificate for it yet.
-                _ => sleep(PAUSE).await,
+                // The replica's node may not have received the policy or the task's certificate yet.
+                _ => sleep(RETRY_DELAY).await,
             }
         }
         Err(last)
     }
 }
 
-/// A replica that has one call more. It is given back however that ends.
-struct Taken<'a> {
+/// A guard that counts one connection toward a replica's load until it is dropped.
+struct BackendLease<'a> {
     balancer: &'a Mutex<Balancer>,
     backend: Backend,
 }
 
-impl Drop for Taken<'_> {
+impl Drop for BackendLease<'_> {
     fn drop(&mut self) {
-        lock(self.balancer).give_back(self.backend);
+        lock(self.balancer).release(self.backend);
     }
 }

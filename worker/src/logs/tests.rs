@@ -1,19 +1,19 @@
 use super::*;
-use crate::runtime::tests::{Far, connected};
+use crate::runtime::tests::{FakeLauncher, connected};
 use bulkhead_launcher::log_file::{LogWriter, MAX_RECORD_BYTES};
 use bulkhead_launcher::message::{Reply, Request};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
 const TASK: TaskId = TaskId::from_bytes([1; 16]);
-const SMALL: u64 = 256 << 10; // two files of the least size
+const SMALL: u64 = 256 << 10; // two files of the minimum size
 
-fn writer(folder: &Path) -> LogWriter {
-    LogWriter::create(File::open(folder).expect("folder").into(), SMALL).expect("log")
+fn writer(directory: &Path) -> LogWriter {
+    LogWriter::create(File::open(directory).expect("directory").into(), SMALL).expect("log")
 }
 
-fn open(folder: &Path) -> Vec<File> {
-    let files = ["previous", "current"].map(|name| File::open(folder.join(name)));
+fn open(directory: &Path) -> Vec<File> {
+    let files = ["previous", "current"].map(|name| File::open(directory.join(name)));
     files.into_iter().filter_map(Result::ok).collect()
 }
 
@@ -24,44 +24,44 @@ fn text(lines: &[LogLine]) -> Vec<String> {
         .collect()
 }
 
-/// Answers requests for the log files, as the launcher does.
-async fn give_files(far: &Far, folder: &Path) {
+/// Responds to requests for the log files, as the launcher does.
+async fn serve_log_files(far: &FakeLauncher, directory: &Path) {
     loop {
         let (envelope, _) = far.next().await;
         assert!(matches!(envelope.request, Request::Logs { .. }));
-        let files: Vec<OwnedFd> = open(folder).into_iter().map(OwnedFd::from).collect();
+        let files: Vec<OwnedFd> = open(directory).into_iter().map(OwnedFd::from).collect();
         far.reply(envelope.id, Ok(Reply::Logs), &files);
     }
 }
 
-async fn ask(folder: &Path, asked: LogRequest) -> Vec<LogLine> {
-    ask_and(folder, asked, || {}).await
+async fn read_log(directory: &Path, request: LogRequest) -> Vec<LogLine> {
+    read_log_with(directory, request, || {}).await
 }
 
-/// The same, with something that happens after the first part.
-async fn ask_and(folder: &Path, asked: LogRequest, meanwhile: impl FnOnce()) -> Vec<LogLine> {
+/// Reads the log and runs `meanwhile` after the first batch.
+async fn read_log_with(directory: &Path, request: LogRequest, meanwhile: impl FnOnce()) -> Vec<LogLine> {
     let (runtime, far, _events, _driver) = connected();
     let (mut lines, mut meanwhile) = (Vec::new(), Some(meanwhile));
     let take = |part| {
         lines.extend(part);
-        meanwhile.take().into_iter().for_each(|it| it());
+        meanwhile.take().into_iter().for_each(|action| action());
         std::future::ready(true)
     };
     tokio::select! {
-        read = read(&runtime, TASK, &asked, take) => read.expect("a log"),
-        () = give_files(&far, folder) => unreachable!("it answers for ever"),
+        read = read(&runtime, TASK, &request, take) => read.expect("a log"),
+        () = serve_log_files(&far, directory) => unreachable!("the fake launcher never returns"),
     }
     lines
 }
 
 #[tokio::test]
-async fn lines_are_whole_and_their_streams_apart() {
-    let folder = tempfile::tempdir().expect("folder");
-    let mut log = writer(folder.path());
+async fn lines_are_assembled_per_stream() {
+    let directory = tempfile::tempdir().expect("directory");
+    let mut log = writer(directory.path());
     log.append(Stream::Output, 1_000_000, b"one\ntw");
     log.append(Stream::Error, 2_000_000, b"oh\n");
     log.append(Stream::Output, 3_000_000, b"o\nrest");
-    let lines = ask(folder.path(), LogRequest::default()).await;
+    let lines = read_log(directory.path(), LogRequest::default()).await;
     let shown: Vec<_> = lines
         .iter()
         .map(|l| (l.at, l.stderr, l.text.as_slice()))
@@ -78,9 +78,9 @@ async fn lines_are_whole_and_their_streams_apart() {
 }
 
 #[tokio::test]
-async fn tail_and_since_choose() {
-    let folder = tempfile::tempdir().expect("folder");
-    let mut log = writer(folder.path());
+async fn tail_and_since_filter_lines() {
+    let directory = tempfile::tempdir().expect("directory");
+    let mut log = writer(directory.path());
     for n in 1..=9u64 {
         log.append(Stream::Output, n * 1_000_000, format!("{n}\n").as_bytes());
     }
@@ -92,8 +92,8 @@ async fn tail_and_since_choose() {
         (Some(9), 9, &["9"]),
     ];
     for (tail, since_ms, expected) in cases {
-        let lines = ask(
-            folder.path(),
+        let lines = read_log(
+            directory.path(),
             LogRequest {
                 tail,
                 since: since_ms,
@@ -106,27 +106,24 @@ async fn tail_and_since_choose() {
 }
 
 #[tokio::test]
-async fn following_ends_with_the_task_and_crosses_files() {
-    let folder = tempfile::tempdir().expect("folder");
-    let mut log = writer(folder.path());
+async fn follow_crosses_rotation_and_stops_at_task_exit() {
+    let directory = tempfile::tempdir().expect("directory");
+    let mut log = writer(directory.path());
     log.append(Stream::Output, 1, b"first\n");
-    let asked = LogRequest {
+    let request = LogRequest {
         follow: true,
         ..LogRequest::default()
     };
     let meanwhile = || {
-        // Just past one file, so that the reader must ask for the next.
+        // Write slightly more than one file, so that the reader must request the next.
         for _ in 0..5 {
             log.append(Stream::Output, 2, &[vec![b'x'; 30_000], b"\n".to_vec()].concat());
         }
         log.append(Stream::Output, 3, b"last");
         log.finish(4);
     };
-    let lines = ask_and(folder.path(), asked, meanwhile).await;
-    assert!(
-        folder.path().join("previous").exists(),
-        "the log went on in a second file"
-    );
+    let lines = read_log_with(directory.path(), request, meanwhile).await;
+    assert!(directory.path().join("previous").exists(), "the log was rotated");
     let texts = text(&lines);
     assert_eq!(
         (texts.len(), texts[0].as_str(), texts[6].as_str()),
@@ -135,12 +132,12 @@ async fn following_ends_with_the_task_and_crosses_files() {
 }
 
 #[test]
-fn a_log_that_went_round_unread_shows_the_gap() {
-    let folder = tempfile::tempdir().expect("folder");
-    let mut log = writer(folder.path());
+fn overwritten_files_are_reported_as_gap() {
+    let directory = tempfile::tempdir().expect("directory");
+    let mut log = writer(directory.path());
     log.append(Stream::Output, 1, b"first\n");
     let mut reader = LogReader::default();
-    reader.open(open(folder.path())).expect("open");
+    reader.open(open(directory.path())).expect("open");
     assert_eq!(text(&reader.read().expect("read").1), ["first"]);
     let round = |log: &mut LogWriter| {
         for _ in 0..5 {
@@ -152,7 +149,7 @@ fn a_log_that_went_round_unread_shows_the_gap() {
         reader.read().expect("read"); // to the end of the first file
     }
     (0..4).for_each(|_| round(&mut log));
-    reader.open(open(folder.path())).expect("open");
+    reader.open(open(directory.path())).expect("open");
     let lines = text(&reader.read().expect("read").1);
     assert!(
         lines[0].contains("were overwritten"),
@@ -162,34 +159,34 @@ fn a_log_that_went_round_unread_shows_the_gap() {
 }
 
 #[test]
-fn a_long_line_stays_whole_and_one_without_end_is_cut() {
-    let mut lines = Lines::default();
+fn line_is_split_only_above_size_limit() {
+    let mut lines = LineBuffer::default();
     let record = vec![b'x'; MAX_RECORD_BYTES];
-    for _ in 0..limits::LOG_LINE_BYTES / MAX_RECORD_BYTES {
+    for _ in 0..limits::MAX_LOG_LINE_BYTES / MAX_RECORD_BYTES {
         lines.add(0, false, &record);
     }
     lines.add(0, false, b"\n");
     let whole = lines.take();
     assert_eq!(whole.len(), 1);
-    assert_eq!(whole[0].text.len(), limits::LOG_LINE_BYTES);
+    assert_eq!(whole[0].text.len(), limits::MAX_LOG_LINE_BYTES);
 
-    for _ in 0..3 * limits::LOG_LINE_BYTES / MAX_RECORD_BYTES {
+    for _ in 0..3 * limits::MAX_LOG_LINE_BYTES / MAX_RECORD_BYTES {
         lines.add(0, false, &record);
     }
     assert_eq!(lines.take().len(), 2);
 }
 
 #[test]
-fn what_is_no_log_is_refused() {
-    let folder = tempfile::tempdir().expect("folder");
-    let path = folder.path().join("current");
+fn invalid_log_file_is_rejected() {
+    let directory = tempfile::tempdir().expect("directory");
+    let path = directory.path().join("current");
     std::fs::write(&path, [0; 64]).expect("write");
     let opened = LogReader::default().open(vec![File::open(&path).expect("open")]);
-    assert!(matches!(opened, Err(LogError::Damaged(_))));
+    assert!(matches!(opened, Err(LogError::Corrupt(_))));
 }
 
 #[test]
-fn parts_fit_a_message_and_lose_nothing() {
+fn batches_fit_a_message_and_keep_all_lines() {
     let line = |n: usize| LogLine {
         task_id: Vec::new(),
         at: 0,
@@ -198,7 +195,7 @@ fn parts_fit_a_message_and_lose_nothing() {
     };
     let lines: Vec<_> = (0..40).map(|n| line(n * 1000)).collect();
     let mut left = VecDeque::from(lines.clone());
-    let parts = std::iter::from_fn(|| (!left.is_empty()).then(|| part(&mut left)));
+    let parts = std::iter::from_fn(|| (!left.is_empty()).then(|| take_batch(&mut left)));
     let all: Vec<_> = parts.collect();
     assert!(all.len() > 1);
     assert!(

@@ -1,19 +1,19 @@
 //! The formats of forwarded logs: syslog, JSON lines and OpenTelemetry.
 
-use super::Source;
+use super::LogSource;
 use bulkhead_docker::view::time;
 use bulkhead_proto::wire::LogLine;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// A line and whose it is.
+/// A log line and its source task.
 #[derive(Debug, Clone)]
-pub(super) struct Entry {
-    pub(super) source: Arc<Source>,
+pub(super) struct LogEntry {
+    pub(super) source: Arc<LogSource>,
     pub(super) line: LogLine,
 }
 
-impl Entry {
+impl LogEntry {
     fn name(&self) -> String {
         format!("{}.{}", self.source.service, self.source.slot)
     }
@@ -23,16 +23,18 @@ impl Entry {
     }
 }
 
-/// Facility "system daemons", with severity "informational" for the output and "error" for the errors (RFC 5424, 6.2.1).
+/// Facility "system daemons", with severity "informational" for stdout and "error" for stderr (RFC 5424,
+/// 6.2.1).
 const PRIORITIES: [u8; 2] = [3 * 8 + 6, 3 * 8 + 3];
-/// Characters of APP-NAME and HOSTNAME (RFC 5424, 6).
-const APP_NAME: usize = 48;
-const HOSTNAME: usize = 255;
+/// Maximum lengths of APP-NAME and HOSTNAME (RFC 5424, 6).
+const MAX_APP_NAME_LEN: usize = 48;
+const MAX_HOSTNAME_LEN: usize = 255;
 
-/// Messages as RFC 5424 has them, each with its length before it (RFC 6587, 3.4.1): a line may have any bytes.
-pub(super) fn syslog(node: &str, entries: &[Entry]) -> Vec<u8> {
-    let word = |text: &str, most: usize| {
-        let plain = text.chars().filter(char::is_ascii_graphic).take(most);
+/// Formats entries as RFC 5424 messages with octet-counting framing (RFC 6587, 3.4.1), because a line may
+/// contain any byte.
+pub(super) fn syslog(node: &str, entries: &[LogEntry]) -> Vec<u8> {
+    let word = |text: &str, max_len: usize| {
+        let plain = text.chars().filter(char::is_ascii_graphic).take(max_len);
         let plain: String = plain.collect();
         if plain.is_empty() { "-".to_owned() } else { plain }
     };
@@ -43,8 +45,8 @@ pub(super) fn syslog(node: &str, entries: &[Entry]) -> Vec<u8> {
         let mut message = format!(
             "<{priority}>1 {} {} {} {} - - ",
             at.as_str().unwrap_or("-"),
-            word(node, HOSTNAME),
-            word(&entry.name(), APP_NAME),
+            word(node, MAX_HOSTNAME_LEN),
+            word(&entry.name(), MAX_APP_NAME_LEN),
             entry.source.task
         )
         .into_bytes();
@@ -55,9 +57,9 @@ pub(super) fn syslog(node: &str, entries: &[Entry]) -> Vec<u8> {
     all
 }
 
-/// One JSON object on each line.
-pub(super) fn lines(node: &str, entries: &[Entry]) -> Vec<u8> {
-    let one = |entry: &Entry| {
+/// Formats entries as JSON Lines.
+pub(super) fn json_lines(node: &str, entries: &[LogEntry]) -> Vec<u8> {
+    let one = |entry: &LogEntry| {
         let line = json!({
             "time": time(entry.line.at),
             "node": node,
@@ -72,14 +74,15 @@ pub(super) fn lines(node: &str, entries: &[Entry]) -> Vec<u8> {
     entries.iter().map(one).collect::<String>().into_bytes()
 }
 
-fn stream(entry: &Entry) -> &'static str {
+fn stream(entry: &LogEntry) -> &'static str {
     if entry.line.stderr { "stderr" } else { "stdout" }
 }
 
-/// An `ExportLogsServiceRequest` of the OpenTelemetry protocol, in its JSON encoding, with the names of its semantic conventions.
-pub(super) fn otlp(node: &str, entries: &[Entry]) -> Value {
+/// Formats entries as a JSON-encoded OTLP `ExportLogsServiceRequest`, using the OpenTelemetry semantic
+/// conventions.
+pub(super) fn otlp(node: &str, entries: &[LogEntry]) -> Value {
     let text = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
-    let record = |entry: &Entry| {
+    let record = |entry: &LogEntry| {
         let at = format!("{}000000", entry.line.at);
         json!({
             "timeUnixNano": at,
@@ -88,7 +91,7 @@ pub(super) fn otlp(node: &str, entries: &[Entry]) -> Value {
             "attributes": [text("log.iostream", stream(entry))],
         })
     };
-    let of_task = |entries: &[Entry]| {
+    let of_task = |entries: &[LogEntry]| {
         let source = &entries[0].source;
         json!({
             "resource": { "attributes": [
@@ -111,13 +114,13 @@ mod tests {
     use super::*;
     use bulkhead_proto::TaskId;
 
-    fn entry(task: u8, stderr: bool, text: &str) -> Entry {
-        let source = Source {
+    fn entry(task: u8, stderr: bool, text: &str) -> LogEntry {
+        let source = LogSource {
             task: TaskId::from_bytes([task; 16]),
             service: "shop_web".into(),
             slot: 2,
         };
-        Entry {
+        LogEntry {
             source: Arc::new(source),
             line: LogLine {
                 at: 1_700_000_000_123,
@@ -129,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn syslog_messages_say_how_long_they_are() {
+    fn syslog_messages_are_length_prefixed() {
         let id = TaskId::from_bytes([1; 16]);
         let message = |priority: u8, text: &str| {
             let message = format!("<{priority}>1 2023-11-14T22:13:20.123Z n_1 shop_web.2 {id} - - {text}");
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn each_task_is_a_resource_of_its_own() {
+    fn otlp_has_one_resource_per_task() {
         let entries = [entry(1, false, "a"), entry(1, false, "b"), entry(2, true, "c\"")];
         let request = otlp("n1", &entries);
         let records = |at: usize| request["resourceLogs"][at]["scopeLogs"][0]["logRecords"].clone();
@@ -152,7 +155,7 @@ mod tests {
             ),
             (Some(2), Some("c\""))
         );
-        let text = String::from_utf8(lines("n1", &entries)).expect("text");
+        let text = String::from_utf8(json_lines("n1", &entries)).expect("text");
         assert_eq!(text.lines().count(), 3);
         assert!(text.contains(r#""message":"c\"","#), "{text}");
     }

@@ -1,9 +1,9 @@
-//! The receiver of forwarded logs: its address, and how lines are sent to it.
+//! The sink for forwarded logs: its address, and the client that sends lines to it.
 
-use super::format::{self, Entry};
+use super::format::{self, LogEntry};
 use crate::Duplex;
 use anyhow::{Context as _, ensure};
-use bulkhead_identity::outside::{self, Anchor};
+use bulkhead_identity::outside::{self, TrustAnchor};
 use bulkhead_identity::pem;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -22,38 +22,38 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// A place takes something, or answers, within this time.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Maximum time to wait for the sink to accept data or respond.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where logs go.
+/// The destination of forwarded logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    kind: Kind,
+pub struct LogSink {
+    kind: SinkKind,
     /// `host:port`, or a path.
-    at: String,
-    is_secure: bool,
+    address: String,
+    use_tls: bool,
 }
 
-/// Hands them over there.
-pub(crate) struct Sender {
-    place: Place,
-    anchor: Anchor,
-    /// Of syslog, which has no answers.
-    open: Option<Box<dyn Duplex>>,
+/// The client that delivers log entries to a sink.
+pub(crate) struct SinkClient {
+    sink: LogSink,
+    anchor: TrustAnchor,
+    /// The open syslog connection. Syslog has no responses.
+    connection: Option<Box<dyn Duplex>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Kind {
-    /// JSON, one object on each line.
+enum SinkKind {
+    /// JSON Lines.
     File,
-    /// RFC 5424, over TLS (RFC 5425) unless it stays on this host.
+    /// RFC 5424, over TLS (RFC 5425) unless the sink is on this host.
     Syslog,
-    /// OpenTelemetry's protocol over HTTP, with this path.
+    /// OTLP over HTTP, with the request path.
     Otlp(String),
 }
 
-/// Answers after which the same may be taken at the next try: those of the OpenTelemetry protocol's section "Retryable Response Codes", and
-/// that of a server that waited too long.
+/// Status codes after which a request is retried: those in the section "Retryable Response Codes" of the OTLP
+/// specification, and 408.
 const RETRYABLE: [StatusCode; 5] = [
     StatusCode::REQUEST_TIMEOUT,
     StatusCode::TOO_MANY_REQUESTS,
@@ -61,155 +61,176 @@ const RETRYABLE: [StatusCode; 5] = [
     StatusCode::SERVICE_UNAVAILABLE,
     StatusCode::GATEWAY_TIMEOUT,
 ];
-/// What a failed write says, to a connection or a file.
-const WRITE: &str = "could not write";
+/// Error context for a failed write to a connection or file.
+const WRITE_FAILED: &str = "could not write to the log sink";
 
-impl FromStr for Place {
+impl FromStr for LogSink {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        const HELP: &str = "write syslog+tls://HOST:6514, otlp+https://HOST:4318, or file:/PATH; on this host also syslog+tcp://127.0.0.1:514 and \
-             otlp+http://127.0.0.1:4318";
-        if let Some(path) = text.strip_prefix("file:").map(|it| it.trim_start_matches("//")) {
+        const HELP: &str = "expected syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; on this host, \
+         syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed";
+        if let Some(path) = text
+            .strip_prefix("file:")
+            .map(|rest| rest.trim_start_matches("//"))
+        {
             return match path.starts_with('/') {
-                true => Ok(Self::new(Kind::File, path, false)),
+                true => Ok(Self::new(SinkKind::File, path, false)),
                 false => Err(HELP.into()),
             };
         }
         let uri: Uri = text.parse().map_err(|_| HELP)?;
-        let is_plain = |it: &&Authority| !it.as_str().contains('@') && it.port_u16().is_some();
+        let is_plain =
+            |authority: &&Authority| !authority.as_str().contains('@') && authority.port_u16().is_some();
         let at = uri.authority().filter(is_plain).ok_or(HELP)?;
-        let path = uri.path_and_query().map_or("", |it| it.as_str());
+        let path = uri.path_and_query().map_or("", |target| target.as_str());
         let path = match path.trim_end_matches('/') {
             "" => "/v1/logs",
-            said => said,
+            custom => custom,
         };
         let scheme = uri.scheme_str().unwrap_or_default();
         let (kind, is_secure) = match scheme {
-            "syslog+tls" => (Kind::Syslog, true),
-            "syslog+tcp" => (Kind::Syslog, false),
-            "otlp+https" => (Kind::Otlp(path.to_owned()), true),
-            "otlp+http" => (Kind::Otlp(path.to_owned()), false),
+            "syslog+tls" => (SinkKind::Syslog, true),
+            "syslog+tcp" => (SinkKind::Syslog, false),
+            "otlp+https" => (SinkKind::Otlp(path.to_owned()), true),
+            "otlp+http" => (SinkKind::Otlp(path.to_owned()), false),
             _ => return Err(HELP.into()),
         };
         let host = at.host();
         let bare = host.trim_matches(['[', ']']);
-        let is_here = bare == "localhost" || bare.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
-        if !is_secure && !is_here {
+        let is_loopback = bare == "localhost" || bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        if !is_secure && !is_loopback {
             let secure = scheme.replace("tcp", "tls").replace("http", "https");
             return Err(format!(
-                "anybody on the network path to {host} could read the logs: use {secure}, or let something on this host take them"
+                "logs would be sent to {host} unencrypted; use {secure}, or a collector on this host"
             ));
         }
         Ok(Self::new(kind, at.as_str(), is_secure))
     }
 }
 
-impl Place {
-    fn new(kind: Kind, at: &str, is_secure: bool) -> Self {
+impl LogSink {
+    fn new(kind: SinkKind, at: &str, is_secure: bool) -> Self {
         Self {
             kind,
-            at: at.to_owned(),
-            is_secure,
+            address: at.to_owned(),
+            use_tls: is_secure,
         }
     }
 
-    async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Duplex>> {
-        let at = &self.at;
-        let none = "could not connect to the log receiver";
-        Ok(match self.is_secure {
-            true => Box::new(outside::reach(at, anchor).await.context(none)?),
-            false => Box::new(outside::reach_plain(at).await.context(none)?),
+    async fn connect(&self, anchor: &TrustAnchor) -> anyhow::Result<Box<dyn Duplex>> {
+        let at = &self.address;
+        let context = "could not connect to the log sink";
+        Ok(match self.use_tls {
+            true => Box::new(outside::connect_anonymously(at, anchor).await.context(context)?),
+            false => Box::new(outside::reach_plain(at).await.context(context)?),
         })
     }
 
-    async fn post(&self, anchor: &Anchor, path: &str, text: String) -> anyhow::Result<StatusCode> {
+    async fn post(&self, anchor: &TrustAnchor, path: &str, text: String) -> anyhow::Result<StatusCode> {
         let request = Request::post(path)
-            .header(HOST, &self.at)
+            .header(HOST, &self.address)
             .header(CONNECTION, "close")
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(text)))
-            .expect("the path was read from an address");
+            .expect("the path was parsed from a valid URI");
         let (mut sender, connection) = http1::handshake(TokioIo::new(self.connect(anchor).await?)).await?;
-        // The connection moves the bytes, and may end before the answer is taken.
-        let _moving = AbortOnDropHandle::new(tokio::spawn(connection));
-        let answer = sender.send_request(request).await;
-        Ok(answer
-            .context("the HTTP exchange with the log receiver failed")?
+        // Drive the connection in a separate task, because it may finish before the response is consumed.
+        let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
+        let response = sender.send_request(request).await;
+        Ok(response
+            .context("the HTTP request to the log sink failed")?
             .status())
     }
 }
 
-impl Sender {
-    /// Whoever answers proves itself by an authority of the public web, or by this one.
-    pub(crate) fn new(place: Place, anchor: Anchor) -> Self {
+impl SinkClient {
+    /// Creates a client that verifies the sink's certificate against `anchor`.
+    pub(crate) fn new(place: LogSink, anchor: TrustAnchor) -> Self {
         let open = None;
-        Self { place, anchor, open }
+        Self {
+            sink: place,
+            anchor,
+            connection: open,
+        }
     }
 
-    /// Hands over some lines of this node. After an error they are to be sent again.
-    pub(super) async fn send(&mut self, node: &str, entries: &[Entry]) -> anyhow::Result<()> {
-        match &self.place.kind {
-            Kind::File => self.append(&format::lines(node, entries)).context(WRITE),
-            Kind::Syslog => self.write(&format::syslog(node, entries)).await,
-            Kind::Otlp(path) => {
+    /// Sends log entries of this node. After an error, the caller must send them again.
+    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> anyhow::Result<()> {
+        match &self.sink.kind {
+            SinkKind::File => self
+                .append(&format::json_lines(node, entries))
+                .context(WRITE_FAILED),
+            SinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
+            SinkKind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
-                let status = within(self.place.post(&self.anchor, path, request)).await??;
-                ensure!(!RETRYABLE.contains(&status), "the log receiver answers {status}");
+                let status = with_timeout(self.sink.post(&self.anchor, path, request)).await??;
+                ensure!(
+                    !RETRYABLE.contains(&status),
+                    "the log sink responded with {status}"
+                );
                 if !status.is_success() {
-                    tracing::warn!(%status, lines = entries.len(), "logs were rejected by the receiver, and are not sent again");
+                    tracing::warn!(%status, lines = entries.len(), "the log sink rejected the logs; they will not be retried");
                 }
                 Ok(())
             }
         }
     }
 
-    /// Opened each time, so that others can move the file away. Of what does not fit on the disk nothing stays.
+    /// Appends to the file, which is reopened each time to allow log rotation. A partial write is rolled
+    /// back.
     fn append(&self, text: &[u8]) -> io::Result<()> {
         let mut file = std::fs::File::options()
             .append(true)
             .create(true)
-            .open(&self.place.at)?;
+            .open(&self.sink.address)?;
         let length = file.metadata()?.len();
         file.write_all(text).inspect_err(|_| {
-            let _ = file.set_len(length); // a pipe has none
+            let _ = file.set_len(length); // fails for a pipe
         })
     }
 
-    /// However slowly it is taken: only who takes nothing is given up.
+    /// Writes to the syslog connection. The timeout applies to each write, so a slow sink is tolerated but a
+    /// stalled one is not.
     async fn write(&mut self, messages: &[u8]) -> anyhow::Result<()> {
-        // What is written after the other end closed is lost without a word. It says nothing but that.
-        self.open.take_if(|it| it.read(&mut [0]).now_or_never().is_some());
-        let mut stream = match self.open.take() {
+        // Data written after the peer has closed is lost silently. A syslog server sends nothing, so a
+        // readable socket means that it has closed.
+        self.connection
+            .take_if(|stream| stream.read(&mut [0]).now_or_never().is_some());
+        let mut stream = match self.connection.take() {
             Some(open) => open,
-            None => within(self.place.connect(&self.anchor)).await??,
+            None => with_timeout(self.sink.connect(&self.anchor)).await??,
         };
         let mut rest = messages;
         while !rest.is_empty() {
-            let written = within(stream.write(rest)).await?.context(WRITE)?;
-            ensure!(written > 0, WRITE);
+            let written = with_timeout(stream.write(rest)).await?.context(WRITE_FAILED)?;
+            ensure!(written > 0, WRITE_FAILED);
             rest = &rest[written..];
         }
-        within(stream.flush()).await?.context(WRITE)?;
-        self.open = Some(stream);
+        with_timeout(stream.flush()).await?.context(WRITE_FAILED)?;
+        self.connection = Some(stream);
         Ok(())
     }
 }
 
-async fn within<T>(doing: impl Future<Output = T>) -> anyhow::Result<T> {
-    let done = timeout(PATIENCE, doing).await.ok();
-    done.with_context(|| format!("no answer within {} s", PATIENCE.as_secs()))
+async fn with_timeout<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
+    let done = timeout(IO_TIMEOUT, future).await.ok();
+    done.with_context(|| format!("timed out after {} s", IO_TIMEOUT.as_secs()))
 }
 
-/// The authorities of the public web, and the one in a file (PEM), if there is one.
+/// Returns the public root CAs, plus the CA in `file` (PEM) if one is given.
 ///
 /// # Errors
-/// Why the file has none.
-pub(crate) fn authorities(file: Option<&Path>) -> anyhow::Result<Anchor> {
+/// Fails if the file cannot be read or has no valid certificate.
+pub(crate) fn load_trust_anchors(file: Option<&Path>) -> anyhow::Result<TrustAnchor> {
     let Some(path) = file else {
-        return Ok(Anchor::public());
+        return Ok(TrustAnchor::public());
     };
-    let read = || anyhow::Ok(Anchor::public_and(&pem::certificate(&std::fs::read(path)?)?)?);
+    let read = || {
+        anyhow::Ok(TrustAnchor::public_and(&pem::certificate(&std::fs::read(
+            path,
+        )?)?)?)
+    };
     read().with_context(|| path.display().to_string())
 }
 
@@ -218,27 +239,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_receiver_may_be_slow_but_not_silent() {
+    async fn slow_sink_is_tolerated_and_stalled_sink_times_out() {
         let (near, mut far) = tokio::io::duplex(100);
-        let place = "syslog+tcp://127.0.0.1:1".parse().expect("a place");
-        let mut sender = Sender::new(place, Anchor::public());
-        sender.open = Some(Box::new(near));
+        let place = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
+        let mut sender = SinkClient::new(place, TrustAnchor::public());
+        sender.connection = Some(Box::new(near));
         let slow = async {
             let mut taken = 0;
             while taken < 1_000 {
-                tokio::time::sleep(PATIENCE * 2 / 3).await;
+                tokio::time::sleep(IO_TIMEOUT * 2 / 3).await;
                 taken += far.read(&mut [0; 100]).await.expect("it is written");
             }
         };
         let text = [b'x'; 1_000];
         let (sent, ()) = tokio::join!(sender.write(&text), slow);
-        sent.expect("all of it is taken");
-        let silent = sender.write(&text).await.expect_err("nothing is taken");
-        assert!(silent.to_string().starts_with("no answer within") && sender.open.is_none());
+        sent.expect("all data is accepted");
+        let silent = sender.write(&text).await.expect_err("the sink is stalled");
+        assert!(silent.to_string().starts_with("timed out after") && sender.connection.is_none());
     }
 
     #[test]
-    fn only_a_passing_trouble_is_tried_again() {
+    fn only_transient_statuses_are_retried() {
         let codes = [400, 404, 408, 413, 429, 500, 501, 502, 503, 504];
         let again = { codes.into_iter() }.filter(|code| {
             let code = StatusCode::from_u16(*code).expect("a status");
@@ -248,22 +269,25 @@ mod tests {
     }
 
     #[test]
-    fn a_place_says_how_it_is_spoken_to_and_is_plain_on_this_host_alone() {
-        let kind = |text: &str| text.parse::<Place>().map(|it| (it.kind, it.at, it.is_secure));
+    fn sink_url_is_parsed_and_plaintext_requires_loopback() {
+        let kind = |text: &str| {
+            text.parse::<LogSink>()
+                .map(|sink| (sink.kind, sink.address, sink.use_tls))
+        };
         let at = |text: &str| text.to_owned();
         assert_eq!(
             kind("file:/var/log/tasks"),
-            Ok((Kind::File, at("/var/log/tasks"), false))
+            Ok((SinkKind::File, at("/var/log/tasks"), false))
         );
         assert_eq!(
             kind("syslog+tls://logs.example:6514"),
-            Ok((Kind::Syslog, at("logs.example:6514"), true))
+            Ok((SinkKind::Syslog, at("logs.example:6514"), true))
         );
         assert_eq!(
             kind("syslog+tcp://[::1]:514"),
-            Ok((Kind::Syslog, at("[::1]:514"), false))
+            Ok((SinkKind::Syslog, at("[::1]:514"), false))
         );
-        let otlp = Kind::Otlp("/v1/logs".into());
+        let otlp = SinkKind::Otlp("/v1/logs".into());
         assert_eq!(
             kind("otlp+http://localhost:4318/"),
             Ok((otlp, at("localhost:4318"), false))

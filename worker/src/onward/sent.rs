@@ -1,22 +1,23 @@
-//! Records how far each task's log was forwarded, so that a restarted worker continues there.
+//! Checkpoints of how far each task's log has been forwarded, so that a restarted worker resumes there.
 
 use bulkhead_identity::store::replace;
 use bulkhead_proto::TaskId;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Until when each task's log was taken. Lines of the last millisecond are sent again after a restart: twice is better than never.
+/// The timestamp of the last forwarded line of each task. Delivery is at least once: lines of that
+/// millisecond are sent again after a restart.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct Checkpoints {
     file: PathBuf,
     until: BTreeMap<TaskId, i64>,
 }
 
-/// Of a log that was taken to its end.
-const WHOLE: i64 = i64::MAX;
+/// The checkpoint of a log that was forwarded completely.
+const COMPLETE: i64 = i64::MAX;
 
-impl Sent {
-    /// What the file says; without one nothing was taken.
+impl Checkpoints {
+    /// Loads the checkpoints. A missing file means that nothing has been forwarded.
     pub(super) fn open(file: PathBuf) -> Self {
         let text = std::fs::read_to_string(&file).unwrap_or_default();
         let entry = |line: &str| {
@@ -27,32 +28,32 @@ impl Sent {
         Self { file, until }
     }
 
-    pub(super) fn until(&self, task: TaskId) -> i64 {
+    pub(super) fn position(&self, task: TaskId) -> i64 {
         self.until.get(&task).copied().unwrap_or(0)
     }
 
-    pub(super) fn is_whole(&self, task: TaskId) -> bool {
-        self.until(task) == WHOLE
+    pub(super) fn is_complete(&self, task: TaskId) -> bool {
+        self.position(task) == COMPLETE
     }
 
-    pub(super) fn note(&mut self, task: TaskId, at_ms: i64) {
+    pub(super) fn advance(&mut self, task: TaskId, at_ms: i64) {
         self.until.insert(task, at_ms);
     }
 
-    pub(super) fn whole(&mut self, task: TaskId) {
-        self.note(task, WHOLE);
+    pub(super) fn mark_complete(&mut self, task: TaskId) {
+        self.advance(task, COMPLETE);
     }
 
-    /// Forgets other tasks than these, and writes down what changed.
-    pub(super) fn keep(&mut self, is_there: impl Fn(TaskId) -> bool) {
-        self.until.retain(|task, _| is_there(*task));
+    /// Drops the checkpoints of tasks that no longer exist, and saves the rest if they changed.
+    pub(super) fn prune_and_save(&mut self, exists: impl Fn(TaskId) -> bool) {
+        self.until.retain(|task, _| exists(*task));
         let lines = self.until.iter().map(|(task, until)| format!("{task} {until}\n"));
         let text: String = lines.collect();
         if std::fs::read_to_string(&self.file).is_ok_and(|known| known == text) {
             return;
         }
         if let Err(error) = replace(&self.file, text.as_bytes()) {
-            tracing::debug!(%error, "could not record how far logs were sent");
+            tracing::debug!(%error, "could not save the log forwarding checkpoints");
         }
     }
 }
@@ -62,20 +63,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_taken_is_known_after_a_restart_for_as_long_as_its_task_is_there() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("sent-logs");
+    fn checkpoints_survive_restart_until_task_is_removed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("sent-logs");
         let [one, two] = [1, 2].map(|n| TaskId::from_bytes([n; 16]));
-        let mut sent = Sent::open(file.clone());
-        sent.note(one, 5);
-        sent.whole(two);
-        sent.keep(|_| true);
-        let mut again = Sent::open(file.clone());
+        let mut sent = Checkpoints::open(file.clone());
+        sent.advance(one, 5);
+        sent.mark_complete(two);
+        sent.prune_and_save(|_| true);
+        let mut again = Checkpoints::open(file.clone());
         assert_eq!(
-            (again.until(one), again.is_whole(one), again.is_whole(two)),
+            (
+                again.position(one),
+                again.is_complete(one),
+                again.is_complete(two)
+            ),
             (5, false, true)
         );
-        again.keep(|task| task == one);
-        assert!(!Sent::open(file).is_whole(two));
+        again.prune_and_save(|task| task == one);
+        assert!(!Checkpoints::open(file).is_complete(two));
     }
 }

@@ -1,34 +1,34 @@
-//! Chooses the replica for the next connection: the replica with the fewest open connections. In a tie,
-//! replicas on this node are preferred and take turns.
+//! Least-connections load balancing. Ties go to replicas on this node, and then round-robin.
 
 use bulkhead_proto::TaskId;
 use std::net::SocketAddr;
 
-/// A port inside a task.
+/// A port of a task, as a load balancing target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Backend {
-    /// Which task.
+    /// The task.
     pub task: TaskId,
-    /// Its port.
+    /// The port in the task.
     pub port: u16,
-    /// Where its node takes calls; none: it runs here.
-    pub at: Option<SocketAddr>,
+    /// The mesh address of the task's node, or `None` if the task is local.
+    pub node_address: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
 struct Replica {
     backend: Backend,
     open: usize,
-    /// When it last took a connection, or failed to, counted in picks.
-    last: u64,
-    /// Until then others are asked first, counted in the same way.
-    left_alone: u64,
+    /// The value of the pick counter when the replica was last picked or last failed.
+    last_picked: u64,
+    /// Other replicas are preferred until the pick counter reaches this value.
+    penalized_until: u64,
 }
 
-/// For so many picks a replica that did not answer is left alone: its node may be cut off, and each try takes seconds.
-const LEFT_ALONE: u64 = 16;
+/// Number of picks for which a failed replica is avoided. Its node may be unreachable, and each attempt takes
+/// seconds.
+const FAILURE_PENALTY_PICKS: u64 = 16;
 
-/// Counts the open connections of each replica.
+/// A load balancer that counts the open connections of each replica.
 #[derive(Debug, Default)]
 pub(crate) struct Balancer {
     replicas: Vec<Replica>,
@@ -36,7 +36,7 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// These are the replicas now. Those that stay keep their counts.
+    /// Replaces the set of replicas. Those that remain keep their counts.
     pub(crate) fn set(&mut self, backends: &[Backend]) {
         self.replicas
             .retain(|replica| backends.contains(&replica.backend));
@@ -45,46 +45,46 @@ impl Balancer {
                 self.replicas.push(Replica {
                     backend,
                     open: 0,
-                    last: 0,
-                    left_alone: 0,
+                    last_picked: 0,
+                    penalized_until: 0,
                 });
             }
         }
     }
 
-    /// How many there are.
+    /// Returns the number of replicas.
     pub(crate) fn len(&self) -> usize {
         self.replicas.len()
     }
 
-    /// Takes the next replica for one connection, and one that it `tried` only if there is no other.
-    pub(crate) fn take(&mut self, tried: &[Backend]) -> Option<Backend> {
+    /// Picks the replica for one connection. A replica in `tried` is picked only if there is no other.
+    pub(crate) fn acquire(&mut self, tried: &[Backend]) -> Option<Backend> {
         self.picks += 1;
         let picks = self.picks;
         let next = self.replicas.iter_mut().min_by_key(|replica| {
             let was_tried = tried.contains(&replica.backend);
-            let failed = replica.left_alone > picks;
-            let far = replica.backend.at.is_some();
-            (was_tried, failed, replica.open, far, replica.last)
+            let failed = replica.penalized_until > picks;
+            let is_remote = replica.backend.node_address.is_some();
+            (was_tried, failed, replica.open, is_remote, replica.last_picked)
         })?;
         next.open += 1;
-        next.last = self.picks;
+        next.last_picked = self.picks;
         Some(next.backend)
     }
 
-    /// A connection ended. One of a replica that has left meanwhile counts for nothing.
-    pub(crate) fn give_back(&mut self, backend: Backend) {
+    /// Records that a connection has closed. Does nothing if the replica has been removed.
+    pub(crate) fn release(&mut self, backend: Backend) {
         if let Some(replica) = self.find(backend) {
             replica.open = replica.open.saturating_sub(1);
         }
     }
 
-    /// The replica did not take the connection: others are asked first for a while.
-    pub(crate) fn failed(&mut self, backend: Backend) {
+    /// Records a failed connection attempt, so that other replicas are preferred for a while.
+    pub(crate) fn record_failure(&mut self, backend: Backend) {
         self.picks += 1;
         let now = self.picks;
         if let Some(replica) = self.find(backend) {
-            (replica.last, replica.left_alone) = (now, now + LEFT_ALONE);
+            (replica.last_picked, replica.penalized_until) = (now, now + FAILURE_PENALTY_PICKS);
         }
     }
 
@@ -104,84 +104,86 @@ mod tests {
         Backend {
             task: TaskId::from_bytes([n; 16]),
             port: 80,
-            at: None,
+            node_address: None,
         }
     }
 
     #[test]
-    fn equals_take_turns_and_the_idle_comes_first() {
+    fn least_loaded_wins_and_ties_rotate() {
         let mut balancer = Balancer::default();
-        assert_eq!(balancer.take(&[]), None);
+        assert_eq!(balancer.acquire(&[]), None);
         balancer.set(&[backend(1), backend(2), backend(3)]);
-        let mut three: Vec<_> = (0..3).filter_map(|_| balancer.take(&[])).collect();
+        let mut three: Vec<_> = (0..3).filter_map(|_| balancer.acquire(&[])).collect();
         three.sort();
         assert_eq!(three, [backend(1), backend(2), backend(3)]);
-        balancer.give_back(backend(2));
-        assert_eq!(balancer.take(&[]), Some(backend(2)));
+        balancer.release(backend(2));
+        assert_eq!(balancer.acquire(&[]), Some(backend(2)));
     }
 
     #[test]
-    fn among_equals_one_on_this_node_comes_first() {
-        let far = Backend {
-            at: Some(([192, 0, 2, 1], 7_444).into()),
+    fn local_replica_wins_ties() {
+        let remote = Backend {
+            node_address: Some(([192, 0, 2, 1], 7_444).into()),
             ..backend(1)
         };
         let mut balancer = Balancer::default();
-        balancer.set(&[far, backend(2)]);
+        balancer.set(&[remote, backend(2)]);
         assert_eq!(
-            [balancer.take(&[]), balancer.take(&[])],
-            [Some(backend(2)), Some(far)]
+            [balancer.acquire(&[]), balancer.acquire(&[])],
+            [Some(backend(2)), Some(remote)]
         );
     }
 
     #[test]
-    fn the_idle_one_that_does_not_answer_is_not_tried_twice() {
+    fn tried_replica_is_picked_last() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1), backend(2)]);
-        let busy = balancer.take(&[]).expect("one");
-        let idle = balancer.take(&[busy]).expect("the other");
-        balancer.give_back(idle);
-        assert_eq!(balancer.take(&[idle]), Some(busy));
+        let busy = balancer.acquire(&[]).expect("one");
+        let idle = balancer.acquire(&[busy]).expect("the other");
+        balancer.release(idle);
+        assert_eq!(balancer.acquire(&[idle]), Some(busy));
         balancer.set(&[idle]);
-        assert_eq!(balancer.take(&[idle]), Some(idle), "there is no other");
+        assert_eq!(balancer.acquire(&[idle]), Some(idle), "there is no other");
     }
 
     #[test]
-    fn one_that_did_not_answer_is_left_alone_for_a_while() {
+    fn failed_replica_is_avoided_temporarily() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1), backend(2)]);
-        let lost = balancer.take(&[]).expect("one");
-        balancer.failed(lost);
-        balancer.give_back(lost);
-        let mut picks = (0..2 * LEFT_ALONE).map(|_| balancer.take(&[]));
-        let again = picks.position(|it| it == Some(lost)).expect("it is asked again");
+        let lost = balancer.acquire(&[]).expect("one");
+        balancer.record_failure(lost);
+        balancer.release(lost);
+        let mut picks = (0..2 * FAILURE_PENALTY_PICKS).map(|_| balancer.acquire(&[]));
+        let again = picks
+            .position(|pick| pick == Some(lost))
+            .expect("the replica is retried");
         assert_eq!(
             u64::try_from(again),
-            Ok(LEFT_ALONE - 1),
-            "though the other one is busier each time"
+            Ok(FAILURE_PENALTY_PICKS - 1),
+            "even though the other replica has more connections"
         );
     }
 
     #[test]
-    fn a_replica_that_stays_keeps_its_count() {
+    fn remaining_replica_keeps_its_count() {
         let mut balancer = Balancer::default();
         balancer.set(&[backend(1)]);
-        balancer.take(&[]);
+        balancer.acquire(&[]);
         balancer.set(&[backend(1), backend(2)]);
-        assert_eq!(balancer.take(&[]), Some(backend(2)));
+        assert_eq!(balancer.acquire(&[]), Some(backend(2)));
         balancer.set(&[backend(2)]);
-        balancer.give_back(backend(1));
+        balancer.release(backend(1));
         assert_eq!(balancer.len(), 1);
     }
 
     proptest! {
-        /// While connections only come, no two replicas differ by more than one.
+        /// If no connection closes, the loads of any two replicas differ by at most one.
         #[test]
         fn load_is_even(replicas in 1..6u8, connections in 0..50usize) {
             let mut balancer = Balancer::default();
             balancer.set(&(0..replicas).map(backend).collect::<Vec<_>>());
             for _ in 0..connections {
-                balancer.take(&[]);
+                balancer.acquire(&[]);
             }
             let open: Vec<_> = balancer.replicas.iter().map(|replica| replica.open).collect();
             let spread = open.iter().max().expect("one") - open.iter().min().expect("one");

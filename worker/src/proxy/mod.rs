@@ -1,21 +1,22 @@
-//! The published-port proxy: listens on the host, and gives each connection to a replica, which runs here or on another node.
+//! The ingress proxy: listens on the published ports of the host, and forwards each connection to a replica
+//! on this or another node.
 //!
-//! A host port belongs to one service on this node. The socket that connects to a replica comes from inside that task's network namespace, so
-//! this program never enters one.
+//! A host port belongs to one service on this node. The socket that connects to a replica is created in that
+//! task's network namespace, so the proxy never enters one.
 
 pub(crate) mod balancer;
 pub mod program;
 
 use crate::calls::handover::Registration;
-use crate::calls::inside::Visitor;
+use crate::calls::inside::ExternalClient;
 use crate::calls::spread::Origin;
-use crate::calls::{Calls, accept, datagrams, table};
-use crate::carrier::Unopened;
+use crate::calls::{Mesh, accept_loop, datagrams, table};
+use crate::carrier::PortErrors;
 use crate::lock;
 use balancer::{Backend, Balancer};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
-use bulkhead_proto::wire::{Carried, PublishedPort};
+use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,72 +25,74 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Connections through one port. Further ones wait in the listener's backlog, where they cost no memory here.
-const CONNECTIONS: usize = 1024;
+/// Maximum number of concurrent connections per port. Further ones wait in the listen backlog and use no
+/// proxy memory.
+const MAX_CONNECTIONS: usize = 1024;
 
-/// Where a published port answers on this host.
+/// The address on this host to which a published port is bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
-    /// The port.
+pub(crate) struct BindAddress {
+    /// The port and protocol.
     pub port: HostPort,
-    /// The address, where the service chose one.
-    pub at: Option<IpAddr>,
+    /// The IP address, if the service specifies one.
+    pub ip: Option<IpAddr>,
 }
 
-/// Why a port could not be opened, for people.
-fn reason(error: &io::Error) -> String {
+/// Returns a user-facing explanation of a bind error.
+fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another program on this node uses it; stop that, or publish another port".into()
+            "another process on this node is using it; stop that process or publish another port".into()
         }
         io::ErrorKind::PermissionDenied => "ports below 1024 need the capability NET_BIND_SERVICE".into(),
-        io::ErrorKind::AddrNotAvailable => "this node has no such address".into(),
+        io::ErrorKind::AddrNotAvailable => "this node does not have that address".into(),
         _ => error.to_string(),
     }
 }
 
-/// The open ports of this node.
-pub(crate) struct Proxy {
+/// The published ports of this node.
+pub(crate) struct IngressProxy {
     address: IpAddr,
-    calls: Arc<Calls>,
-    ports: BTreeMap<Place, Port>,
+    mesh: Arc<Mesh>,
+    ports: BTreeMap<BindAddress, OpenPort>,
 }
 
 #[derive(Debug)]
-struct Port {
+struct OpenPort {
     balancer: Arc<Mutex<Balancer>>,
-    /// Closes the port when it is dropped. Its connections go on: the last replica may be finishing what it was asked.
+    /// Closes the listener when dropped. Open connections continue, because the last replica may still be
+    /// finishing requests.
     _open: DropGuard,
     _registration: Registration,
 }
 
-impl Proxy {
-    /// A proxy that listens on `address`.
-    pub(crate) fn new(address: IpAddr, calls: Arc<Calls>) -> Self {
-        Proxy {
+impl IngressProxy {
+    /// Creates a proxy that listens on `address`.
+    pub(crate) fn new(address: IpAddr, calls: Arc<Mesh>) -> Self {
+        IngressProxy {
             address,
-            calls,
+            mesh: calls,
             ports: BTreeMap::new(),
         }
     }
 
-    /// Opens, changes and closes ports so that these are published. What fails is told, for the status of the tasks that publish it, and is tried
-    /// again at the next call.
-    pub(crate) async fn publish(&mut self, wanted: &BTreeMap<Place, Vec<Backend>>) -> Unopened {
-        self.ports.retain(|place, _| wanted.contains_key(place));
-        let mut failed = Unopened::new();
-        for (&place, backends) in wanted {
-            let open = match self.ports.remove(&place) {
+    /// Opens, updates and closes ports to match `wanted`. Returns the ports that could not be opened, for the
+    /// status of the tasks that publish them. The next call retries those.
+    pub(crate) async fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
+        self.ports.retain(|bind, _| wanted.contains_key(bind));
+        let mut failed = PortErrors::new();
+        for (&bind, backends) in wanted {
+            let open = match self.ports.remove(&bind) {
                 Some(open) => {
                     lock(&open.balancer).set(backends);
                     Ok(open)
                 }
-                None => self.open(place, backends).await,
+                None => self.open(bind, backends).await,
             };
             match open {
-                Ok(open) => drop(self.ports.insert(place, open)),
+                Ok(open) => drop(self.ports.insert(bind, open)),
                 Err(error) => {
-                    let (port, reason) = (place.port, reason(&error));
+                    let (port, reason) = (bind.port, describe_bind_error(&error));
                     failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
                 }
             }
@@ -97,9 +100,13 @@ impl Proxy {
         failed
     }
 
-    async fn open(&self, Place { port, at }: Place, backends: &[Backend]) -> io::Result<Port> {
+    async fn open(
+        &self,
+        BindAddress { port, ip: at }: BindAddress,
+        backends: &[Backend],
+    ) -> io::Result<OpenPort> {
         let address = match at {
-            // Nodes of one machine have a loopback address each, which is theirs alone.
+            // In a single-machine cluster, each node has its own loopback address.
             Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
             Some(at) => at,
             None => self.address,
@@ -107,19 +114,19 @@ impl Proxy {
         let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
         // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
         lock(&balancer).set(backends);
-        let (served, calls, closed) = (balancer.clone(), self.calls.clone(), open.clone());
+        let (served, calls, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
         let at = SocketAddr::new(address, port.port());
         let registration = if port.is_udp() {
-            let (socket, registration) = self.calls.listeners.bind_udp(at).await?;
-            let serving = datagrams::publish(socket, at, served, calls);
+            let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
+            let serving = datagrams::serve_published_port(socket, at, served, calls);
             tokio::spawn(async move { closed.run_until_cancelled(serving).await });
             registration
         } else {
-            let (listener, registration) = self.calls.listeners.bind_tcp(at).await?;
+            let (listener, registration) = self.mesh.listeners.bind_tcp(at).await?;
             tokio::spawn(serve(listener, at, served, calls, closed));
             registration
         };
-        Ok(Port {
+        Ok(OpenPort {
             balancer,
             _open: open.drop_guard(),
             _registration: registration,
@@ -127,34 +134,47 @@ impl Proxy {
     }
 }
 
-/// Who answers at each port of this host: tasks that run here, and those of other nodes whose services are published on every one. One that
-/// was asked to stop gets no new connection while another one is there.
-fn published(carried: &Carried) -> BTreeMap<Place, Vec<Backend>> {
-    /// Its service, and who answers, each with whether it was asked to stop.
+/// Returns the backends of each port on this host: local tasks, and tasks on other nodes whose service is
+/// published on every worker. A stopping task gets new connections only if there is no other backend.
+fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Vec<Backend>> {
+    /// The service that owns the port, and its backends, each with whether it is stopping.
     type Port<'a> = (&'a str, Vec<(bool, Backend)>);
-    let mut ports: BTreeMap<Place, Port<'_>> = BTreeMap::new();
-    for resident in carried.tasks.iter().filter(|it| it.ready) {
-        let Ok(task) = TaskId::try_from(&resident.task_id[..]) else {
+    let mut ports: BTreeMap<BindAddress, Port<'_>> = BTreeMap::new();
+    for local_task in config.tasks.iter().filter(|local| local.ready) {
+        let Ok(task) = TaskId::try_from(&local_task.task_id[..]) else {
             continue;
         };
-        for (host, port) in resident.spec.iter().flat_map(|spec| pairs(&spec.ports)) {
-            let (_, backends) = ports.entry(host).or_insert((&resident.service, Vec::new()));
-            backends.push((resident.stops, Backend { task, port, at: None }));
+        for (host, port) in local_task.spec.iter().flat_map(|spec| port_mappings(&spec.ports)) {
+            let (_, backends) = ports.entry(host).or_insert((&local_task.service, Vec::new()));
+            backends.push((
+                local_task.stopping,
+                Backend {
+                    task,
+                    port,
+                    node_address: None,
+                },
+            ));
         }
     }
-    let is_here = |task: &TaskId| carried.tasks.iter().any(|it| it.task_id == task.as_bytes());
-    for service in carried.published.iter().flat_map(|it| &it.services) {
-        let elsewhere = table::tasks(&service.tasks).filter(|(task, _)| !is_here(task));
-        let elsewhere: Vec<_> = elsewhere.map(|(task, at)| (task, Some(at))).collect();
-        for (host, port) in pairs(&service.ports) {
-            let (holder, backends) = ports.entry(host).or_insert((&service.name, Vec::new()));
-            // Managers give a port to one service. Where two got it at once, a node is on the side of its own tasks.
-            if *holder == service.name {
-                backends.extend(
-                    elsewhere
-                        .iter()
-                        .map(|&(task, at)| (false, Backend { task, port, at })),
-                );
+    let is_local = |task: &TaskId| config.tasks.iter().any(|local| local.task_id == task.as_bytes());
+    for service in config.published.iter().flat_map(|published| &published.services) {
+        let remote = table::parse_endpoints(&service.tasks).filter(|(task, _)| !is_local(task));
+        let remote: Vec<_> = remote.map(|(task, at)| (task, Some(at))).collect();
+        for (host, port) in port_mappings(&service.ports) {
+            let (owner, backends) = ports.entry(host).or_insert((&service.name, Vec::new()));
+            // The managers allocate a port to one service. If two services have it at the same time, the
+            // local tasks win.
+            if *owner == service.name {
+                backends.extend(remote.iter().map(|&(task, at)| {
+                    (
+                        false,
+                        Backend {
+                            task,
+                            port,
+                            node_address: at,
+                        },
+                    )
+                }));
             }
         }
     }
@@ -167,14 +187,14 @@ fn published(carried: &Carried) -> BTreeMap<Place, Vec<Backend>> {
     ports.filter(|(_, backends)| !backends.is_empty()).collect()
 }
 
-/// Ports of the host with those of the task; what is no port is left out.
-fn pairs(ports: &[PublishedPort]) -> impl Iterator<Item = (Place, u16)> {
+/// Returns each host bind address with its target port, skipping invalid port numbers.
+fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, u16)> {
     let pair = |port: &PublishedPort| {
-        let place = Place {
+        let bind = BindAddress {
             port: HostPort::new(port.host.try_into().ok()?, port.udp),
-            at: port.at(),
+            ip: port.listen_address(),
         };
-        Some((place, port.target.try_into().ok()?))
+        Some((bind, port.target.try_into().ok()?))
     };
     ports.iter().filter_map(pair)
 }
@@ -183,25 +203,25 @@ async fn serve(
     listener: TcpListener,
     at: SocketAddr,
     balancer: Arc<Mutex<Balancer>>,
-    calls: Arc<Calls>,
+    mesh: Arc<Mesh>,
     closed: CancellationToken,
 ) {
     let mut connections = JoinSet::new();
     let serve = |client, from: SocketAddr, permit| {
-        let (balancer, calls) = (balancer.clone(), calls.clone());
+        let (balancer, mesh) = (balancer.clone(), mesh.clone());
         async move {
-            let from = Origin::Outside(Visitor::new(from.ip(), at));
-            let _ = calls.connect(client, from, &balancer).await; // its client was told
+            let from = Origin::External(ExternalClient::new(from.ip(), at));
+            let _ = mesh.proxy_tcp(client, from, &balancer).await; // on failure the client's connection was reset
             drop(permit);
         }
     };
     // Dropping the listener closes the port.
-    let what = "a call of a published port";
-    let accepting = accept(
-        &calls.listeners,
+    let what = "a connection to a published port";
+    let accepting = accept_loop(
+        &mesh.listeners,
         listener,
         what,
-        CONNECTIONS,
+        MAX_CONNECTIONS,
         &mut connections,
         serve,
     );

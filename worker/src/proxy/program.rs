@@ -1,21 +1,22 @@
-//! The main loop of the proxy. It follows what the worker tells it, and keeps carrying calls while no worker runs.
+//! The proxy's main loop. It applies the worker's configuration, and keeps forwarding traffic while no worker
+//! is running.
 //!
-//! The proxy holds the keys of this node's tasks, which it makes itself, and those of web sites whose TLS ends here. It has neither the node's
-//! key, nor any other secret, nor a session with a manager.
+//! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
+//! termination. It has no node key, no other secrets and no session with a manager.
 
-use super::{Place, Proxy, published};
-use crate::calls::way_out::WayOut;
-use crate::calls::{self, Calls, handover};
-use crate::carrier::Unopened;
-use crate::link::{Link, Question, Worker};
-use crate::runtime::{Launcher, Runtime};
+use super::{BindAddress, IngressProxy, backends_by_port};
+use crate::calls::way_out::ForwardProxy;
+use crate::calls::{self, Mesh, handover};
+use crate::carrier::PortErrors;
+use crate::link::{IpcChannel, PendingRequest, WorkerClient};
+use crate::runtime::{Launcher, LauncherClient};
 use anyhow::{Context as _, bail};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    Carried, CountedCalls, FromProxy, Membership, ToProxy, UnopenedPort, UnopenedPorts,
+    FromProxy, Membership, ProxyConfig, StatsResponse, ToProxy, UnopenedPort, UnopenedPorts,
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
@@ -27,19 +28,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Ports that could not be opened are tried again after this time.
-const RETRY: Duration = Duration::from_secs(2);
-/// Why the proxy ends when it does not understand the worker.
-const UNFITTING: &str = "the worker sent an unexpected message; worker and proxy must be of the same version";
+/// Interval between attempts to open ports that failed to bind.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The fatal error for a message that the proxy does not understand.
+const UNEXPECTED_MESSAGE: &str =
+    "the worker sent an unexpected message; worker and proxy must be of the same version";
 
-type ToWorker = Link<FromProxy, ToProxy>;
+type WorkerChannel = IpcChannel<FromProxy, ToProxy>;
 
-/// Runs until the launcher closes its socket, a new proxy has taken over, or the node is in another cluster. With a listening socket, the proxy waits for the next launcher
-/// instead of exiting.
+/// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another
+/// cluster. If `launcher` is a listening socket, the proxy waits for the next launcher instead of exiting.
 ///
 /// # Errors
-/// Where the launcher or the worker says what does not fit.
-pub async fn run(launcher: Connection, way_out: WayOut) -> anyhow::Result<()> {
+/// Fails if the launcher or the worker sends an unexpected message.
+pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
     // Events are for the worker, so the proxy ignores them.
     let launcher = if launcher.is_listener() {
         Launcher::reconnecting(launcher)?
@@ -47,143 +49,148 @@ pub async fn run(launcher: Connection, way_out: WayOut) -> anyhow::Result<()> {
         Launcher::connected(launcher)?
     };
     tokio::select! {
-        ended = launcher.driver => Ok(ended?),
-        ended = carry(launcher.runtime, way_out) => ended,
+        result = launcher.driver => Ok(result?),
+        result = run_proxy(launcher.runtime, forward_proxy) => result,
     }
 }
 
-async fn carry(runtime: Runtime, way_out: WayOut) -> anyhow::Result<()> {
-    let mut link = Link::<FromProxy, ToProxy>::new(runtime.meet().await?)?;
-    let Some(To::Member(member)) = link.next().await?.message else {
-        bail!(UNFITTING);
+async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
+    let mut link = IpcChannel::<FromProxy, ToProxy>::new(runtime.connect_peer().await?)?;
+    let Some(To::Member(member)) = link.recv().await?.message else {
+        bail!(UNEXPECTED_MESSAGE);
     };
     let cluster = ClusterId::try_from(&member.cluster_id[..])?;
     let node = NodeId::try_from(&member.node_id[..])?;
-    let door = SocketAddr::new(member.publish_address.parse()?, member.calls_port.try_into()?);
-    let (worker, questions) = Worker::new();
-    let calls = Calls::new(runtime.clone(), cluster, worker, way_out);
-    calls.key_ring.send_replace(member.key_ring);
+    let mesh_address = SocketAddr::new(member.publish_address.parse()?, member.mesh_port.try_into()?);
+    let (worker, requests) = WorkerClient::new();
+    let mesh = Mesh::new(runtime.clone(), cluster, worker, forward_proxy);
+    mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
-    let mut desk = Desk {
+    let mut state = ProxyState {
         configured: configured.clone(),
         started: started.clone(),
         is_publishing: false,
         member,
-        ports: Proxy::new(door.ip(), calls.clone()),
-        questions,
-        asked: 0,
-        waiting: BTreeMap::new(),
-        carried: Carried::default(),
-        unopened: Unopened::new(),
+        ports: IngressProxy::new(mesh_address.ip(), mesh.clone()),
+        requests: requests,
+        last_request_id: 0,
+        pending: BTreeMap::new(),
+        config: ProxyConfig::default(),
+        port_errors: PortErrors::new(),
     };
     let mut serving = Box::pin(async {
         configured.cancelled().await;
-        handover::take_over(&calls, node).await?;
+        handover::take_over(&mesh, node).await?;
         started.cancel();
-        let running = calls::run(calls.clone(), node, door);
-        let (never, ()) = tokio::join!(running, calls.listeners.close_unclaimed());
+        let running = calls::run(mesh.clone(), node, mesh_address);
+        let (never, ()) = tokio::join!(running, mesh.listeners.close_unclaimed());
         match never {}
     });
-    let attending = async {
+    let worker_loop = async {
         loop {
-            desk.attend(&mut link).await?;
+            state.serve_worker(&mut link).await?;
             let socket = tokio::select! {
-                socket = runtime.meet() => socket?,
-                never = desk.keep_ports_open() => match never {},
+                socket = runtime.connect_peer() => socket?,
+                never = state.keep_ports_open() => match never {},
             };
-            link = Link::new(socket)?;
+            link = IpcChannel::new(socket)?;
         }
     };
     let successor = tokio::select! {
         failed = &mut serving => return failed,
-        ended = attending => return ended,
+        ended = worker_loop => return ended,
         successor = handover::wait_for_successor(&runtime) => successor?,
     };
-    tracing::info!("a new proxy takes over; draining connections");
-    calls.listeners.hand_over(successor).await;
-    drop(desk);
+    tracing::info!("a new proxy is taking over; draining connections");
+    mesh.listeners.hand_over(successor).await;
+    drop(state);
     // `serving` owns the tasks' connections, so it is dropped only after the drain.
-    calls.listeners.drain().await;
+    mesh.listeners.drain().await;
     Ok(())
 }
 
-/// What stands between the worker and what carries.
-struct Desk {
+/// State of the proxy's main loop, which applies the worker's configuration to the mesh and the published
+/// ports.
+struct ProxyState {
     /// Cancelled when the worker has sent the first configuration.
     configured: CancellationToken,
     /// Cancelled when the proxy has its predecessor's sockets, and may open ports.
     started: CancellationToken,
     is_publishing: bool,
     member: Membership,
-    ports: Proxy,
-    questions: mpsc::Receiver<Question>,
-    /// How many questions there were, and who waits for the answers to which.
-    asked: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<To>>,
-    carried: Carried,
-    unopened: Unopened,
+    ports: IngressProxy,
+    requests: mpsc::Receiver<PendingRequest>,
+    /// The number of the last request to the worker, and the reply channels of pending requests by number.
+    last_request_id: u64,
+    pending: BTreeMap<u64, oneshot::Sender<To>>,
+    config: ProxyConfig,
+    port_errors: PortErrors,
 }
 
-impl Desk {
-    /// Listens to a worker until it is gone.
-    async fn attend(&mut self, worker: &mut ToWorker) -> anyhow::Result<()> {
-        self.waiting.clear();
-        self.unopened.clear(); // another worker has not heard of them
+impl ProxyState {
+    /// Serves one worker connection until it closes.
+    async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> anyhow::Result<()> {
+        self.pending.clear();
+        self.port_errors.clear(); // a new worker must be sent these errors again
         loop {
-            let retries = !self.unopened.is_empty();
+            let retries = !self.port_errors.is_empty();
             let sent = tokio::select! {
                 biased;
-                said = worker.next() => match said {
-                    Ok(message) => self.take(message, worker).await?,
+                received = worker.recv() => match received {
+                    Ok(message) => self.handle_message(message, worker).await?,
                     Err(error) => Err(error),
                 },
-                Some((question, answer)) = self.questions.recv() => {
-                    self.asked += 1;
-                    self.waiting.retain(|_, it| !it.is_closed()); // some gave up
-                    self.waiting.insert(self.asked, answer);
-                    let (number, message) = (self.asked, Some(question));
+                Some((request, reply)) = self.requests.recv() => {
+                    self.last_request_id += 1;
+                    self.pending.retain(|_, sender| !sender.is_closed()); // drop canceled requests
+                    self.pending.insert(self.last_request_id, reply);
+                    let (number, message) = (self.last_request_id, Some(request));
                     worker.send(&FromProxy { number, message }).await
                 }
                 () = self.started.cancelled(), if !self.is_publishing => {
                     self.is_publishing = true;
                     self.publish(worker).await
                 }
-                () = sleep(RETRY), if retries => self.publish(worker).await,
+                () = sleep(RETRY_INTERVAL), if retries => self.publish(worker).await,
             };
             if let Err(error) = sent {
-                tracing::info!(%error, "the worker is gone; calls go on as they were last allowed");
+                tracing::info!(%error, "the worker has disconnected; continuing with the last configuration");
                 return Ok(());
             }
         }
     }
 
-    /// Takes a message over. The inner error is the worker's end.
-    async fn take(&mut self, message: ToProxy, worker: &mut ToWorker) -> anyhow::Result<io::Result<()>> {
-        let calls = &self.ports.calls;
-        match message.message.context(UNFITTING)? {
+    /// Handles one message. The inner error means that the worker has disconnected.
+    async fn handle_message(
+        &mut self,
+        message: ToProxy,
+        worker: &mut WorkerChannel,
+    ) -> anyhow::Result<io::Result<()>> {
+        let calls = &self.ports.mesh;
+        match message.message.context(UNEXPECTED_MESSAGE)? {
             To::Member(member) => {
-                // A worker that has just started has heard of none.
+                // A worker that has just started does not know the key ring yet.
                 if member.key_ring > 0 {
-                    crate::tell(&calls.key_ring, member.key_ring);
+                    crate::send_if_changed(&calls.key_ring, member.key_ring);
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
-                    bail!("the node's identity or address has changed; the proxy starts anew");
+                    bail!("the node's identity or address has changed; restarting the proxy");
                 }
             }
-            To::Carried(carried) => {
-                calls.update(&carried);
-                self.carried = carried;
+            To::Carried(config) => {
+                calls.update(&config);
+                self.config = config;
                 self.configured.cancel();
                 return Ok(self.publish(worker).await);
             }
             To::Count(_) => {
-                let calls = calls.seen().await;
-                return Ok(say(worker, From::Counted(CountedCalls { calls })).await);
+                let calls = calls.traffic_stats().await;
+                return Ok(notify_worker(worker, From::Counted(StatsResponse { stats: calls })).await);
             }
-            answer @ (To::Certified(_) | To::Seen(_) | To::Failure(_)) => {
-                if let Some(waits) = self.waiting.remove(&message.number) {
-                    let _ = waits.send(answer); // who asked may have given up
+            response @ (To::Certified(_) | To::Seen(_) | To::Failure(_)) => {
+                if let Some(reply) = self.pending.remove(&message.number) {
+                    let _ = reply.send(response); // the request may have been canceled
                 }
             }
         }
@@ -195,52 +202,54 @@ impl Desk {
         self.started.cancelled().await;
         self.is_publishing = true;
         while !self.update_ports().await.is_empty() {
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
         std::future::pending().await
     }
 
     /// Opens and closes ports as configured, and returns those that could not be opened.
-    async fn update_ports(&mut self) -> Unopened {
-        let mut wanted = published(&self.carried);
-        let reserved = take_reserved(&mut wanted, self.member.calls_port);
+    async fn update_ports(&mut self) -> PortErrors {
+        let mut wanted = backends_by_port(&self.config);
+        let reserved = take_reserved(&mut wanted, self.member.mesh_port);
         let mut unopened = self.ports.publish(&wanted).await;
         unopened.extend(reserved);
         unopened
     }
 
-    /// Opens and closes ports, and tells the worker which could not be opened.
-    async fn publish(&mut self, worker: &mut ToWorker) -> io::Result<()> {
+    /// Opens and closes ports, and reports bind errors to the worker.
+    async fn publish(&mut self, worker: &mut WorkerChannel) -> io::Result<()> {
         if !self.is_publishing {
             return Ok(());
         }
         let unopened = self.update_ports().await;
-        if unopened == self.unopened {
+        if unopened == self.port_errors {
             return Ok(());
         }
-        self.unopened = unopened;
-        let ports = self.unopened.iter().map(|(port, reason)| UnopenedPort {
+        self.port_errors = unopened;
+        let ports = self.port_errors.iter().map(|(port, reason)| UnopenedPort {
             port: port.number(),
             reason: reason.clone(),
         });
         let ports = ports.collect();
-        say(worker, From::Unopened(UnopenedPorts { ports })).await
+        notify_worker(worker, From::Unopened(UnopenedPorts { ports })).await
     }
 }
 
-/// Says what is no question.
-async fn say(worker: &mut ToWorker, message: From) -> io::Result<()> {
+/// Sends a message that expects no response.
+async fn notify_worker(worker: &mut WorkerChannel, message: From) -> io::Result<()> {
     let (number, message) = (0, Some(message));
     worker.send(&FromProxy { number, message }).await
 }
 
-/// Takes out the port on which this node has calls of others, and says why it is not opened: whichever came first would keep the other away.
-fn take_reserved<T>(wanted: &mut BTreeMap<Place, T>, calls_port: u32) -> Option<(HostPort, String)> {
-    let port = HostPort::new(u16::try_from(calls_port).ok()?, false);
-    let why = "this node uses that port for calls from other nodes; publish another port, or start its worker with another --calls-port";
+/// Removes the mesh port from `wanted`, and returns an error for it if it was present. Otherwise whichever
+/// listener bound first would block the other.
+fn take_reserved<T>(wanted: &mut BTreeMap<BindAddress, T>, mesh_port: u32) -> Option<(HostPort, String)> {
+    let port = HostPort::new(u16::try_from(mesh_port).ok()?, false);
+    let reason = "this node uses it for mesh connections from other nodes; publish another port, or start the worker \
+     with another --mesh-port";
     let before = wanted.len();
-    wanted.retain(|place, _| place.port != port);
-    (wanted.len() < before).then(|| (port, format!("host port {port} cannot be opened: {why}")))
+    wanted.retain(|bind, _| bind.port != port);
+    (wanted.len() < before).then(|| (port, format!("host port {port} cannot be opened: {reason}")))
 }
 
 #[cfg(test)]
@@ -248,24 +257,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_for_calls_of_other_nodes_is_not_published() {
-        let place = |port, udp| Place {
+    fn mesh_port_is_not_published() {
+        let bind = |port, udp| BindAddress {
             port: HostPort::new(port, udp),
-            at: None,
+            ip: None,
         };
         let mut wanted = BTreeMap::from([
-            (place(80, false), ()),
-            (place(7_444, false), ()),
-            (place(7_444, true), ()),
+            (bind(80, false), ()),
+            (bind(7_444, false), ()),
+            (bind(7_444, true), ()),
         ]);
-        let (port, why) = take_reserved(&mut wanted, 7_444).expect("it is wanted");
-        assert!(port.port() == 7_444 && why.contains("--calls-port"), "{why}");
+        let (port, reason) = take_reserved(&mut wanted, 7_444).expect("it is wanted");
+        assert!(port.port() == 7_444 && reason.contains("--mesh-port"), "{reason}");
         assert_eq!(
             wanted.into_keys().collect::<Vec<_>>(),
-            [place(80, false), place(7_444, true)]
+            [bind(80, false), bind(7_444, true)]
         );
         assert_eq!(
-            take_reserved(&mut BTreeMap::from([(place(80, false), ())]), 7_444),
+            take_reserved(&mut BTreeMap::from([(bind(80, false), ())]), 7_444),
             None
         );
     }

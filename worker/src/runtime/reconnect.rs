@@ -3,7 +3,7 @@
 //! Each launcher connects to the proxy's listening socket. A request waits while no launcher is connected, and is sent again if the launcher
 //! exits without a response. That is safe because the proxy's requests are idempotent and carry no descriptors.
 
-use super::{Call, Launcher, Runtime, RuntimeError, UNANSWERED, register};
+use super::{Launcher, LauncherCall, LauncherClient, MAX_IN_FLIGHT, RuntimeError, register};
 use bulkhead_launcher::connection::Connection;
 use futures::StreamExt as _;
 use std::io;
@@ -23,12 +23,12 @@ impl Launcher {
     pub(crate) fn reconnecting(listener: Connection) -> io::Result<Self> {
         let listener = register(listener)?;
         let disconnected = Arc::new(AtomicBool::new(true));
-        let mut launcher = Self::within(|calls, _events| {
+        let mut launcher = Self::in_process(|calls, _events| {
             let disconnected = disconnected.clone();
             async move {
                 let current = watch::Sender::new(None);
                 let forwarding = ReceiverStream::new(calls)
-                    .for_each_concurrent(UNANSWERED, |call| forward(call, current.subscribe()));
+                    .for_each_concurrent(MAX_IN_FLIGHT, |call| forward(call, current.subscribe()));
                 tokio::select! {
                     biased;
                     failed = accept_launchers(&listener, &current, &disconnected) => failed,
@@ -44,7 +44,7 @@ impl Launcher {
 /// Serves one launcher after the other, and publishes the connected one in `current`.
 async fn accept_launchers(
     listener: &AsyncFd<Connection>,
-    current: &watch::Sender<Option<Runtime>>,
+    current: &watch::Sender<Option<LauncherClient>>,
     disconnected: &AtomicBool,
 ) -> io::Result<()> {
     loop {
@@ -72,15 +72,17 @@ async fn accept_launchers(
 }
 
 /// Sends a request to each launcher in turn, until one responds or the caller stops waiting.
-async fn forward(mut call: Call, mut current: watch::Receiver<Option<Runtime>>) {
+async fn forward(mut call: LauncherCall, mut current: watch::Receiver<Option<LauncherClient>>) {
     let response = async {
         loop {
             let runtime = current.borrow_and_update().clone();
             if let Some(runtime) = runtime {
                 match runtime.call(call.request.clone(), Vec::new()).await {
-                    Ok(answer) => return Some(Ok(answer)),
-                    Err(RuntimeError::Refused(error)) => return Some(Err(error)),
-                    Err(RuntimeError::Closed | RuntimeError::Unfitting | RuntimeError::Secrets(_)) => {}
+                    Ok(reply) => return Some(Ok(reply)),
+                    Err(RuntimeError::Rejected(error)) => return Some(Err(error)),
+                    Err(
+                        RuntimeError::Closed | RuntimeError::UnexpectedResponse | RuntimeError::Secrets(_),
+                    ) => {}
                 }
             }
             current.changed().await.ok()?;
@@ -88,10 +90,10 @@ async fn forward(mut call: Call, mut current: watch::Receiver<Option<Runtime>>) 
     };
     tokio::select! {
         biased;
-        () = call.answer.closed() => {}
+        () = call.respond_to.closed() => {}
         response = response => {
             if let Some(response) = response {
-                drop(call.answer.send(response)); // the caller may have stopped waiting
+                drop(call.respond_to.send(response)); // the caller may have stopped waiting
             }
         }
     }

@@ -1,13 +1,13 @@
 use super::*;
 use bulkhead_launcher::message::{
-    ExitCause, ExitRecord, Limits, RefusalCode, SecretFile, TaskSignal, TaskState,
+    ExitCause, ExitRecord, LauncherErrorCode, Limits, SecretFile, TaskSignal, TaskState,
 };
 use std::io::Read;
 
-/// The launcher's end, answered by hand.
-pub(crate) struct Far(AsyncFd<Connection>);
+/// The launcher's end of the connection, driven by the test.
+pub(crate) struct FakeLauncher(AsyncFd<Connection>);
 
-impl Far {
+impl FakeLauncher {
     pub(crate) async fn next(&self) -> (Envelope, Vec<OwnedFd>) {
         loop {
             let mut ready = self.0.readable().await.expect("readable");
@@ -17,18 +17,18 @@ impl Far {
         }
     }
 
-    pub(crate) fn reply(&self, id: u64, result: Result<Reply, Refusal>, descriptors: &[OwnedFd]) {
-        let beside: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
+    pub(crate) fn reply(&self, id: u64, result: Result<Reply, LauncherError>, descriptors: &[OwnedFd]) {
+        let fds: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         self.0
             .get_ref()
-            .send(&FromLauncher::Reply { id, result }, &beside)
+            .send(&FromLauncher::Reply { id, result }, &fds)
             .expect("reply");
     }
 }
 
 pub(crate) fn connected() -> (
-    Runtime,
-    Far,
+    LauncherClient,
+    FakeLauncher,
     mpsc::Receiver<Event>,
     tokio::task::JoinHandle<io::Result<()>>,
 ) {
@@ -38,7 +38,7 @@ pub(crate) fn connected() -> (
         driver,
         events,
     } = Launcher::connected(near).expect("client");
-    let far = Far(register(far).expect("far end"));
+    let far = FakeLauncher(register(far).expect("far end"));
     (runtime, far, events, tokio::spawn(driver))
 }
 
@@ -59,7 +59,7 @@ fn spec(argument: &str) -> TaskSpec {
         sandbox: bulkhead_launcher::message::Sandbox::Restricted,
         writable: false,
         volumes: Vec::new(),
-        host_folders: Vec::new(),
+        bind_mounts: Vec::new(),
         host_network: false,
         options: Default::default(),
         tmpfs: vec![],
@@ -83,11 +83,11 @@ fn spec(argument: &str) -> TaskSpec {
 }
 
 #[tokio::test]
-async fn answers_find_their_requests_in_any_order() {
+async fn out_of_order_responses_match_their_requests() {
     let (runtime, far, _events, _driver) = connected();
     let (first, second, ()) = tokio::join!(
-        runtime.done(Request::Remove { task: task("a") }),
-        runtime.done(Request::Signal {
+        runtime.execute(Request::Remove { task: task("a") }),
+        runtime.execute(Request::Signal {
             task: task("b"),
             signal: TaskSignal::Kill
         }),
@@ -96,7 +96,7 @@ async fn answers_find_their_requests_in_any_order() {
             let (two, _) = far.next().await;
             far.reply(
                 two.id,
-                Err(Refusal::new(RefusalCode::UnknownTask, "no task b")),
+                Err(LauncherError::new(LauncherErrorCode::UnknownTask, "no task b")),
                 &[],
             );
             far.reply(one.id, Ok(Reply::Done), &[]);
@@ -107,7 +107,7 @@ async fn answers_find_their_requests_in_any_order() {
 }
 
 #[tokio::test]
-async fn secrets_go_over_their_own_socket() {
+async fn secrets_are_sent_over_a_separate_socket() {
     let (runtime, far, _events, _driver) = connected();
     let status = TaskStatus {
         task: task("web"),
@@ -116,7 +116,7 @@ async fn secrets_go_over_their_own_socket() {
         started_at_ms: 0,
         state: TaskState::Running,
     };
-    let answer = status.clone();
+    let reply = status.clone();
     let values = ["one", "2!"].map(|value| Zeroizing::new(value.into()));
     let (started, ()) = tokio::join!(runtime.start(spec("/web"), &values), async {
         let (envelope, mut descriptors) = far.next().await;
@@ -130,13 +130,13 @@ async fn secrets_go_over_their_own_socket() {
                 .map(|_| values)
         });
         assert_eq!(values.await.expect("reader").expect("values"), "one2!");
-        far.reply(envelope.id, Ok(Reply::Started(answer)), &[]);
+        far.reply(envelope.id, Ok(Reply::Started(reply)), &[]);
     });
     assert_eq!(started.expect("started"), status);
 }
 
 #[tokio::test]
-async fn a_refused_start_tells_the_refusal_even_when_secrets_do_not_fit_the_socket() {
+async fn rejected_start_returns_error_despite_unsent_secrets() {
     let (runtime, far, _events, _driver) = connected();
     let secrets = [Zeroizing::new(vec![0; 4 << 20])];
     let (started, ()) = tokio::join!(runtime.start(spec("/web"), &secrets), async {
@@ -144,24 +144,24 @@ async fn a_refused_start_tells_the_refusal_even_when_secrets_do_not_fit_the_sock
         drop(descriptors);
         far.reply(
             envelope.id,
-            Err(Refusal::new(RefusalCode::TaskExists, "it exists")),
+            Err(LauncherError::new(LauncherErrorCode::TaskExists, "it exists")),
             &[],
         );
     });
     assert!(
-        matches!(started, Err(RuntimeError::Refused(refusal)) if refusal.code == RefusalCode::TaskExists)
+        matches!(started, Err(RuntimeError::Rejected(refusal)) if refusal.code == LauncherErrorCode::TaskExists)
     );
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_fails_alone() {
+async fn oversized_request_does_not_affect_others() {
     let (runtime, far, _events, _driver) = connected();
     let error = runtime
         .start(spec(&"x".repeat(200 << 10)), &[])
         .await
         .expect_err("too large");
-    assert!(matches!(error, RuntimeError::Refused(refusal) if refusal.code == RefusalCode::Invalid));
-    let (removed, ()) = tokio::join!(runtime.done(Request::Remove { task: task("a") }), async {
+    assert!(matches!(error, RuntimeError::Rejected(refusal) if refusal.code == LauncherErrorCode::Invalid));
+    let (removed, ()) = tokio::join!(runtime.execute(Request::Remove { task: task("a") }), async {
         let (envelope, _) = far.next().await;
         far.reply(envelope.id, Ok(Reply::Done), &[]);
     });
@@ -169,7 +169,7 @@ async fn a_request_that_is_too_large_fails_alone() {
 }
 
 #[tokio::test]
-async fn a_list_is_read_to_its_last_page() {
+async fn list_reads_all_pages() {
     let (runtime, far, _events, _driver) = connected();
     let status = |name: &str| TaskStatus {
         task: task(name),
@@ -214,17 +214,17 @@ async fn a_list_is_read_to_its_last_page() {
 }
 
 #[tokio::test]
-async fn an_answer_of_another_kind_is_an_error() {
+async fn mismatched_response_is_an_error() {
     let (runtime, far, _events, _driver) = connected();
     let (socket, ()) = tokio::join!(runtime.sockets(task("a"), 1, false), async {
         let (envelope, _) = far.next().await;
         far.reply(envelope.id, Ok(Reply::Sockets), &[]); // without the descriptor
     });
-    assert!(matches!(socket, Err(RuntimeError::Unfitting)));
+    assert!(matches!(socket, Err(RuntimeError::UnexpectedResponse)));
 }
 
 #[tokio::test]
-async fn events_arrive_and_the_end_fails_what_is_open() {
+async fn events_are_delivered_and_disconnect_fails_pending_requests() {
     let (runtime, far, mut events, driver) = connected();
     let exit = ExitRecord {
         cause: ExitCause::Code(0),
@@ -248,5 +248,5 @@ async fn events_arrive_and_the_end_fails_what_is_open() {
         drop(far);
     });
     assert!(matches!(probed, Err(RuntimeError::Closed)));
-    driver.await.expect("driver").expect("a clean end");
+    driver.await.expect("driver").expect("a clean shutdown");
 }

@@ -1,8 +1,8 @@
-//! Serves a manager's requests to run programs in tasks. The worker opens a separate stream for each program,
-//! and the program ends when its stream does.
+//! Serves a manager's requests to execute commands in tasks. The worker opens a separate stream for each
+//! command, and kills the process when its stream closes.
 
-use crate::exec::{self, Input, Program, said};
-use crate::runtime::Runtime;
+use crate::exec::{self, ExecInput, ExecProcess, exec_output};
+use crate::runtime::LauncherClient;
 use anyhow::ensure;
 use bulkhead_launcher::message::ExitCause;
 use bulkhead_proto::wire;
@@ -14,58 +14,61 @@ use wire::dispatcher_client::DispatcherClient;
 use wire::exec_input::Message as Down;
 use wire::exec_output::Message as Up;
 
-/// Programs beside tasks of one node at once.
-const PROGRAMS: usize = 64;
-/// Parts that wait to be sent. Who reads slowly slows the program's writing, nothing else.
-const PARTS: usize = 4;
+/// Maximum number of concurrent exec commands per node.
+const MAX_EXECS: usize = 64;
+/// Capacity of the output queue. A slow reader applies backpressure only to the process.
+const OUTPUT_QUEUE_CAPACITY: usize = 4;
 
-/// Runs a program for the manager behind this channel, while so many `others` run.
+/// Executes a command for the manager on this channel. `others` is the number of commands that are already
+/// running.
 pub(super) async fn serve(
     request: wire::ExecRequest,
     others: usize,
-    runtime: Runtime,
+    runtime: LauncherClient,
     manager: Channel,
 ) -> Result<(), tonic::Status> {
     let mut client = DispatcherClient::new(manager);
-    let (up, parts) = mpsc::channel(PARTS);
-    drop(up.try_send(said(Up::Stream(request.stream)))); // the first one has room
+    let (up, parts) = mpsc::channel(OUTPUT_QUEUE_CAPACITY);
+    drop(up.try_send(exec_output(Up::Stream(request.stream)))); // the channel is empty
     let mut input = client.serve_exec(ReceiverStream::new(parts)).await?.into_inner();
     let started = async {
         ensure!(
-            others < PROGRAMS,
-            "{PROGRAMS} exec commands are already running on this node; try again later"
+            others < MAX_EXECS,
+            "{} exec commands are already running on this node; try again later",
+            MAX_EXECS
         );
-        Ok(exec::start(&runtime, exec::asked(request)?).await?)
+        Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)
     };
     let end = match started.await {
-        Ok((to, program)) => carry(to, &program, &up, &mut input).await,
+        Ok((to, program)) => relay_io(to, &program, &up, &mut input).await,
         Err(error) => Some(wire::ExecEnd {
             error: error.to_string(),
             ..Default::default()
         }),
     };
     if let Some(end) = end {
-        drop(up.send(said(Up::End(end))).await); // whoever asked may have left
+        drop(up.send(exec_output(Up::End(end))).await); // the client may have disconnected
     }
     drop(up);
-    // Who gives up the answer before the other side has read everything takes the rest away.
+    // Dropping the response stream early would cancel the RPC and discard output that the manager has not
+    // read yet.
     while let Ok(Some(_)) = input.message().await {}
     Ok(())
 }
 
-/// Moves what the program reads and writes until it ended, or nobody listens any more.
-async fn carry(
-    mut to: Input,
-    program: &Program,
+/// Relays the process's input and output until it exits or the stream closes.
+async fn relay_io(
+    mut stdin: ExecInput,
+    process: &ExecProcess,
     up: &mpsc::Sender<wire::ExecOutput>,
     input: &mut Streaming<wire::ExecInput>,
 ) -> Option<wire::ExecEnd> {
-    let fed = async {
+    let feed_input = async {
         while let Ok(Some(message)) = input.message().await {
             match message.message {
-                Some(Down::Data(bytes)) => to.write(&bytes).await,
-                Some(Down::EndOfInput(_)) => to.end(),
-                Some(Down::Resize(size)) => to.resize(&size),
+                Some(Down::Data(bytes)) => stdin.write(&bytes).await,
+                Some(Down::EndOfInput(_)) => stdin.close(),
+                Some(Down::Resize(size)) => stdin.resize(&size),
                 Some(Down::Start(_)) | None => {}
             }
         }
@@ -73,17 +76,17 @@ async fn carry(
     tokio::select! {
         biased;
         () = up.closed() => None,
-        cause = program.written(up) => Some(end(&cause)),
-        () = fed => None,
+        cause = process.forward_output(up) => Some(exec_end(&cause)),
+        () = feed_input => None,
     }
 }
 
-fn end(cause: &ExitCause) -> wire::ExecEnd {
+fn exec_end(cause: &ExitCause) -> wire::ExecEnd {
     let mut end = wire::ExecEnd::default();
     match cause {
         ExitCause::Code(code) => end.exit_code = Some(*code),
         ExitCause::Signal(signal) => end.signal = Some(*signal),
-        ExitCause::Lost => end.error = "its exit status is unknown".into(),
+        ExitCause::Lost => end.error = "the exit status is unknown".into(),
     }
     end
 }

@@ -1,7 +1,7 @@
 //! Downloads blobs from the manager of the current session.
 
-use super::Connected;
-use crate::agent::{Fetch, Layer};
+use super::ManagerConnection;
+use crate::agent::{BlobFetcher, Layer};
 use crate::image::Ingest;
 use bulkhead_proto::{limits, wire};
 use std::io;
@@ -10,36 +10,36 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use wire::dispatcher_client::DispatcherClient;
 
-/// Blobs that come at once. More would only share the same disk and network.
-const AT_ONCE: usize = 4;
-/// A manager that sends nothing of a blob for this long has lost it or its network.
-const SILENCE: Duration = Duration::from_secs(10);
-/// How long to wait for a session: after that the agent is told, and says so.
-const SESSION: Duration = Duration::from_secs(30);
-/// Attempts in a row that bring nothing.
-const VAIN: usize = 3;
-/// Between attempts.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Maximum number of concurrent downloads. More would only compete for the same disk and network.
+const MAX_CONCURRENT_DOWNLOADS: usize = 4;
+/// A download attempt fails if the manager sends no data for this long.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to wait for a session. The agent then gets an error and reports it in the task's status.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of consecutive attempts without progress.
+const MAX_STALLED_ATTEMPTS: usize = 3;
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Fetches over the present session's connection, and goes on where a broken transfer ended.
+/// Downloads blobs over the current session's connection, and resumes interrupted transfers.
 #[derive(Debug)]
-pub struct ManagerFetch {
-    connected: watch::Receiver<Option<Connected>>,
-    room: Semaphore,
+pub struct ManagerBlobFetcher {
+    connected: watch::Receiver<Option<ManagerConnection>>,
+    permits: Semaphore,
 }
 
-impl ManagerFetch {
-    /// Follows this session.
-    pub fn new(connected: watch::Receiver<Option<Connected>>) -> Self {
-        ManagerFetch {
+impl ManagerBlobFetcher {
+    /// Creates a fetcher that uses whichever session is current.
+    pub fn new(connected: watch::Receiver<Option<ManagerConnection>>) -> Self {
+        ManagerBlobFetcher {
             connected,
-            room: Semaphore::new(AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
         }
     }
 
-    /// One attempt. What was received stays in `ingest`; an error of kind `InvalidData` is final.
-    async fn part(&self, layer: Layer, ingest: &mut Ingest) -> io::Result<()> {
-        let session = timeout(SESSION, Connected::wait(self.connected.clone())).await;
+    /// Makes one download attempt. Received data stays in `ingest`. An `InvalidData` error is permanent.
+    async fn try_download(&self, layer: Layer, ingest: &mut Ingest) -> io::Result<()> {
+        let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
         let request = wire::FetchBlobRequest {
             digest: layer.blob.as_bytes().to_vec(),
@@ -47,9 +47,9 @@ impl ManagerFetch {
         };
         let mut client =
             DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
-        let answer = timeout(SILENCE, client.fetch_blob(request)).await?;
-        let mut chunks = answer.map_err(io::Error::other)?.into_inner();
-        while let Some(chunk) = timeout(SILENCE, chunks.message())
+        let response = timeout(READ_TIMEOUT, client.fetch_blob(request)).await?;
+        let mut chunks = response.map_err(io::Error::other)?.into_inner();
+        while let Some(chunk) = timeout(READ_TIMEOUT, chunks.message())
             .await?
             .map_err(io::Error::other)?
         {
@@ -60,23 +60,27 @@ impl ManagerFetch {
     }
 }
 
-impl Fetch for ManagerFetch {
+impl BlobFetcher for ManagerBlobFetcher {
     async fn fetch(&self, layer: Layer, mut ingest: Ingest) -> io::Result<Ingest> {
-        let _room = self.room.acquire().await.map_err(io::Error::other)?;
-        let mut vain = 0;
+        let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
+        let mut stalled_attempts = 0;
         while ingest.written() < layer.size {
             let before = ingest.written();
-            let error = match self.part(layer, &mut ingest).await {
+            let error = match self.try_download(layer, &mut ingest).await {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
                 _ if ingest.written() >= layer.size => break,
                 Err(error) => error,
-                Ok(()) => io::Error::other("the manager sent too little of the blob"),
+                Ok(()) => io::Error::other("the manager sent an incomplete blob"),
             };
-            vain = if ingest.written() > before { 0 } else { vain + 1 };
-            if vain == VAIN {
+            stalled_attempts = if ingest.written() > before {
+                0
+            } else {
+                stalled_attempts + 1
+            };
+            if stalled_attempts == MAX_STALLED_ATTEMPTS {
                 return Err(error);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(ingest)
     }

@@ -1,10 +1,10 @@
-//! Serves a manager's requests for logs. The worker answers each request on a separate stream, until the
+//! Serves a manager's requests for logs. The worker responds to each request on a separate stream, until the
 //! manager closes that stream.
 
-use super::budget::Budget;
-use crate::carrier::Counts;
+use super::budget::LogRateLimiter;
+use crate::carrier::StatsReply;
 use crate::logs;
-use crate::runtime::Runtime;
+use crate::runtime::LauncherClient;
 use bulkhead_proto::{TaskId, limits, wire};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use tonic::Status;
 use tonic::transport::Channel;
 use wire::dispatcher_client::DispatcherClient;
 
-/// Log streams of one node at once.
-const STREAMS: usize = 64;
-/// The proxy tells within this time what was called.
-const COUNT: Duration = Duration::from_secs(3);
-/// Parts that wait to be sent. A follower that does not read stops the reading of the file, not the task.
-const PARTS: usize = 2;
+/// Maximum number of concurrent log streams per node.
+const MAX_STREAMS: usize = 64;
+/// Maximum time to wait for the proxy's traffic statistics.
+const STATS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Capacity of the send queue. A follower that does not read blocks the log reader, not the task.
+const SEND_QUEUE_CAPACITY: usize = 2;
 
-/// What the log streams of one session share.
+/// State shared by the log streams of one session.
 #[derive(Debug)]
 pub(super) struct LogStreams {
-    pub(super) runtime: Runtime,
-    pub(super) count: mpsc::Sender<Counts>,
-    pub(super) budget: Budget,
+    pub(super) runtime: LauncherClient,
+    pub(super) stats_requests: mpsc::Sender<StatsReply>,
+    pub(super) rate_limiter: LogRateLimiter,
 }
 
 impl LogStreams {
-    /// Answers a request of the manager behind this channel, while so many `others` are answered.
+    /// Serves one request from the manager on this channel. `others` is the number of streams that are
+    /// already open.
     pub(super) async fn serve(
         self: Arc<Self>,
         request: wire::LogRequest,
@@ -39,18 +40,19 @@ impl LogStreams {
         manager: Channel,
     ) -> Result<(), Status> {
         let mut client = DispatcherClient::new(manager);
-        if request.calls {
-            let part = self.calls(&request).await;
+        if request.traffic_stats {
+            let part = self.traffic_stats(&request).await;
             return client.push_logs(tokio_stream::once(part)).await.map(drop);
         }
-        let (up, parts) = mpsc::channel(PARTS);
+        let (up, parts) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let read = async move {
-            // The first message names the stream, so that the manager knows even of an empty log that it ended.
-            let sent = match up.send(part(&request, Vec::new(), "")).await {
+            // The first message identifies the stream, so that the manager sees the end even of an empty log.
+            let sent = match up.send(log_message(&request, Vec::new(), "")).await {
                 Err(_) => return,
-                Ok(()) if others >= STREAMS => {
-                    Err(format!("this node already sends {STREAMS} logs; try again later"))
-                }
+                Ok(()) if others >= MAX_STREAMS => Err(format!(
+                    "this node is already streaming {} logs; try again later",
+                    MAX_STREAMS
+                )),
                 Ok(()) => tokio::select! {
                     biased;
                     () = up.closed() => return,
@@ -58,31 +60,31 @@ impl LogStreams {
                 },
             };
             if let Err(reason) = sent {
-                drop(up.send(part(&request, Vec::new(), &reason)).await); // whoever asked may have left
+                drop(up.send(log_message(&request, Vec::new(), &reason)).await); // the client may have disconnected
             }
         };
-        // The answer comes once `read` has dropped its end, or earlier when nobody listens.
-        let (answer, ()) = tokio::join!(client.push_logs(ReceiverStream::new(parts)), read);
-        answer.map(drop)
+        // The response arrives after `read` drops its sender, or earlier if the client disconnects.
+        let (response, ()) = tokio::join!(client.push_logs(ReceiverStream::new(parts)), read);
+        response.map(drop)
     }
 
-    /// What was called on this node, in one part.
-    async fn calls(&self, request: &wire::LogRequest) -> wire::LogUp {
-        let (counts, counted) = oneshot::channel();
-        let asked = async {
-            self.count.send(counts).await.ok()?;
-            counted.await.ok()
+    /// Returns this node's traffic statistics in a single message.
+    async fn traffic_stats(&self, request: &wire::LogRequest) -> wire::LogUp {
+        let (reply, response) = oneshot::channel();
+        let stats = async {
+            self.stats_requests.send(reply).await.ok()?;
+            response.await.ok()
         };
-        match timeout(COUNT, asked).await {
+        match timeout(STATS_TIMEOUT, stats).await {
             Ok(Some(calls)) => wire::LogUp {
-                calls,
-                ..part(request, Vec::new(), "")
+                stats: calls,
+                ..log_message(request, Vec::new(), "")
             },
-            Ok(None) | Err(_) => part(request, Vec::new(), "the node's proxy does not run now"),
+            Ok(None) | Err(_) => log_message(request, Vec::new(), "the node's proxy is not running"),
         }
     }
 
-    /// Sends what is asked for, to its end or until nobody takes it.
+    /// Sends the requested lines until the log ends or the stream closes.
     async fn send_lines(
         &self,
         request: &wire::LogRequest,
@@ -92,15 +94,15 @@ impl LogStreams {
         let send = |mut lines: Vec<wire::LogLine>| async move {
             lines.iter_mut().for_each(|line| line.task_id = task.to_wire());
             let bytes = lines.iter().map(|line| line.text.len() + 32).sum();
-            self.budget.take(bytes).await;
-            up.send(part(request, lines, "")).await.is_ok()
+            self.rate_limiter.acquire(bytes).await;
+            up.send(log_message(request, lines, "")).await.is_ok()
         };
         let read = logs::read(&self.runtime, task, request, send).await;
         read.map_err(|error| error.to_string())
     }
 }
 
-fn part(request: &wire::LogRequest, lines: Vec<wire::LogLine>, error: &str) -> wire::LogUp {
+fn log_message(request: &wire::LogRequest, lines: Vec<wire::LogLine>, error: &str) -> wire::LogUp {
     wire::LogUp {
         stream: request.stream,
         lines,
@@ -110,6 +112,6 @@ fn part(request: &wire::LogRequest, lines: Vec<wire::LogLine>, error: &str) -> w
 }
 
 const _: () = assert!(
-    limits::CHUNK_BYTES * 2 + limits::LOG_LINE_BYTES < limits::MESSAGE_BYTES,
-    "a part of a log fits a message"
+    limits::CHUNK_BYTES * 2 + limits::MAX_LOG_LINE_BYTES < limits::MAX_MESSAGE_BYTES,
+    "a batch of log lines must fit in one message"
 );

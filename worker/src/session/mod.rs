@@ -1,9 +1,9 @@
 //! The worker's session with a manager: one stream, on which it sends heartbeats and reports, and receives
 //! assignments and requests.
 //!
-//! It decides only whom to speak with and when to give a manager up; what assignments mean is the agent's. A session
-//! ends with the first thing that does not fit, and the next one begins with the complete state, so a lost message
-//! costs a new session and nothing else.
+//! The session decides only which manager to connect to and when to give up on it; the agent interprets the
+//! assignments. Any unexpected message closes the session, and each new session starts with the complete
+//! state, so a lost message costs only a reconnect.
 
 mod budget;
 mod exec_streams;
@@ -11,16 +11,16 @@ mod fetch;
 mod log_streams;
 mod retry;
 
-pub use fetch::ManagerFetch;
+pub use fetch::ManagerBlobFetcher;
 
-use crate::agent::{AssignmentError, Input, Known, Output, Seen};
-use crate::carrier::Counts;
-use crate::runtime::Runtime;
-use crate::{chain, tell};
-use budget::Budget;
-use bulkhead_identity::acquaintance::{Acquaintance, Believed};
-use bulkhead_identity::bundle::ROOTS;
-use bulkhead_identity::certificate::CERTIFICATE_BYTES;
+use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, ClusterPosition};
+use crate::carrier::StatsReply;
+use crate::runtime::LauncherClient;
+use crate::{error_chain, send_if_changed};
+use budget::LogRateLimiter;
+use bulkhead_identity::acquaintance::{ManagerDirectory, TrustedManagers};
+use bulkhead_identity::bundle::MAX_ROOTS;
+use bulkhead_identity::certificate::MAX_CERTIFICATE_BYTES;
 use bulkhead_identity::seam::Clock;
 use bulkhead_identity::{DialError, Identity, tls};
 use bulkhead_proto::limits;
@@ -28,7 +28,7 @@ use bulkhead_proto::timeouts::{self, NODE_TIMEOUTS, Timeouts};
 use bulkhead_proto::wire;
 use futures::TryFutureExt as _;
 use log_streams::LogStreams;
-use retry::Retry;
+use retry::ReconnectPolicy;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,360 +41,397 @@ use wire::dispatcher_client::DispatcherClient;
 use wire::session_down::Message as Down;
 use wire::session_up::Message as Up;
 
-/// The pace of signs of life that a manager may ask for.
-const HEARTBEATS: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=limits::WORKER_HEARTBEAT;
-/// Messages on their way up. A full queue holds reports back, never signs of life of a stream that still moves.
-const QUEUE: usize = 16;
-/// Managers of one cluster, and characters of an address.
-const MANAGERS: (usize, usize) = (64, 300);
+/// Range of heartbeat intervals that a manager may request.
+const HEARTBEAT_INTERVALS: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(50)..=limits::WORKER_HEARTBEAT_INTERVAL;
+/// Capacity of the send queue. A full queue delays reports, but never the heartbeats of a stream that is
+/// making progress.
+const SEND_QUEUE_CAPACITY: usize = 16;
+/// Maximum number of managers in a cluster.
+const MAX_MANAGERS: usize = 64;
+/// Maximum length of a manager's address.
+const MAX_ADDRESS_LEN: usize = 300;
 
 /// The manager that this node has a session with.
 #[derive(Debug, Clone)]
-pub struct Connected {
-    /// Its address, as it was dialled.
+pub struct ManagerConnection {
+    /// The manager's address, as it was dialed.
     pub manager: String,
-    /// The connection, for what is asked beside the stream.
+    /// The channel, for RPCs other than the session stream.
     pub channel: Channel,
 }
 
-impl Connected {
+impl ManagerConnection {
     /// Waits until there is a session.
-    pub(crate) async fn wait(mut watched: watch::Receiver<Option<Connected>>) -> Connected {
+    pub(crate) async fn wait(mut watched: watch::Receiver<Option<ManagerConnection>>) -> ManagerConnection {
         let session = watched.wait_for(Option::is_some).await.ok();
-        match session.and_then(|it| it.clone()) {
+        match session.and_then(|current| current.clone()) {
             Some(session) => session,
-            None => std::future::pending().await, // the program ends
+            None => std::future::pending().await, // the worker is shutting down
         }
     }
 }
 
-/// Why a session ended.
+/// The reason why a session closed.
 #[derive(Debug, thiserror::Error)]
-enum End {
-    #[error("the address cannot be used")]
+enum SessionError {
+    #[error("could not dial the manager's address")]
     Dial(#[from] DialError),
-    #[error("the manager refused")]
-    Refused(#[from] Box<tonic::Status>),
-    #[error("the manager did not answer in time")]
-    Late,
+    #[error("the manager returned an error")]
+    Rpc(#[from] Box<tonic::Status>),
+    #[error("the manager did not respond in time")]
+    OpenTimeout,
     #[error("the manager closed the stream")]
     Closed,
-    #[error("the manager was silent for {} ms", .0.as_millis())]
-    Silent(Duration),
-    #[error("the manager sent {0}, which is not expected")]
-    Unfitting(&'static str),
+    #[error("no message from the manager for {} ms", .0.as_millis())]
+    HeartbeatTimeout(Duration),
+    #[error("protocol error: the manager sent {0}")]
+    UnexpectedMessage(&'static str),
     #[error(transparent)]
     Assignments(#[from] AssignmentError),
     #[error("this node has a new certificate")]
     Rekeyed,
     #[error("the host is shutting down")]
     HostShutdown,
-    #[error("the agent has ended")]
-    AgentEnded,
+    #[error("the agent has exited")]
+    AgentExited,
 }
 
-/// What a session is made of.
+/// The session loop and its dependencies.
 #[derive(Debug)]
 pub struct Session {
-    /// Who this node is.
+    /// The node's identity.
     pub identity: Identity,
-    /// What it says of itself.
+    /// The node's description, as reported to the managers.
     pub description: wire::NodeDescription,
-    /// Where managers are, what the cluster trusts, and which root signs; a session keeps it up to date.
-    pub told: watch::Sender<wire::Managers>,
-    /// With whom the session is, for others.
-    pub connected: watch::Sender<Option<Connected>>,
-    /// For logs, and programs beside tasks.
-    pub runtime: Runtime,
-    /// For what was called on this node.
-    pub count: mpsc::Sender<Counts>,
-    /// What the agent knows.
-    pub known: watch::Receiver<Known>,
-    /// To the agent.
-    pub inputs: mpsc::Sender<Input>,
-    /// From the agent.
-    pub outputs: mpsc::Receiver<Output>,
-    /// For signs of life.
+    /// The managers' addresses, the trusted roots and the signing root. The session keeps them up to date.
+    pub managers: watch::Sender<wire::Managers>,
+    /// Publishes the current connection to other components.
+    pub connected: watch::Sender<Option<ManagerConnection>>,
+    /// The launcher client, for logs and exec.
+    pub runtime: LauncherClient,
+    /// Sends requests for this node's traffic statistics.
+    pub stats_requests: mpsc::Sender<StatsReply>,
+    /// The agent's state, for the first message of a session.
+    pub agent_summary: watch::Receiver<AgentSummary>,
+    /// Messages to the agent.
+    pub inputs: mpsc::Sender<AgentInput>,
+    /// Messages from the agent.
+    pub outputs: mpsc::Receiver<AgentOutput>,
+    /// The clock for heartbeat timestamps.
     pub clock: Arc<dyn Clock>,
 }
 
 impl Session {
-    /// Keeps a session with some manager until the agent ends. `seed` spreads the workers over managers and times.
+    /// Maintains a session with a manager until the agent exits. `seed` randomizes the choice of manager and
+    /// the retry delays.
     pub async fn run(mut self, seed: u64) {
-        let mut retry = Retry::new(seed);
-        let acquaintance = Acquaintance::default();
-        // Programs beside tasks go on while another session begins.
-        let mut execs = Streams::new();
+        let mut retry = ReconnectPolicy::new(seed);
+        let directory = ManagerDirectory::default();
+        // Exec commands survive a reconnect.
+        let mut execs = SideStreams::new();
         let mut node_timeout = Timeouts::DEFAULT.node;
         loop {
-            let Some(Believed { managers, expect }) = self.believed(&acquaintance).await else {
+            let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
                 return;
             };
-            let managers: Vec<String> = managers.into_iter().map(|one| one.address).collect();
-            let mut worked = false;
+            let managers: Vec<String> = managers.into_iter().map(|entry| entry.address).collect();
+            let mut was_connected = false;
             if let Some(manager) = retry.next(&managers) {
                 let open_timeout = retry.open_timeout(managers.len(), node_timeout);
-                let end = match self.begin(manager, expect, open_timeout).await {
+                let end = match self.open_stream(manager, expect, open_timeout).await {
                     Err(end) => end,
                     Ok(stream) => {
-                        let Err(end) = self.carry(manager, stream, &mut execs, &mut node_timeout).await;
-                        worked = true;
-                        acquaintance.in_touch();
+                        let Err(end) = self
+                            .serve_stream(manager, stream, &mut execs, &mut node_timeout)
+                            .await;
+                        was_connected = true;
+                        directory.record_contact();
                         end
                     }
                 };
                 self.connected.send_replace(None);
                 match end {
-                    End::AgentEnded => return,
-                    End::Rekeyed | End::HostShutdown => {
+                    SessionError::AgentExited => return,
+                    SessionError::Rekeyed | SessionError::HostShutdown => {
                         tracing::info!(reason = %end, "starting a new session");
-                        retry.stay();
+                        retry.repeat_last();
                         continue;
                     }
-                    end => tracing::warn!(manager, error = %chain(&end), "the session ended"),
+                    end => tracing::warn!(manager, error = %error_chain(&end), "the session closed"),
                 }
             }
-            let wait = sleep(retry.wait(worked, managers.len()));
-            if self.beside_agent(wait).await.is_none() {
+            let wait = sleep(retry.next_delay(was_connected, managers.len()));
+            if self.while_draining_agent(wait).await.is_none() {
                 return;
             }
         }
     }
 
-    /// Does something while the agent may not be held up: what it says meanwhile is for no session, and a new one is told everything again.
-    /// `None` once it has ended.
-    async fn beside_agent<T>(&mut self, doing: impl Future<Output = T>) -> Option<T> {
-        tokio::pin!(doing);
+    /// Runs `future` while discarding the agent's output, so that the agent never blocks. The next session
+    /// resends everything. Returns `None` if the agent has exited.
+    async fn while_draining_agent<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(future);
         loop {
             tokio::select! {
                 biased;
-                done = &mut doing => return Some(done),
+                done = &mut future => return Some(done),
                 output = self.outputs.recv() => drop(output?),
             }
         }
     }
 
-    /// Whom to call now: nobody where none can be believed. `None` once the agent has ended.
-    async fn believed(&mut self, acquaintance: &Acquaintance) -> Option<Believed> {
-        let managers = self.told.borrow().managers.clone();
+    /// Returns the managers to try, or an empty set if none can be verified. Returns `None` if the agent has
+    /// exited.
+    async fn trusted_managers(&mut self, directory: &ManagerDirectory) -> Option<TrustedManagers> {
+        let managers = self.managers.borrow().managers.clone();
         if managers.is_empty() {
-            tracing::error!("no manager's address is known: join the cluster again");
+            tracing::error!("no manager address is known; join the cluster again");
         }
         let current = self.identity.current();
-        let believed = acquaintance.believed(&current, &managers);
-        let believed = self.beside_agent(believed).await?;
-        Some(believed.unwrap_or_else(|doubt| {
+        let trusted = directory.trusted_managers(&current, &managers);
+        let trusted = self.while_draining_agent(trusted).await?;
+        Some(trusted.unwrap_or_else(|error| {
             tracing::warn!(
-                %doubt,
-                "this node was offline, and needs more than one manager to confirm who the managers are: start the others, or join again if they are gone for ever"
+                %error,
+                "this node was offline and needs more than one manager to confirm the list of managers; \
+                 start the other managers, or join again if they are permanently lost"
             );
-            Believed::nobody()
+            TrustedManagers::empty()
         }))
     }
 
-    /// Opens the stream and hears the manager's first word.
-    async fn begin(&mut self, manager: &str, expect: tls::Expect, open: Duration) -> Result<Stream, End> {
-        // From before the stream is opened: a certificate that comes meanwhile is not the one that it is opened with.
+    /// Opens the stream and receives the manager's welcome.
+    async fn open_stream(
+        &mut self,
+        manager: &str,
+        expect: tls::ExpectedServer,
+        open: Duration,
+    ) -> Result<SessionStream, SessionError> {
+        // Subscribe before opening the stream, so that a certificate that is installed meanwhile triggers a
+        // reconnect.
         let rekeyed = self.identity.changed();
         let channel = tls::channel(&self.identity, manager, expect)?;
-        let (up, messages) = mpsc::channel(QUEUE);
-        let known = self.known.borrow().clone();
+        let (up, messages) = mpsc::channel(SEND_QUEUE_CAPACITY);
+        let summary = self.agent_summary.borrow().clone();
         let mut description = self.description.clone();
-        if known.host_shutting_down {
+        if summary.host_shutting_down {
             // The node becomes not-ready, so the scheduler places the replacements of its tasks elsewhere.
-            description.sandbox_error = End::HostShutdown.to_string();
+            description.sandbox_error = SessionError::HostShutdown.to_string();
         }
         let hello = Up::Hello(wire::SessionHello {
             description: Some(description),
-            seen_epoch: known.seen.epoch,
-            seen_index: known.seen.index,
+            seen_epoch: summary.seen.epoch,
+            seen_index: summary.seen.index,
             trusts: self.identity.current().bundle.key_ids(),
-            task_ids: known.tasks.iter().map(|task| task.to_wire()).collect(),
+            task_ids: summary.tasks.iter().map(|task| task.to_wire()).collect(),
         });
-        up.try_send(message(hello)).map_err(|_| End::Closed)?;
+        up.try_send(message(hello)).map_err(|_| SessionError::Closed)?;
         let mut client = DispatcherClient::new(channel.clone())
-            .max_decoding_message_size(limits::MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MESSAGE_BYTES);
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
         let opened = async move {
             let opened = client.session(ReceiverStream::new(messages)).await;
             let mut down = opened.map_err(Box::new)?.into_inner();
-            let first = down.message().await.map_err(Box::new)?.ok_or(End::Closed)?;
-            Ok::<_, End>((down, first))
+            let first = down
+                .message()
+                .await
+                .map_err(Box::new)?
+                .ok_or(SessionError::Closed)?;
+            Ok::<_, SessionError>((down, first))
         };
-        let opened = self.beside_agent(timeout(open, opened)).await;
-        let (down, first) = opened.ok_or(End::AgentEnded)?.map_err(|_| End::Late)??;
+        let opened = self.while_draining_agent(timeout(open, opened)).await;
+        let (down, first) = opened
+            .ok_or(SessionError::AgentExited)?
+            .map_err(|_| SessionError::OpenTimeout)??;
         let Some(Down::Welcome(welcome)) = first.message else {
-            return Err(End::Unfitting("a first message that is not a welcome"));
+            return Err(SessionError::UnexpectedMessage(
+                "a first message that is not a welcome",
+            ));
         };
         if welcome.node_id != self.identity.subject().node.as_bytes() {
-            return Err(End::Unfitting("another node's welcome"));
+            return Err(SessionError::UnexpectedMessage("another node's welcome"));
         }
-        let (seen, got) = (self.known.borrow().seen, seen(&welcome));
+        let (seen, got) = (self.agent_summary.borrow().seen, seen(&welcome));
         if got < seen {
             return Err(AssignmentError::Stale { seen, got }.into());
         }
-        Ok(Stream {
+        Ok(SessionStream {
             up,
             down,
             channel,
             welcome,
             rekeyed,
-            announced_shutdown: known.host_shutting_down,
+            announced_shutdown: summary.host_shutting_down,
         })
     }
 
-    /// Moves messages until something ends the session. Keeps `node_timeout` at the value that the manager sent last.
-    async fn carry(
+    /// Exchanges messages until the session fails. Keeps `node_timeout` at the value that the manager sent
+    /// last.
+    async fn serve_stream(
         &mut self,
         manager: &str,
-        mut stream: Stream,
-        execs: &mut Streams,
+        mut stream: SessionStream,
+        execs: &mut SideStreams,
         node_timeout: &mut Duration,
-    ) -> Result<Infallible, End> {
+    ) -> Result<Infallible, SessionError> {
         let up = stream.up;
         let channel = stream.channel;
         let welcome = stream.welcome;
-        while self.outputs.try_recv().is_ok() {} // of an earlier session
-        tracing::info!(manager, node.name = welcome.name, "session with a manager");
-        let mut log_streams = Streams::new();
+        while self.outputs.try_recv().is_ok() {} // discard output from an earlier session
+        tracing::info!(
+            manager,
+            node.name = welcome.name,
+            "established a session with a manager"
+        );
+        let mut log_streams = SideStreams::new();
         let logs = Arc::new(LogStreams {
             runtime: self.runtime.clone(),
-            count: self.count.clone(),
-            budget: Budget::new(),
+            stats_requests: self.stats_requests.clone(),
+            rate_limiter: LogRateLimiter::new(),
         });
-        let pace = match welcome.heartbeat_ms {
-            0 => limits::WORKER_HEARTBEAT,
-            asked => Duration::from_millis(asked),
+        let period = match welcome.heartbeat_ms {
+            0 => limits::WORKER_HEARTBEAT_INTERVAL,
+            requested => Duration::from_millis(requested),
         };
-        let mut heartbeat = tokio::time::interval(pace.clamp(*HEARTBEATS.start(), *HEARTBEATS.end()));
+        let mut heartbeat =
+            tokio::time::interval(period.clamp(*HEARTBEAT_INTERVALS.start(), *HEARTBEAT_INTERVALS.end()));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut heard = Instant::now();
+        let mut last_received = Instant::now();
         *node_timeout = timeouts::clamp(welcome.node_timeout_ms, &NODE_TIMEOUTS);
-        let mut clock_is_off = false; // it is said once a session
-        // What the agent has no room for yet; the stream waits meanwhile.
-        let mut pending = Some(Input::Welcome(seen(&welcome)));
-        self.connected.send_replace(Some(Connected {
+        let mut clock_is_off = false; // warn only once per session
+        // An input for which the agent has no capacity yet. The stream is not read meanwhile.
+        let mut pending = Some(AgentInput::Welcome(seen(&welcome)));
+        self.connected.send_replace(Some(ManagerConnection {
             manager: manager.to_owned(),
             channel: channel.clone(),
         }));
         loop {
             let silence = Timeouts::session(*node_timeout);
-            // Each branch is cancel-safe: a message is taken whole or stays where it is.
+            // Each branch is cancel-safe: a message is either consumed completely or stays queued.
             tokio::select! {
                 biased;
                 _ = heartbeat.tick() => {
                     let now = self.clock.now_ms();
-                    // No room: nothing has moved since the last one, and silence will end the session.
-                    let _ = up.try_send(message(Up::Alive(wire::SignOfLife { now })));
+                    // If the queue is full, the stream has stalled and the heartbeat timeout will close the
+                    // session.
+                    let _ = up.try_send(message(Up::Alive(wire::Heartbeat { now })));
                 }
-                _ = stream.rekeyed.changed() => return Err(End::Rekeyed),
-                true = host_shutdown(&mut self.known), if !stream.announced_shutdown => return Err(End::HostShutdown),
-                room = self.inputs.reserve(), if pending.is_some() => {
-                    let room = room.map_err(|_| End::AgentEnded)?;
+                _ = stream.rekeyed.changed() => return Err(SessionError::Rekeyed),
+                true = host_shutdown(&mut self.agent_summary), if !stream.announced_shutdown => return Err(SessionError::HostShutdown),
+                permit = self.inputs.reserve(), if pending.is_some() => {
+                    let permit = permit.map_err(|_| SessionError::AgentExited)?;
                     if let Some(input) = pending.take() {
-                        room.send(input);
+                        permit.send(input);
                     }
-                    heard = Instant::now(); // it was this side that did not listen
+                    last_received = Instant::now(); // the delay was on this side
                 }
                 output = next_output(&up, &mut self.outputs) => {
-                    let (room, output) = output?;
-                    room.send(message(output?));
+                    let (permit, output) = output?;
+                    permit.send(message(output?));
                 }
                 down = stream.down.message(), if pending.is_none() => {
-                    heard = Instant::now();
-                    let down = down.map_err(Box::new)?.ok_or(End::Closed)?;
+                    last_received = Instant::now();
+                    let down = down.map_err(Box::new)?.ok_or(SessionError::Closed)?;
                     match down.message {
                         Some(Down::Beat(beat)) => {
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
-                            clock_is_off = clock_is_off || self.is_clock_off(manager, beat.now);
+                            clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }
-                        Some(Down::Assignments(update)) => pending = Some(Input::Assignments(Box::new(update))),
-                        Some(Down::StatusAck(ack)) => pending = Some(Input::Acknowledged(ack.sequence)),
-                        Some(Down::Managers(list)) => self.learn(list)?,
-                        Some(Down::Published(list)) => pending = Some(Input::Published(list)),
-                        Some(Down::Logs(request)) => open(&mut log_streams, request.stream, |others| {
+                        Some(Down::Assignments(update)) => pending = Some(AgentInput::Assignments(Box::new(update))),
+                        Some(Down::StatusAck(ack)) => pending = Some(AgentInput::Acknowledged(ack.sequence)),
+                        Some(Down::Managers(list)) => self.update_managers(list)?,
+                        Some(Down::Published(list)) => pending = Some(AgentInput::Published(list)),
+                        Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
                         }),
-                        Some(Down::Exec(request)) => open(execs, request.stream, |others| {
+                        Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
                             exec_streams::serve(request, others, self.runtime.clone(), channel.clone())
                         }),
-                        Some(Down::Welcome(_)) => return Err(End::Unfitting("a second welcome")),
-                        None => return Err(End::Unfitting("a message of a kind unknown here")),
+                        Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second welcome")),
+                        None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),
                     }
                 }
-                () = sleep_until(heard + silence), if pending.is_none() => return Err(End::Silent(silence)),
+                () = sleep_until(last_received + silence), if pending.is_none() => return Err(SessionError::HeartbeatTimeout(silence)),
             }
         }
     }
 
-    fn learn(&self, message: wire::Managers) -> Result<(), End> {
+    fn update_managers(&self, message: wire::Managers) -> Result<(), SessionError> {
         let list = &message.managers;
-        let fits = |address: &str| !address.is_empty() && address.len() <= MANAGERS.1;
-        if list.is_empty() || list.len() > MANAGERS.0 || !list.iter().all(|one| fits(&one.address)) {
-            return Err(End::Unfitting("an empty or oversized list of managers"));
+        let fits = |address: &str| !address.is_empty() && address.len() <= MAX_ADDRESS_LEN;
+        if list.is_empty() || list.len() > MAX_MANAGERS || !list.iter().all(|entry| fits(&entry.address)) {
+            return Err(SessionError::UnexpectedMessage(
+                "an empty or oversized list of managers",
+            ));
         }
-        let fits = |root: &Vec<u8>| root.len() <= CERTIFICATE_BYTES;
-        if message.roots.len() > ROOTS || !message.roots.iter().all(fits) {
-            return Err(End::Unfitting("an oversized list of roots"));
+        let fits = |root: &Vec<u8>| root.len() <= MAX_CERTIFICATE_BYTES;
+        if message.roots.len() > MAX_ROOTS || !message.roots.iter().all(fits) {
+            return Err(SessionError::UnexpectedMessage("an oversized list of roots"));
         }
-        tell(&self.told, message);
+        send_if_changed(&self.managers, message);
         Ok(())
     }
 
-    /// Whether this machine's clock is far off its manager's, which is said: certificates are judged by it here.
-    fn is_clock_off(&self, manager: &str, theirs: i64) -> bool {
+    /// Returns whether the local clock is skewed from the manager's, and logs a warning if so. Certificates
+    /// are validated against the local clock.
+    fn check_clock_skew(&self, manager: &str, theirs: i64) -> bool {
         let ahead_ms = self.clock.now_ms().saturating_sub(theirs);
-        let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::CLOCK_SKEW.as_millis();
+        let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::MAX_CLOCK_SKEW.as_millis();
         if is_off {
             tracing::warn!(
                 manager,
                 ahead_ms,
-                "this machine's clock is far off the manager's: set it"
+                "the clock of this node differs too much from the manager's; synchronize it"
             );
         }
         is_off
     }
 }
 
-/// An open stream.
-struct Stream {
+/// An open session stream.
+struct SessionStream {
     up: mpsc::Sender<wire::SessionUp>,
     down: tonic::Streaming<wire::SessionDown>,
     channel: Channel,
-    /// The manager's first word.
+    /// The manager's first message.
     welcome: wire::Welcome,
-    /// Changes when this node has another certificate than the stream was opened with.
+    /// Changes when the node's certificate is replaced.
     rekeyed: watch::Receiver<u64>,
-    /// Whether the first message said that the host is shutting down.
+    /// Whether the first message reported that the host is shutting down.
     announced_shutdown: bool,
 }
 
-/// Streams that this worker opened beside the session, for logs or programs. Dropping it ends them.
-type Streams = JoinSet<()>;
+/// The log and exec streams that run in addition to the session stream. Dropping the set closes them.
+type SideStreams = JoinSet<()>;
 
-/// Serves one more of them, which the manager knows by this number. `serve` is told how many others there are.
-fn open<F>(streams: &mut Streams, stream: u64, serve: impl FnOnce(usize) -> F)
+/// Spawns a log or exec stream, which the manager identifies by `stream`. `serve` receives the number of
+/// other open streams.
+fn spawn_stream<F>(streams: &mut SideStreams, stream: u64, serve: impl FnOnce(usize) -> F)
 where
     F: Future<Output = Result<(), tonic::Status>> + Send + 'static,
 {
     while streams.try_join_next().is_some() {}
-    let ended = move |error| tracing::debug!(stream, %error, "a stream beside the session ended early");
+    let ended = move |error| tracing::debug!(stream, %error, "log or exec stream closed with an error");
     streams.spawn(serve(streams.len()).unwrap_or_else(ended));
 }
 
 /// Waits until the host starts to shut down. Returns `false` if the agent exits first.
-async fn host_shutdown(known: &mut watch::Receiver<Known>) -> bool {
-    known.wait_for(|known| known.host_shutting_down).await.is_ok()
+async fn host_shutdown(summary: &mut watch::Receiver<AgentSummary>) -> bool {
+    summary
+        .wait_for(|summary| summary.host_shutting_down)
+        .await
+        .is_ok()
 }
 
-/// The agent's next message, taken only when there is room to send it.
+/// Waits for capacity in the send queue, and only then receives the agent's next message.
 async fn next_output<'a>(
     up: &'a mpsc::Sender<wire::SessionUp>,
-    outputs: &mut mpsc::Receiver<Output>,
-) -> Result<(mpsc::Permit<'a, wire::SessionUp>, Output), End> {
-    let room = up.reserve().await.map_err(|_| End::Closed)?;
-    let output = outputs.recv().await.ok_or(End::AgentEnded)?;
-    Ok((room, output))
+    outputs: &mut mpsc::Receiver<AgentOutput>,
+) -> Result<(mpsc::Permit<'a, wire::SessionUp>, AgentOutput), SessionError> {
+    let permit = up.reserve().await.map_err(|_| SessionError::Closed)?;
+    let output = outputs.recv().await.ok_or(SessionError::AgentExited)?;
+    Ok((permit, output))
 }
 
 fn message(message: Up) -> wire::SessionUp {
@@ -403,8 +440,8 @@ fn message(message: Up) -> wire::SessionUp {
     }
 }
 
-fn seen(welcome: &wire::Welcome) -> Seen {
-    Seen {
+fn seen(welcome: &wire::Welcome) -> ClusterPosition {
+    ClusterPosition {
         epoch: welcome.epoch,
         index: welcome.index,
     }

@@ -1,13 +1,14 @@
-//! A manager in this process, over real TLS: it admits, and says on its sessions what a test tells it to.
-#![allow(dead_code, reason = "each test program uses a part of this")]
+//! An in-process fake manager over real TLS. It enrolls workers, and the test controls what it sends on their
+//! sessions.
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 #![allow(
     unreachable_pub,
-    reason = "shared by several test programs, each of which is a crate of its own"
+    reason = "shared by several test binaries, each of which is a separate crate"
 )]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use bulkhead_identity::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
 use bulkhead_identity::seam::{Clock, Entropy, SystemClock, SystemEntropy};
-use bulkhead_identity::ticket::{TICKET_SECRET_BYTES, Ticket, TicketSecret};
 use bulkhead_identity::{
     Authority, Bundle, Certificate, ConnectInfo, Credentials, Identity, Key, Peer, Subject, csr, tls,
 };
@@ -24,13 +25,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 use wire::dispatcher_server::{Dispatcher, DispatcherServer};
-use wire::enrolment_server::{Enrolment, EnrolmentServer};
+use wire::enrollment_server::{Enrollment, EnrollmentServer};
 use wire::session_down::Message as Down;
 use wire::session_up::Message as Up;
 
 pub const DAY_MS: i64 = 86_400_000;
-/// Nothing here takes longer, also on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every wait, generous enough for a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn now_ms() -> i64 {
     i64::try_from(SystemClock::start().wall_millis()).unwrap()
@@ -42,14 +43,14 @@ pub fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Waits, but not for ever.
-pub async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what)
+/// Awaits a future and panics if it times out.
+pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future)
         .await
-        .expect("it happens in time")
+        .expect("the operation completes before the timeout")
 }
 
-/// A cluster's root.
+/// A test cluster's ID and root CA.
 pub struct Cluster {
     pub authority: Authority,
     pub id: ClusterId,
@@ -89,12 +90,12 @@ impl Cluster {
     }
 }
 
-/// Valid since a minute ago, for a day.
-pub fn a_day() -> (i64, i64) {
+/// Returns a validity period from one minute ago until one day from now.
+pub fn one_day_validity() -> (i64, i64) {
     (now_ms() - 60_000, now_ms() + DAY_MS)
 }
 
-/// A session as a worker has begun it.
+/// The manager's side of a session that a worker has opened.
 pub struct Session {
     pub hello: wire::SessionHello,
     pub key: KeyId,
@@ -104,19 +105,19 @@ pub struct Session {
 }
 
 impl Session {
-    pub async fn say(&self, message: Down) {
+    pub async fn send(&self, message: Down) {
         let message = wire::SessionDown {
             message: Some(message),
         };
         self.down.send(Ok(message)).await.expect("the worker listens");
     }
 
-    /// Gives signs of freshness from now on, as a manager does.
-    pub fn beat(&self) {
+    /// Starts sending heartbeats, as a manager does.
+    pub fn start_heartbeats(&self) {
         let down = self.down.clone();
         tokio::spawn(async move {
             let beat = || wire::SessionDown {
-                message: Some(Down::Beat(wire::Beat::default())),
+                message: Some(Down::Beat(wire::ManagerHeartbeat::default())),
             };
             while down.send(Ok(beat())).await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -124,9 +125,9 @@ impl Session {
         });
     }
 
-    /// Whether the worker has gone from this stream.
-    pub async fn ended(mut self) {
-        soon(async { while let Ok(Some(_)) = self.up.message().await {} }).await;
+    /// Waits until the worker closes the stream.
+    pub async fn wait_closed(mut self) {
+        with_timeout(async { while let Ok(Some(_)) = self.up.message().await {} }).await;
     }
 
     pub async fn welcome(&self, epoch: u64, index: u64) {
@@ -142,12 +143,12 @@ impl Session {
             name: "worker-1".into(),
             heartbeat_ms: 50,
         };
-        self.say(Down::Welcome(welcome)).await;
+        self.send(Down::Welcome(welcome)).await;
     }
 
-    /// The next message that is no sign of life.
-    pub async fn hear(&mut self) -> Up {
-        soon(async {
+    /// Receives the next message that is not a heartbeat.
+    pub async fn recv(&mut self) -> Up {
+        with_timeout(async {
             loop {
                 let message = self
                     .up
@@ -164,29 +165,29 @@ impl Session {
         .await
     }
 
-    /// Signs of life.
-    pub async fn hear_alive(&mut self, count: usize) {
-        soon(async {
-            let mut heard = 0;
-            while heard < count {
+    /// Waits for `count` heartbeats.
+    pub async fn recv_heartbeats(&mut self, count: usize) {
+        with_timeout(async {
+            let mut received = 0;
+            while received < count {
                 let message = self
                     .up
                     .message()
                     .await
                     .expect("the stream works")
                     .expect("it is open");
-                heard += usize::from(matches!(message.message, Some(Up::Alive(_))));
+                received += usize::from(matches!(message.message, Some(Up::Alive(_))));
             }
         })
         .await
     }
 
-    /// Acknowledges reports until one of this state came.
-    pub async fn until(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
-        soon(self.until_ever(task, state)).await
+    /// Acknowledges reports until the task is reported in `state`.
+    pub async fn wait_for_state(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
+        with_timeout(self.wait_for_state_unbounded(task, state)).await
     }
 
-    async fn until_ever(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
+    async fn wait_for_state_unbounded(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
         loop {
             let message = self
                 .up
@@ -197,7 +198,7 @@ impl Session {
             let Some(Up::Status(batch)) = message.message else {
                 continue;
             };
-            self.say(Down::StatusAck(wire::StatusAck {
+            self.send(Down::StatusAck(wire::StatusAck {
                 sequence: batch.sequence,
             }))
             .await;
@@ -217,7 +218,7 @@ impl Session {
     }
 }
 
-/// What the manager has, and what came to it.
+/// A fake manager, with receivers for the requests that it has received.
 pub struct Manager {
     pub address: SocketAddr,
     pub cluster: Arc<Cluster>,
@@ -241,11 +242,11 @@ pub struct Shared {
     address: SocketAddr,
     /// Blobs by digest.
     pub blobs: Mutex<BTreeMap<Digest, Vec<u8>>>,
-    /// Offsets that were asked for.
+    /// The offsets of all blob requests.
     pub offsets: Mutex<Vec<u64>>,
-    /// After this many bytes each blob stream breaks, until it is 0.
+    /// If not 0, the next blob stream fails after this many bytes.
     pub break_after: Mutex<usize>,
-    pub ticket: TicketSecret,
+    pub join_token: JoinTokenSecret,
     sessions: mpsc::Sender<Session>,
     logs: mpsc::Sender<wire::LogUp>,
     renewals: mpsc::Sender<NodeId>,
@@ -256,7 +257,7 @@ impl Manager {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let node = NodeId::from_bytes(random());
-        let identity = cluster.identity(node, Role::Manager, a_day());
+        let identity = cluster.identity(node, Role::Manager, one_day_validity());
         let ((sessions_to, sessions), (logs_to, logs), (renewals_to, renewals)) =
             (mpsc::channel(16), mpsc::channel(1024), mpsc::channel(16));
         let shared = Arc::new(Shared {
@@ -266,14 +267,14 @@ impl Manager {
             blobs: Mutex::default(),
             offsets: Mutex::default(),
             break_after: Mutex::default(),
-            ticket: TicketSecret::new(random::<TICKET_SECRET_BYTES>().into()),
+            join_token: JoinTokenSecret::new(random::<JOIN_TOKEN_SECRET_BYTES>().into()),
             sessions: sessions_to,
             logs: logs_to,
             renewals: renewals_to,
         });
         let server = tonic::transport::Server::builder()
             .add_service(DispatcherServer::from_arc(shared.clone()))
-            .add_service(EnrolmentServer::from_arc(shared.clone()))
+            .add_service(EnrollmentServer::from_arc(shared.clone()))
             .serve_with_incoming(tls::incoming(
                 listener,
                 identity,
@@ -293,7 +294,9 @@ impl Manager {
     }
 
     pub async fn session(&mut self) -> Session {
-        soon(self.sessions.recv()).await.expect("the manager runs")
+        with_timeout(self.sessions.recv())
+            .await
+            .expect("the manager runs")
     }
 
     /// Closes the sessions that workers have opened so far.
@@ -301,9 +304,9 @@ impl Manager {
         while self.sessions.try_recv().is_ok() {}
     }
 
-    pub fn ticket(&self) -> String {
-        let secret = TicketSecret::from_wire(self.shared.ticket.expose()).unwrap();
-        Ticket::new(self.cluster.authority.root_der(), secret)
+    pub fn join_token(&self) -> String {
+        let secret = JoinTokenSecret::from_wire(self.shared.join_token.expose()).unwrap();
+        JoinToken::new(self.cluster.authority.root_der(), secret)
             .to_text()
             .to_string()
     }
@@ -320,15 +323,15 @@ fn caller<T>(request: &Request<T>) -> Result<(NodeId, KeyId), Status> {
         Some(Peer::Node(certificate)) if certificate.subject().role == Role::Worker => {
             Ok((certificate.subject().node, certificate.key_id()))
         }
-        _ => Err(Status::unauthenticated("no worker's certificate")),
+        _ => Err(Status::unauthenticated("no worker certificate")),
     }
 }
 
-type Answer<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Dispatcher for Shared {
-    type SessionStream = Answer<wire::SessionDown>;
+    type SessionStream = ResponseStream<wire::SessionDown>;
 
     async fn session(
         &self,
@@ -350,11 +353,11 @@ impl Dispatcher for Shared {
         self.sessions
             .send(session)
             .await
-            .map_err(|_| Status::unavailable("ending"))?;
+            .map_err(|_| Status::unavailable("shutting down"))?;
         Ok(Response::new(Box::pin(ReceiverStream::new(out))))
     }
 
-    type FetchBlobStream = Answer<wire::BlobChunk>;
+    type FetchBlobStream = ResponseStream<wire::BlobChunk>;
 
     async fn fetch_blob(
         &self,
@@ -371,7 +374,7 @@ impl Dispatcher for Shared {
             0 => rest.len(),
             end => end.min(rest.len()),
         };
-        let mut answer: Vec<_> = rest[..end]
+        let mut chunks: Vec<_> = rest[..end]
             .chunks(64 << 10)
             .map(|data| {
                 Ok(wire::BlobChunk {
@@ -380,9 +383,9 @@ impl Dispatcher for Shared {
             })
             .collect();
         if end < rest.len() {
-            answer.push(Err(Status::unavailable("broken, as the test asked")));
+            chunks.push(Err(Status::unavailable("injected failure")));
         }
-        Ok(Response::new(Box::pin(tokio_stream::iter(answer))))
+        Ok(Response::new(Box::pin(tokio_stream::iter(chunks))))
     }
 
     async fn certify_tasks(
@@ -396,11 +399,11 @@ impl Dispatcher for Shared {
         }))
     }
 
-    async fn attend(
+    async fn standby_heartbeat(
         &self,
-        _: Request<wire::AttendRequest>,
-    ) -> Result<Response<wire::AttendResponse>, Status> {
-        Err(Status::permission_denied("a worker is no standby"))
+        _: Request<wire::StandbyHeartbeatRequest>,
+    ) -> Result<Response<wire::StandbyHeartbeatResponse>, Status> {
+        Err(Status::permission_denied("a worker is not a standby"))
     }
 
     async fn renew(
@@ -408,13 +411,13 @@ impl Dispatcher for Shared {
         request: Request<wire::RenewRequest>,
     ) -> Result<Response<wire::RenewResponse>, Status> {
         let (node, _) = caller(&request)?;
-        let certificate = self
-            .cluster
-            .issue(node, Role::Worker, &request.into_inner().csr, a_day());
+        let certificate =
+            self.cluster
+                .issue(node, Role::Worker, &request.into_inner().csr, one_day_validity());
         self.renewals
             .send(node)
             .await
-            .map_err(|_| Status::unavailable("ending"))?;
+            .map_err(|_| Status::unavailable("shutting down"))?;
         Ok(Response::new(wire::RenewResponse {
             certificate,
             roots: vec![self.cluster.authority.root_der().to_vec()],
@@ -424,21 +427,21 @@ impl Dispatcher for Shared {
         }))
     }
 
-    async fn withdraw(
+    async fn deregister(
         &self,
-        request: Request<wire::WithdrawRequest>,
-    ) -> Result<Response<wire::WithdrawResponse>, Status> {
+        request: Request<wire::DeregisterRequest>,
+    ) -> Result<Response<wire::DeregisterResponse>, Status> {
         caller(&request)?;
-        Ok(Response::new(wire::WithdrawResponse { index: 1 }))
+        Ok(Response::new(wire::DeregisterResponse { index: 1 }))
     }
 
-    type ServeExecStream = Answer<wire::ExecInput>;
+    type ServeExecStream = ResponseStream<wire::ExecInput>;
 
     async fn serve_exec(
         &self,
         _: Request<Streaming<wire::ExecOutput>>,
     ) -> Result<Response<Self::ServeExecStream>, Status> {
-        Err(Status::unimplemented("nobody asks for a program here"))
+        Err(Status::unimplemented("these tests do not use exec"))
     }
 
     async fn push_logs(
@@ -451,14 +454,14 @@ impl Dispatcher for Shared {
             self.logs
                 .send(part?)
                 .await
-                .map_err(|_| Status::unavailable("ending"))?;
+                .map_err(|_| Status::unavailable("shutting down"))?;
         }
         Ok(Response::new(wire::PushLogsResponse {}))
     }
 }
 
 #[tonic::async_trait]
-impl Enrolment for Shared {
+impl Enrollment for Shared {
     async fn get_root(
         &self,
         _: Request<wire::GetRootRequest>,
@@ -472,17 +475,19 @@ impl Enrolment for Shared {
         }))
     }
 
-    async fn enrol(
+    async fn enroll(
         &self,
-        request: Request<wire::EnrolRequest>,
-    ) -> Result<Response<wire::EnrolResponse>, Status> {
+        request: Request<wire::EnrollRequest>,
+    ) -> Result<Response<wire::EnrollResponse>, Status> {
         let request = request.into_inner();
-        if request.ticket_secret != self.ticket.expose() || request.role() != wire::Role::Worker {
-            return Err(Status::permission_denied("not this ticket"));
+        if request.join_token_secret != self.join_token.expose() || request.role() != wire::Role::Worker {
+            return Err(Status::permission_denied("invalid join token"));
         }
         let node = NodeId::from_bytes(random());
-        Ok(Response::new(wire::EnrolResponse {
-            certificate: self.cluster.issue(node, Role::Worker, &request.csr, a_day()),
+        Ok(Response::new(wire::EnrollResponse {
+            certificate: self
+                .cluster
+                .issue(node, Role::Worker, &request.csr, one_day_validity()),
             roots: vec![self.cluster.authority.root_der().to_vec()],
             cluster_id: self.cluster.id.to_wire(),
             node_id: node.to_wire(),
@@ -502,17 +507,17 @@ impl Enrolment for Shared {
         }))
     }
 
-    async fn introduce(
+    async fn get_managers(
         &self,
-        _: Request<wire::IntroduceRequest>,
-    ) -> Result<Response<wire::IntroduceResponse>, Status> {
-        Err(Status::permission_denied("nobody was away"))
+        _: Request<wire::GetManagersRequest>,
+    ) -> Result<Response<wire::GetManagersResponse>, Status> {
+        Err(Status::permission_denied("these tests do not use re-enrollment"))
     }
 
-    async fn r#return(
+    async fn reenroll(
         &self,
-        _: Request<wire::ReturnRequest>,
-    ) -> Result<Response<wire::EnrolResponse>, Status> {
-        Err(Status::permission_denied("nobody was away"))
+        _: Request<wire::ReenrollRequest>,
+    ) -> Result<Response<wire::EnrollResponse>, Status> {
+        Err(Status::permission_denied("these tests do not use re-enrollment"))
     }
 }

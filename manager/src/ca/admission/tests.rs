@@ -11,8 +11,8 @@ fn commit(state: &mut State, changes: Vec<Change>) {
     testing::commit_at(state, NOW, changes);
 }
 
-fn ticket_of(n: u8, role: WireRole, uses_left: u32, expires_at: i64) -> Change {
-    create(Ticket {
+fn join_token_of(n: u8, role: WireRole, uses_left: u32, expires_at: i64) -> Change {
+    create(JoinToken {
         id: vec![n; 16],
         role: role.into(),
         secret_hash: secret(n).hash().to_vec(),
@@ -26,49 +26,49 @@ fn ticket_of(n: u8, role: WireRole, uses_left: u32, expires_at: i64) -> Change {
     })
 }
 
-fn secret(n: u8) -> TicketSecret {
-    TicketSecret::new(zeroize::Zeroizing::new([n; 16]))
+fn secret(n: u8) -> JoinTokenSecret {
+    JoinTokenSecret::new(zeroize::Zeroizing::new([n; 16]))
 }
 
 fn state() -> State {
     let mut state = State::default();
     let cluster = create(Cluster {
         id: vec![9; 16],
-        level: 1,
+        feature_version: 1,
         ..Default::default()
     });
     let changes = vec![
         cluster,
-        ticket_of(1, WireRole::Worker, 1, NOW + 1),
-        ticket_of(2, WireRole::Manager, 1, NOW + 1),
-        ticket_of(3, WireRole::Worker, 0, NOW + 1),
-        ticket_of(4, WireRole::Worker, 1, NOW),
+        join_token_of(1, WireRole::Worker, 1, NOW + 1),
+        join_token_of(2, WireRole::Manager, 1, NOW + 1),
+        join_token_of(3, WireRole::Worker, 0, NOW + 1),
+        join_token_of(4, WireRole::Worker, 1, NOW),
     ];
     commit(&mut state, changes);
     state
 }
 
-fn request(n: u8, role: WireRole, csr: Vec<u8>) -> EnrolRequest {
-    EnrolRequest {
-        ticket_secret: vec![n; 16],
+fn request(n: u8, role: WireRole, csr: Vec<u8>) -> EnrollRequest {
+    EnrollRequest {
+        join_token_secret: vec![n; 16],
         csr,
         role: role.into(),
         name: "web".into(),
         advertise: "10.0.0.1:7443".into(),
         description: Some(NodeDescription {
-            level: 1,
+            feature_version: 1,
             ..Default::default()
         }),
         ..Default::default()
     }
 }
 
-fn simulated() -> EnrolRequest {
+fn simulated() -> EnrollRequest {
     let description = NodeDescription {
         simulated: true,
         ..Default::default()
     };
-    EnrolRequest {
+    EnrollRequest {
         description: Some(description),
         ..request(1, WireRole::Worker, csr())
     }
@@ -78,13 +78,13 @@ fn csr() -> Vec<u8> {
     IdentityKey::generate().expect("random").csr().expect("signed")
 }
 
-fn decide(state: &State, request: EnrolRequest) -> Result<Admission, Refusal> {
-    plan(state, &Ask::from_wire(request, None)?, NOW)
+fn decide(state: &State, request: EnrollRequest) -> Result<Admission, AdmissionError> {
+    plan(state, &AdmissionRequest::from_wire(request, None)?, NOW)
 }
 
-/// Signs nothing: the plan does not look into the certificate.
-fn admit(state: &mut State, request: EnrolRequest) -> NodeId {
-    let ask = Ask::from_wire(request, None).expect("well formed");
+/// Admits a node without signing anything, because planning does not inspect the certificate.
+fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
+    let ask = AdmissionRequest::from_wire(request, None).expect("well formed");
     let Ok(Admission::New(new)) = plan(state, &ask, NOW) else {
         panic!("admitted");
     };
@@ -98,7 +98,7 @@ fn admit(state: &mut State, request: EnrolRequest) -> NodeId {
 }
 
 #[test]
-fn a_ticket_gives_role_and_labels_and_the_request_neither() {
+fn role_and_labels_come_from_join_token() {
     let mut state = state();
     let node = admit(&mut state, request(1, WireRole::Worker, csr()));
     let node = state.node(node).expect("admitted");
@@ -110,7 +110,7 @@ fn a_ticket_gives_role_and_labels_and_the_request_neither() {
 }
 
 #[test]
-fn a_retry_of_the_same_key_finds_itself_even_when_the_ticket_is_used_up() {
+fn retry_with_same_key_succeeds_after_token_is_used_up() {
     let mut state = state();
     let csr = csr();
     let node = admit(&mut state, request(1, WireRole::Worker, csr.clone()));
@@ -123,7 +123,7 @@ fn a_retry_of_the_same_key_finds_itself_even_when_the_ticket_is_used_up() {
 #[test]
 fn managers_get_distinct_member_ids_and_names() {
     let mut state = state();
-    commit(&mut state, vec![ticket_of(5, WireRole::Manager, 2, NOW + 1)]);
+    commit(&mut state, vec![join_token_of(5, WireRole::Manager, 2, NOW + 1)]);
     let nodes = [(); 2].map(|()| admit(&mut state, request(5, WireRole::Manager, csr())));
     let [one, two] = nodes.map(|id| state.node(id).expect("admitted").clone());
     assert!(one.member_id > 1 && two.member_id > one.member_id);
@@ -131,10 +131,10 @@ fn managers_get_distinct_member_ids_and_names() {
 }
 
 #[test]
-fn a_lab_takes_in_simulated_workers() {
+fn test_cluster_accepts_simulated_workers() {
     let mut state = state();
     let lab = Cluster {
-        lab: true,
+        allow_fault_injection: true,
         ..state.cluster().expect("one").clone()
     };
     commit(&mut state, vec![replace(lab)]);
@@ -142,34 +142,34 @@ fn a_lab_takes_in_simulated_workers() {
 }
 
 #[test]
-fn who_may_not_join_is_told_why() {
+fn invalid_joins_are_denied_with_specific_errors() {
     let mut state = state();
     let csr = csr();
     admit(&mut state, request(2, WireRole::Manager, csr.clone()));
-    commit(&mut state, vec![ticket_of(6, WireRole::Manager, 1, NOW + 1)]);
-    let role = |ticket, asked: &str| Refusal::Role {
-        ticket,
+    commit(&mut state, vec![join_token_of(6, WireRole::Manager, 1, NOW + 1)]);
+    let role = |join_token, asked: &str| AdmissionError::Role {
+        join_token,
         asked: asked.into(),
     };
     let worker = |n| request(n, WireRole::Worker, self::csr());
-    let short = EnrolRequest {
-        ticket_secret: vec![1; 15],
+    let short = EnrollRequest {
+        join_token_secret: vec![1; 15],
         ..worker(1)
     };
-    let nowhere = EnrolRequest {
+    let nowhere = EnrollRequest {
         advertise: "0.0.0.0:7443".into(),
         ..request(6, WireRole::Manager, self::csr())
     };
-    let old = EnrolRequest {
+    let old = EnrollRequest {
         description: None,
         ..request(6, WireRole::Manager, self::csr())
     };
-    for (request, refusal) in [
-        (simulated(), Refusal::Simulated),
-        (worker(7), Refusal::Unknown),
-        (short, Refusal::Unknown),
-        (worker(3), Refusal::Used),
-        (worker(4), Refusal::Expired(0)),
+    for (request, expected) in [
+        (simulated(), AdmissionError::Simulated),
+        (worker(7), AdmissionError::Unknown),
+        (short, AdmissionError::Unknown),
+        (worker(3), AdmissionError::Used),
+        (worker(4), AdmissionError::Expired(0)),
         (worker(2), role(Role::Manager, "worker")),
         (
             request(1, WireRole::Manager, self::csr()),
@@ -181,72 +181,82 @@ fn who_may_not_join_is_told_why() {
         ),
         (
             request(1, WireRole::Unspecified, self::csr()),
-            role(Role::Worker, "program that does not say its role"),
+            role(Role::Worker, "node that specifies no role"),
         ),
-        (request(6, WireRole::Manager, csr), Refusal::KeyTaken),
+        (request(6, WireRole::Manager, csr), AdmissionError::KeyTaken),
         (
             request(1, WireRole::Worker, b"no request".to_vec()),
-            Refusal::Csr(CsrError::Encoding),
+            AdmissionError::Csr(CsrError::Encoding),
         ),
-        (nowhere, Refusal::Address("0.0.0.0:7443".into())),
-        (old, Refusal::Level { needed: 1, has: 0 }),
+        (nowhere, AdmissionError::Address("0.0.0.0:7443".into())),
+        (old, AdmissionError::Level { needed: 1, has: 0 }),
     ] {
         let got = decide(&state, request).expect_err("refused");
-        assert_eq!(got, refusal);
+        assert_eq!(got, expected);
         assert!(!got.hint().is_empty() && got.code().as_str().starts_with("BH-E"));
     }
 }
 
-fn ticket_with(n: u8, edit: impl FnOnce(&mut Ticket)) -> Change {
-    let mut change = ticket_of(n, WireRole::Worker, 2, NOW + 1);
+fn join_token_with(n: u8, edit: impl FnOnce(&mut JoinToken)) -> Change {
+    let mut change = join_token_of(n, WireRole::Worker, 2, NOW + 1);
     if let Some(Step::Create(object)) = &mut change.change
-        && let Some(Any::Ticket(ticket)) = &mut object.object
+        && let Some(Any::JoinToken(join_token)) = &mut object.object
     {
-        edit(ticket);
+        edit(join_token);
     }
     change
 }
 
 #[test]
-fn a_ticket_for_a_node_gives_its_name_and_fits_no_other() {
+fn node_bound_token_sets_name_and_rejects_others() {
     let mut state = state();
-    commit(&mut state, vec![ticket_with(7, |it| it.for_node = "db".into())]);
-    let named = |name: &str| EnrolRequest {
+    commit(
+        &mut state,
+        vec![join_token_with(7, |token| token.for_node = "db".into())],
+    );
+    let named = |name: &str| EnrollRequest {
         name: name.into(),
         ..request(7, WireRole::Worker, csr())
     };
-    let other = Refusal::Name {
-        ticket: "db".into(),
+    let other = AdmissionError::Name {
+        join_token: "db".into(),
         asked: "web".into(),
     };
     assert_eq!(decide(&state, named("web")), Err(other));
     let node = admit(&mut state, named(""));
     assert_eq!(state.node(node).expect("admitted").name, "db");
-    assert_eq!(decide(&state, named("db")), Err(Refusal::NameTaken("db".into())));
+    assert_eq!(
+        decide(&state, named("db")),
+        Err(AdmissionError::NameTaken("db".into()))
+    );
 }
 
 #[test]
-fn whoever_needs_approval_waits_and_is_signed_nothing() {
+fn join_is_pending_until_approved() {
     let mut state = state();
-    commit(&mut state, vec![ticket_with(7, |it| it.approve = true)]);
+    commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
     let ask = |csr: &[u8]| request(7, WireRole::Worker, csr.to_vec());
-    let Ok(Admission::Wait(change, _)) = decide(&state, ask(&csr)) else {
-        panic!("it waits");
+    let Ok(Admission::NeedsApproval(change, _)) = decide(&state, ask(&csr)) else {
+        panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let Ok(Admission::Waits { waiting, until }) = decide(&state, ask(&csr)) else {
-        panic!("it still waits");
+    let Ok(Admission::Pending { waiting, until }) = decide(&state, ask(&csr)) else {
+        panic!("the join is still pending");
     };
     assert_eq!((waiting.name.as_str(), until), ("web", NOW + 1));
 
-    let ticket = state.tickets().find(|it| it.approve).expect("there").clone();
+    let join_token = state
+        .join_tokens()
+        .find(|token| token.approve)
+        .expect("there")
+        .clone();
     assert_eq!(
-        approve(&state, &ticket, &waiting, NOW + 1),
-        Err(Refusal::Expired(0)),
-        "who waits lapses with the ticket"
+        approve(&state, &join_token, &waiting, NOW + 1),
+        Err(AdmissionError::Expired(0)),
+        "a pending join expires with its token"
     );
-    let new = approve(&state, &ticket, &waiting, NOW).expect("approved");
+    let new = approve(&state, &join_token, &waiting, NOW).expect("approved");
     let node = new.node;
     let key = NodeKey {
         key_id: waiting.key_id.clone(),
@@ -257,61 +267,69 @@ fn whoever_needs_approval_waits_and_is_signed_nothing() {
 }
 
 #[test]
-fn who_was_admitted_hears_of_it_though_its_ticket_is_gone() {
+fn admitted_node_can_retry_after_token_is_deleted() {
     let mut state = state();
     let csr = csr();
     let ask = |role| request(1, role, csr.clone());
     let node = admit(&mut state, ask(WireRole::Worker));
-    let another = EnrolRequest {
-        ticket_secret: vec![99; 16],
+    let another = EnrollRequest {
+        join_token_secret: vec![99; 16],
         ..ask(WireRole::Worker)
     };
     assert_eq!(
         decide(&state, another),
-        Err(Refusal::Unknown),
-        "its ticket is there: it has to show it"
+        Err(AdmissionError::Unknown),
+        "while its token exists, the node must present it"
     );
-    let ticket = state.node(node).expect("admitted").ticket_id.clone();
-    let ticket = state.tickets().find(|it| it.id == ticket).expect("there").clone();
-    commit(&mut state, vec![delete(&ticket)]);
+    let join_token = state.node(node).expect("admitted").join_token_id.clone();
+    let join_token = state
+        .join_tokens()
+        .find(|token| token.id == join_token)
+        .expect("there")
+        .clone();
+    commit(&mut state, vec![delete(&join_token)]);
     assert_eq!(decide(&state, ask(WireRole::Worker)), Ok(Admission::Known(node)));
-    assert_eq!(decide(&state, ask(WireRole::Manager)), Err(Refusal::Unknown));
-    let stranger = request(1, WireRole::Worker, self::csr());
-    assert_eq!(decide(&state, stranger), Err(Refusal::Unknown));
+    assert_eq!(
+        decide(&state, ask(WireRole::Manager)),
+        Err(AdmissionError::Unknown)
+    );
+    let other_key = request(1, WireRole::Worker, self::csr());
+    assert_eq!(decide(&state, other_key), Err(AdmissionError::Unknown));
 }
 
 #[test]
-fn a_rejected_key_is_told_so() {
+fn rejected_key_gets_rejected_error() {
     let mut state = state();
-    commit(&mut state, vec![ticket_with(7, |it| it.approve = true)]);
+    commit(&mut state, vec![join_token_with(7, |token| token.approve = true)]);
     let csr = csr();
-    let Ok(Admission::Wait(change, ticket)) = decide(&state, request(7, WireRole::Worker, csr.clone()))
+    let Ok(Admission::NeedsApproval(change, join_token)) =
+        decide(&state, request(7, WireRole::Worker, csr.clone()))
     else {
-        panic!("it waits");
+        panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let judgement = JudgeWaiting {
-        ticket_id: ticket.to_wire(),
+    let judgement = DecidePendingJoin {
+        join_token_id: join_token.to_wire(),
         key_id: csr::public_key(&csr).expect("a key").key_id().to_wire(),
         admit: false,
     };
     let judgement = Change {
-        change: Some(Step::JudgeWaiting(judgement)),
+        change: Some(Step::DecidePendingJoin(judgement)),
     };
     commit(&mut state, vec![judgement]);
     let refused = decide(&state, request(7, WireRole::Worker, csr));
-    assert_eq!(refused, Err(Refusal::Rejected));
+    assert_eq!(refused, Err(AdmissionError::Rejected));
 }
 
 #[test]
-fn an_address_is_one_that_others_can_dial() {
+fn advertise_address_must_be_dialable() {
     for good in [
         "10.0.0.1:7443",
         "manager-1.example.org:1",
         "[::1]:7443",
         "m_1:65535",
     ] {
-        assert_eq!(advertised(good).as_deref(), Ok(good));
+        assert_eq!(validate_advertise_address(good).as_deref(), Ok(good));
     }
     for bad in [
         "",
@@ -325,13 +343,13 @@ fn an_address_is_one_that_others_can_dial() {
         "::1:7443",
         "0.0.0.0:1",
     ] {
-        assert!(advertised(bad).is_err(), "{bad}");
+        assert!(validate_advertise_address(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn what_a_node_says_of_itself_is_cut() {
-    let description = bounded(NodeDescription {
+fn node_description_is_truncated_and_escaped() {
+    let description = sanitize_description(NodeDescription {
         hostname: "x\n".repeat(1_000),
         features: vec![Default::default(); 1_000],
         resources: vec![Default::default(); 1_000],
@@ -343,7 +361,7 @@ fn what_a_node_says_of_itself_is_cut() {
             description.features.len(),
             description.resources.len()
         ),
-        (TEXT_CHARS, FEATURES, OFFERS)
+        (MAX_TEXT_CHARS, MAX_FEATURES, MAX_HOST_ENTRIES)
     );
     assert!(!description.hostname.contains('\n'));
 }
@@ -352,7 +370,7 @@ fn what_a_node_says_of_itself_is_cut() {
 fn machine_with_two_roles() -> (State, NodeId, NodeId) {
     let mut state = state();
     let manager = admit(&mut state, request(2, WireRole::Manager, csr()));
-    let token = Ticket {
+    let token = JoinToken {
         id: vec![7; 16],
         role: WireRole::Worker.into(),
         secret_hash: secret(7).hash().to_vec(),
@@ -375,7 +393,7 @@ fn second_role_shares_the_name_and_labels_of_its_machine() {
     assert_eq!(named.machine_role(), WireRole::Manager);
     assert_eq!(named.labels, state.node(manager).expect("listed").labels);
     let third = decide(&state, request(7, WireRole::Worker, csr()));
-    assert_eq!(third, Err(Refusal::NameTaken("web".into())));
+    assert_eq!(third, Err(AdmissionError::NameTaken("web".into())));
 }
 
 #[test]
@@ -396,11 +414,14 @@ fn remaining_record_keeps_the_name_and_loses_the_other_role() {
 fn worker_cannot_claim_the_machine_of_a_manager() {
     let mut state = state();
     admit(&mut state, request(2, WireRole::Manager, csr()));
-    let exact = EnrolRequest {
+    let exact = EnrollRequest {
         require_name: true,
         ..request(1, WireRole::Worker, csr())
     };
-    assert_eq!(decide(&state, exact), Err(Refusal::DuplicateName("web".into())));
+    assert_eq!(
+        decide(&state, exact),
+        Err(AdmissionError::DuplicateName("web".into()))
+    );
     let worker = admit(&mut state, request(1, WireRole::Worker, csr()));
     let mut claim = state.node(worker).expect("listed").clone();
     claim.set_companion_role(WireRole::Manager);

@@ -1,9 +1,9 @@
-//! One exchange with a signer: a connection of its own, one POST, one answer.
+//! A single request to an external signer: one connection, one POST, one response.
 
 use bulkhead_identity::Identity;
 use bulkhead_identity::bundle::Root;
-use bulkhead_identity::order::{Order, What};
-use bulkhead_identity::outside::{self, Anchor, Url};
+use bulkhead_identity::order::{CertificateKind, CertificateTemplate};
+use bulkhead_identity::outside::{self, TrustAnchor, Url};
 use bulkhead_proto::limits;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::ExternalSigner;
@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use super::SignerError;
 use crate::exchange;
 
-/// The version of the protocol, and the only one.
+/// The only version of the protocol.
 const VERSION: u32 = 1;
 const JSON: &str = "application/json";
-/// Characters of a refusal that are shown.
-const SAID_CHARS: usize = 200;
-/// Bytes of the headers of an answer.
-const HEADER_BYTES: usize = 16 << 10;
+/// Maximum number of characters shown of a signer's error message.
+const MAX_ERROR_CHARS: usize = 200;
+/// Maximum size of the response headers.
+const MAX_HEADER_BYTES: usize = 16 << 10;
 
-/// What is asked. Its fields and their order are the document's.
+/// The request body. Its fields and their order follow `docs/reference/external-signer.md`.
 #[derive(Debug, Serialize)]
-struct Asked {
+struct SignRequestBody {
     version: u32,
     /// The cluster's id.
     cluster: String,
@@ -39,12 +39,12 @@ struct Asked {
     not_before: i64,
     not_after: i64,
     #[serde(flatten)]
-    what: AskedFor,
+    what: RequestedCertificate,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
-enum AskedFor {
+enum RequestedCertificate {
     Leaf {
         node: String,
         role: &'static str,
@@ -52,35 +52,35 @@ enum AskedFor {
         public_key: String,
     },
     Cross {
-        /// The root that follows, DER, base64.
+        /// The new root certificate, DER, base64.
         next_root: String,
     },
 }
 
-/// A good answer. What else is in it means nothing.
+/// The body of a successful response. Other fields are ignored.
 #[derive(Debug, Deserialize)]
-struct Answered {
+struct SignResponseBody {
     certificate: String,
 }
 
-/// A refusal that says why.
+/// The body of an error response.
 #[derive(Debug, Deserialize)]
-struct Refused {
+struct ErrorResponseBody {
     error: String,
 }
 
-fn asked(root: &Root, order: &Order) -> Asked {
-    let what = match order.what() {
-        What::Leaf { subject, key } => AskedFor::Leaf {
+fn request_body(root: &Root, order: &CertificateTemplate) -> SignRequestBody {
+    let what = match order.kind() {
+        CertificateKind::Leaf { subject, key } => RequestedCertificate::Leaf {
             node: subject.node.to_string(),
             role: subject.role.as_str(),
             public_key: BASE64.encode(key.spki_der()),
         },
-        What::Cross(next) => AskedFor::Cross {
+        CertificateKind::Cross(next) => RequestedCertificate::Cross {
             next_root: BASE64.encode(next.der()),
         },
     };
-    Asked {
+    SignRequestBody {
         version: VERSION,
         cluster: root.cluster().to_string(),
         root: root.key_id().to_string(),
@@ -91,62 +91,65 @@ fn asked(root: &Root, order: &Order) -> Asked {
     }
 }
 
-/// What the signer at this address sends for an order. The deadline is the caller's, and so is all judgement.
+/// Sends a certificate template to the signer and returns its certificate. The caller enforces the deadline
+/// and verifies the result.
 pub(super) async fn exchange(
     identity: &Identity,
     signer: &ExternalSigner,
     root: &Root,
-    order: &Order,
+    order: &CertificateTemplate,
 ) -> Result<Vec<u8>, SignerError> {
     let url: Url = signer.url.parse()?;
-    let anchor = Anchor::from_der(&signer.ca)?;
-    let body = serde_json::to_vec(&asked(root, order)).map_err(|_| SignerError::Format("the order"))?;
+    let anchor = TrustAnchor::from_der(&signer.ca)?;
+    let body = serde_json::to_vec(&request_body(root, order))
+        .map_err(|_| SignerError::Format("the request cannot be encoded"))?;
     let request = Request::post(url.path())
         .header(HOST, url.address())
         .header(CONTENT_TYPE, JSON)
         .header(ACCEPT, JSON)
         .header(CONNECTION, "close")
         .body(Full::new(Bytes::from(body)))
-        .map_err(|_| SignerError::Format("the address"))?;
+        .map_err(|_| SignerError::Format("the address is invalid"))?;
     let stream = outside::open(identity, &url, &anchor).await?;
-    let (response, _connection) = exchange::exchange(stream, request, HEADER_BYTES).await?;
+    let (response, _connection) = exchange::exchange(stream, request, MAX_HEADER_BYTES).await?;
     let status = response.status();
     let body = read(response).await?;
     match status {
         StatusCode::OK => certificate(&body),
-        other => Err(SignerError::Refused {
+        other => Err(SignerError::Rejected {
             status: other.as_u16(),
-            said: said(&body),
+            said: error_message(&body),
         }),
     }
 }
 
 async fn read(response: Response<Incoming>) -> Result<Bytes, SignerError> {
-    let body = Limited::new(response.into_body(), limits::SIGNER_ANSWER_BYTES).collect();
+    let body = Limited::new(response.into_body(), limits::MAX_SIGNER_RESPONSE_BYTES).collect();
     match body.await {
         Ok(body) => Ok(body.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(SignerError::Long),
+        Err(error) if error.is::<LengthLimitError>() => Err(SignerError::TooLarge),
         Err(error) => Err(match error.downcast::<hyper::Error>() {
             Ok(error) => SignerError::Http(*error),
-            Err(_) => SignerError::Format("it ends early"),
+            Err(_) => SignerError::Format("the body is truncated"),
         }),
     }
 }
 
 fn certificate(body: &[u8]) -> Result<Vec<u8>, SignerError> {
-    let answered: Answered = serde_json::from_slice(body)
+    let response: SignResponseBody = serde_json::from_slice(body)
         .map_err(|_| SignerError::Format("it is not a JSON object with a string 'certificate'"))?;
     BASE64
-        .decode(answered.certificate.as_bytes())
+        .decode(response.certificate.as_bytes())
         .map_err(|_| SignerError::Format("'certificate' is not base64"))
 }
 
-/// A refusal's words: a stranger's, so they are cut, and on one line.
-fn said(body: &[u8]) -> String {
-    let said = serde_json::from_slice(body).map_or_else(|_| String::new(), |refused: Refused| refused.error);
-    let said: String = printable(&said).chars().take(SAID_CHARS).collect();
-    match said.is_empty() {
-        true => "it does not say why".to_owned(),
-        false => said,
+/// Extracts the error message of a response. It is untrusted, so it is escaped and truncated.
+fn error_message(body: &[u8]) -> String {
+    let message = serde_json::from_slice(body)
+        .map_or_else(|_| String::new(), |refused: ErrorResponseBody| refused.error);
+    let message: String = printable(&message).chars().take(MAX_ERROR_CHARS).collect();
+    match message.is_empty() {
+        true => "no reason given".to_owned(),
+        false => message,
     }
 }

@@ -1,7 +1,8 @@
-//! External signers, which hold a root's key outside of the cluster: the requests to them, and their health.
+//! The client for external signers, which hold a root key outside the cluster, and their health.
 //!
-//! A signer is not trusted. Each certificate that it sends is checked against the order before it is used, so the worst that a signer
-//! can do to its cluster is not to sign. The protocol is in `docs/reference/external-signer.md`.
+//! A signer is not trusted. Each certificate that it returns is checked against the template before use, so
+//! the worst that it can do to the cluster is not to sign. The protocol is in
+//! `docs/reference/external-signer.md`.
 
 mod exchange;
 #[cfg(test)]
@@ -13,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_identity::bundle::{Root, RootError};
-use bulkhead_identity::order::{Difference, Order};
-use bulkhead_identity::outside::{Anchor, AnchorError, Url, UrlError};
+use bulkhead_identity::order::{CertificateTemplate, TemplateMismatchError};
+use bulkhead_identity::outside::{TrustAnchor, TrustAnchorError, Url, UrlError};
 use bulkhead_identity::seam::{Clock, millis};
 use bulkhead_identity::{DialError, Identity};
 use bulkhead_proto::wire::{ExternalSigner, SignerStatus};
@@ -22,116 +23,118 @@ use bulkhead_proto::{KeyId, limits};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::refusal::chain;
+use crate::refusal::format_error_chain;
 
-pub(crate) use watch::{outside, watch};
+pub(crate) use watch::{external_signers, watch};
 
-/// Why a signer's certificate is not there.
+/// An error from requesting a certificate from an external signer.
 #[derive(Debug, thiserror::Error)]
 pub enum SignerError {
-    /// The address is none.
-    #[error("the signer's address is refused")]
+    /// The URL is invalid.
+    #[error("invalid signer address")]
     Url(#[from] UrlError),
-    /// The authority under which it proves itself is none.
-    #[error("the certificate of the signer's authority is refused")]
-    Anchor(#[from] AnchorError),
-    /// The root that it signs for is none.
-    #[error("the root is refused")]
+    /// The CA certificate for the signer's TLS server is invalid.
+    #[error("invalid CA certificate for the signer")]
+    Anchor(#[from] TrustAnchorError),
+    /// The root certificate is invalid.
+    #[error("invalid root certificate")]
     Root(#[from] RootError),
-    /// No connection, or who answers is not who it should be.
-    #[error("the signer is not reached")]
+    /// The connection failed, or the server could not be authenticated.
+    #[error("cannot connect to the signer")]
     Dial(#[from] DialError),
-    /// It did not answer in time.
-    #[error("the signer did not answer within {} s", limits::SIGNER_EXCHANGE.as_secs())]
-    Late,
-    /// It does not speak HTTP/1.1.
-    #[error("the signer's answer is no HTTP/1.1")]
+    /// The signer did not respond in time.
+    #[error("the signer did not respond within {} s", limits::SIGNER_REQUEST_TIMEOUT.as_secs())]
+    Timeout,
+    /// The response is not valid HTTP/1.1.
+    #[error("the signer's response is not valid HTTP/1.1")]
     Http(#[from] hyper::Error),
-    /// It refused. `said` is cut, and what cannot be printed is gone.
-    #[error("the signer refused with status {status}: {said}")]
-    Refused {
-        /// The HTTP status. One that leads elsewhere is a refusal, too: it is not followed.
+    /// The signer rejected the request.
+    #[error("the signer rejected the request with status {status}: {said}")]
+    Rejected {
+        /// The HTTP status. Redirects count as rejections and are not followed.
         status: u16,
-        /// What it said.
+        /// The signer's error message, escaped and truncated.
         said: String,
     },
-    /// Too much.
-    #[error("the signer's answer has more than {} bytes", limits::SIGNER_ANSWER_BYTES)]
-    Long,
-    /// Another format.
-    #[error("the signer's answer is not as docs/reference/external-signer.md says: {0}")]
+    /// The response is too large.
+    #[error(
+        "the signer's response is larger than {} bytes",
+        limits::MAX_SIGNER_RESPONSE_BYTES
+    )]
+    TooLarge,
+    /// The response has an unexpected format.
+    #[error("the signer's response does not follow docs/reference/external-signer.md: {0}")]
     Format(&'static str),
-    /// It lied: what came is not what was ordered.
-    #[error("the signer sent another certificate than was asked for")]
-    Lie(#[from] Difference),
+    /// The certificate does not match the template.
+    #[error("the signer returned a certificate that does not match the request")]
+    Mismatch(#[from] TemplateMismatchError),
 }
 
 impl SignerError {
-    /// What to do next.
+    /// Returns a hint on what to do next.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            SignerError::Url(_) => "write it as https://signer.example:8443/sign",
-            SignerError::Anchor(_) => {
-                "give the PEM file of the authority that signed the signer's own TLS certificate"
-            }
+            SignerError::Url(_) => "use the format https://signer.example:8443/sign",
+            SignerError::Anchor(_) => "pass the PEM file of the CA that signed the signer's TLS certificate",
             SignerError::Root(_) => {
-                "give the signer's root, made as docs/operations/rotate-the-root.md shows"
+                "pass the signer's root certificate, created as described in docs/operations/rotate-the-root.md"
             }
             SignerError::Dial(DialError::Tls { .. }) => {
                 "check the signer's TLS certificate, --external-signer-ca, that it trusts the cluster's roots, and its log"
             }
-            SignerError::Dial(_) | SignerError::Late => {
+            SignerError::Dial(_) | SignerError::Timeout => {
                 "start the signer; check its address, and firewalls between it and every manager"
             }
-            SignerError::Refused { .. } => "see the signer's log",
-            SignerError::Http(_) | SignerError::Long | SignerError::Format(_) => {
-                "check that the address is a signer's: docs/reference/external-signer.md"
+            SignerError::Rejected { .. } => "see the signer's log",
+            SignerError::Http(_) | SignerError::TooLarge | SignerError::Format(_) => {
+                "check that the address belongs to a signer; see docs/reference/external-signer.md"
             }
-            SignerError::Lie(_) => {
-                "do not trust this signer before you know why: docs/reference/external-signer.md says what it has to sign"
+            SignerError::Mismatch(_) => {
+                "do not trust this signer until you know the cause; docs/reference/external-signer.md \
+                 specifies what it has to sign"
             }
         }
     }
 }
 
-/// When a signer will be needed.
+/// How soon a signer will be needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need {
-    /// When a node renews.
+enum Urgency {
+    /// At the next regular renewal.
     Later,
-    /// When a rotation's next step makes every node renew with it.
+    /// At a rotation's next step, when every node renews.
     Soon,
 }
 
-/// How one signer fares here.
+/// The health of one signer, as this manager sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Health {
-    /// When it was asked last, milliseconds since 1970.
-    asked_at: i64,
-    /// When it signed last; 0: never.
+    /// Time of the last request, in milliseconds since 1970.
+    last_request_at: i64,
+    /// Time of the last success; 0 if there was none.
     worked_at: i64,
-    /// Since when it fails, and why at last.
+    /// Start time of the current failure, and the latest error.
     failing: Option<(i64, String)>,
 }
 
 impl Health {
-    /// Whether the last answer was good.
-    fn works(&self) -> bool {
+    /// Returns whether the last request succeeded.
+    fn is_healthy(&self) -> bool {
         self.failing.is_none() && self.worked_at != 0
     }
 
-    /// Whether it is time to ask again.
-    fn is_due(&self, need: Need, now_ms: i64) -> bool {
-        let pause = match (self.works(), need) {
-            (true, Need::Later) => limits::SIGNER_CHECK,
-            (false, _) | (true, Need::Soon) => limits::SIGNER_RETRY,
+    /// Returns whether the next probe is due.
+    fn is_due(&self, need: Urgency, now_ms: i64) -> bool {
+        let pause = match (self.is_healthy(), need) {
+            (true, Urgency::Later) => limits::SIGNER_CHECK_INTERVAL,
+            (false, _) | (true, Urgency::Soon) => limits::SIGNER_RETRY_INTERVAL,
         };
-        // A clock that was put back must not silence it.
-        !(0..millis(pause)).contains(&now_ms.saturating_sub(self.asked_at))
+        // A clock that was set back must not suspend probing.
+        !(0..millis(pause)).contains(&now_ms.saturating_sub(self.last_request_at))
     }
 
-    fn note(&mut self, now_ms: i64, result: Result<(), String>) {
-        self.asked_at = now_ms;
+    fn record_result(&mut self, now_ms: i64, result: Result<(), String>) {
+        self.last_request_at = now_ms;
         match result {
             Ok(()) => {
                 self.worked_at = now_ms;
@@ -145,82 +148,91 @@ impl Health {
     }
 }
 
-/// Asks signers as this manager, and remembers how they fare. Clones share the memory.
+/// The client for external signers, which also tracks their health. Clones share the state.
 #[derive(Debug, Clone)]
-pub(crate) struct Signers {
+pub(crate) struct SignerClient {
     identity: Identity,
     clock: Arc<dyn Clock>,
-    /// By the root's key.
+    /// Health by the id of the root key.
     health: Arc<Mutex<BTreeMap<KeyId, Health>>>,
     exchanges: Arc<Semaphore>,
-    patience: Duration,
+    request_timeout: Duration,
 }
 
-impl Signers {
-    /// Signers that are asked as this node.
+impl SignerClient {
+    /// Creates a client that authenticates with `identity`.
     pub(crate) fn new(identity: Identity, clock: Arc<dyn Clock>) -> Self {
         Self {
             identity,
             clock,
             health: Arc::default(),
-            exchanges: Arc::new(Semaphore::new(limits::SIGNER_EXCHANGES)),
-            patience: limits::SIGNER_EXCHANGE,
+            exchanges: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_SIGNER_REQUESTS)),
+            request_timeout: limits::SIGNER_REQUEST_TIMEOUT,
         }
     }
 
-    /// The certificate that is ordered, DER, signed with the key of `root`: checked against the order.
+    /// Requests a certificate signed with the key of `root`, verifies it against the template, and returns it
+    /// as DER.
     ///
     /// # Errors
-    /// [`SignerError`], within [`limits::SIGNER_EXCHANGE`].
+    /// Returns a [`SignerError`] within [`limits::SIGNER_REQUEST_TIMEOUT`].
     pub(crate) async fn sign(
         &self,
         signer: &ExternalSigner,
         root: &[u8],
-        order: &Order,
+        order: &CertificateTemplate,
     ) -> Result<Vec<u8>, SignerError> {
         let root = Root::from_der(root)?;
         let exchange = async {
-            // It is never closed; that many at once are what a signer has to bear of one manager.
-            let _one_of_them = self.exchanges.acquire().await.ok();
+            // Limits one manager's concurrent requests to a signer. The semaphore is never closed.
+            let _permit = self.exchanges.acquire().await.ok();
             exchange::exchange(&self.identity, signer, &root, order).await
         };
-        let answer = timeout(self.patience, exchange).await;
-        let checked = answer.unwrap_or(Err(SignerError::Late)).and_then(|der| {
+        let response = timeout(self.request_timeout, exchange).await;
+        let checked = response.unwrap_or(Err(SignerError::Timeout)).and_then(|der| {
             order.check(&root, &der)?;
             Ok(der)
         });
-        self.note(root.key_id(), &checked);
+        self.record_result(root.key_id(), &checked);
         checked
     }
 
-    fn note(&self, root: KeyId, result: &Result<Vec<u8>, SignerError>) {
+    fn record_result(&self, root: KeyId, result: &Result<Vec<u8>, SignerError>) {
         match result {
-            Err(SignerError::Lie(difference)) => {
-                let reason = chain(difference);
-                tracing::error!(target: "audit", %root, reason, "the external signer sent another certificate than was asked for");
+            Err(SignerError::Mismatch(difference)) => {
+                let reason = format_error_chain(difference);
+                tracing::error!(target: "audit", %root, reason, "the external signer returned a certificate that does not match the request");
             }
-            Err(error) => tracing::warn!(%root, error = chain(error), "the external signer does not sign"),
+            Err(error) => {
+                tracing::warn!(%root, error = format_error_chain(error), "the external signer failed to sign")
+            }
             Ok(_) => {}
         }
-        let said = result.as_ref().map(drop).map_err(|error| chain(error));
-        self.health().entry(root).or_default().note(self.now_ms(), said);
+        let outcome = result
+            .as_ref()
+            .map(drop)
+            .map_err(|error| format_error_chain(error));
+        self.health()
+            .entry(root)
+            .or_default()
+            .record_result(self.now_ms(), outcome);
     }
 
     pub(super) fn now_ms(&self) -> i64 {
         self.clock.now_ms()
     }
 
-    /// How each signer fares that was ever asked.
+    /// Locks the health of all signers that have been called.
     fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, Health>> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the signer of this root signed when it was asked last.
-    pub(crate) fn works(&self, root: KeyId) -> bool {
-        self.health().get(&root).is_some_and(Health::works)
+    /// Returns whether the last request to this root's signer succeeded.
+    pub(crate) fn is_healthy(&self, root: KeyId) -> bool {
+        self.health().get(&root).is_some_and(Health::is_healthy)
     }
 
-    /// The same for people.
+    /// Returns the signer's health for operators.
     pub(crate) fn status(&self, root: KeyId, signer: &ExternalSigner) -> SignerStatus {
         let health = self.health().get(&root).cloned().unwrap_or_default();
         let (failing_since, reason) = health.failing.unwrap_or_default();
@@ -233,18 +245,19 @@ impl Signers {
         }
     }
 
-    /// Forgets the signers of other roots than these: a cluster that rotates for years has had many.
-    fn keep(&self, roots: &[KeyId]) {
+    /// Discards the health of all roots except `roots`, so that it does not accumulate over years of
+    /// rotations.
+    fn retain_roots(&self, roots: &[KeyId]) {
         self.health().retain(|root, _| roots.contains(root));
     }
 }
 
-/// Checks what an operator says of a signer, before anybody is asked.
+/// Validates an operator's signer configuration without contacting the signer.
 ///
 /// # Errors
-/// [`SignerError`].
+/// See [`SignerError`].
 pub(crate) fn check(signer: &ExternalSigner) -> Result<(), SignerError> {
     signer.url.parse::<Url>()?;
-    Anchor::from_der(&signer.ca)?;
+    TrustAnchor::from_der(&signer.ca)?;
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! A signer on a real socket, which says whatever a test has it say.
+//! Tests against a scripted signer on a real socket.
 
 use std::net::SocketAddr;
 
 use bulkhead_identity::csr::{self, PublicKey};
-use bulkhead_identity::order::What;
+use bulkhead_identity::order::CertificateKind;
 use bulkhead_identity::seam::SystemClock;
 use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
 use bulkhead_proto::{ClusterId, NodeId, Role};
@@ -46,21 +46,21 @@ fn subject(role: Role) -> Subject {
     }
 }
 
-fn order(what: What, from: i64, to: i64) -> Order {
-    Order::with_serial([0x41; 16], what, from, to)
+fn order(what: CertificateKind, from: i64, to: i64) -> CertificateTemplate {
+    CertificateTemplate::with_serial([0x41; 16], what, from, to)
 }
 
-/// What a worker is given now.
-fn wanted(key: &PublicKey) -> Order {
+/// Returns the template of a worker certificate issued now.
+fn worker_template(key: &PublicKey) -> CertificateTemplate {
     let validity = Validity::from_now(now_ms(), Duration::from_secs(3_600));
-    let what = What::Leaf {
+    let what = CertificateKind::Leaf {
         subject: subject(Role::Worker),
         key: key.clone(),
     };
     order(what, validity.not_before, validity.not_after)
 }
 
-/// The manager that asks, of a cluster with this root.
+/// Returns the identity of a manager in a cluster with this root.
 fn manager(cluster: &Authority) -> Identity {
     let key = Key::generate().expect("a key");
     let public = csr::public_key(&key.csr().expect("a request")).expect("our own");
@@ -76,7 +76,8 @@ fn manager(cluster: &Authority) -> Identity {
     .expect("an identity")
 }
 
-/// A server that answers each question with the bytes that `answer` makes of its body; nothing for ever where that is none.
+/// A server that responds to each request with the bytes that a callback returns, or hangs if it returns
+/// `None`.
 struct Server {
     address: SocketAddr,
     ca: Vec<u8>,
@@ -86,7 +87,7 @@ struct Server {
 impl Server {
     async fn start(
         trusts: &Authority,
-        answer: impl Fn(&str, &Value) -> Option<Vec<u8>> + Send + Sync + 'static,
+        respond: impl Fn(&str, &Value) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];
@@ -114,10 +115,10 @@ impl Server {
                 let Ok(mut stream) = acceptor.accept(stream).await else {
                     continue;
                 };
-                let (line, body) = question(&mut stream).await;
-                match answer(&line, &body) {
+                let (line, body) = read_request(&mut stream).await;
+                match respond(&line, &body) {
                     Some(bytes) => {
-                        // It may have heard enough before all of it is written.
+                        // The client may close the connection before everything is written.
                         let _ = stream.write_all(&bytes).await;
                         let _ = stream.shutdown().await;
                     }
@@ -140,8 +141,8 @@ impl Server {
     }
 }
 
-/// The request's first line, and its body.
-async fn question(stream: &mut (impl AsyncRead + Unpin)) -> (String, Value) {
+/// Reads a request, and returns its first line and its body.
+async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> (String, Value) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.expect("a head"));
@@ -168,30 +169,30 @@ fn good(der: &[u8]) -> Vec<u8> {
     http("200 OK", "", body.as_bytes())
 }
 
-fn signers(cluster: &Authority) -> Signers {
-    Signers {
-        patience: Duration::from_secs(60),
-        ..Signers::new(manager(cluster), Arc::new(SystemClock::start()))
+fn signers(cluster: &Authority) -> SignerClient {
+    SignerClient {
+        request_timeout: Duration::from_secs(60),
+        ..SignerClient::new(manager(cluster), Arc::new(SystemClock::start()))
     }
 }
 
-/// What comes of an order that is answered with these bytes.
-async fn answered(
+/// Returns the result of a signing request to a signer that responds with these bytes.
+async fn sign_with_response(
     outside: &Authority,
-    wanted: &Order,
-    answer: Vec<u8>,
-) -> (Result<Vec<u8>, SignerError>, Signers) {
+    wanted: &CertificateTemplate,
+    response: Vec<u8>,
+) -> (Result<Vec<u8>, SignerError>, SignerClient) {
     let cluster = root();
-    let server = Server::start(&cluster, move |_, _| Some(answer.clone())).await;
+    let server = Server::start(&cluster, move |_, _| Some(response.clone())).await;
     let signers = signers(&cluster);
     let result = signers.sign(&server.signer(), outside.root_der(), wanted).await;
     (result, signers)
 }
 
 #[tokio::test]
-async fn a_signer_is_asked_as_the_document_says_and_its_certificate_is_taken() {
+async fn request_follows_protocol_and_certificate_is_accepted() {
     let (outside, key) = (root(), public());
-    let wanted = wanted(&key);
+    let wanted = worker_template(&key);
     let der = outside.sign(&wanted).expect("signed");
     let expected = json!({
         "version": 1,
@@ -205,27 +206,27 @@ async fn a_signer_is_asked_as_the_document_says_and_its_certificate_is_taken() {
         "role": "worker",
         "public_key": BASE64.encode(key.spki_der()),
     });
-    let (cluster, answer) = (root(), good(&der));
+    let (cluster, response) = (root(), good(&der));
     let server = Server::start(&cluster, move |line, body| {
         assert_eq!((line, body), ("post /sign http/1.1", &expected));
-        Some(answer.clone())
+        Some(response.clone())
     })
     .await;
     let signers = signers(&cluster);
     let signed = signers.sign(&server.signer(), outside.root_der(), &wanted).await;
     assert_eq!(signed.expect("signed"), der);
     let id = Root::from_der(outside.root_der()).expect("a root").key_id();
-    assert!(signers.works(id));
+    assert!(signers.is_healthy(id));
 }
 
-/// S21 of the attacks: each lie is refused when it is received, and the signer counts as one that fails.
+/// Attack S21: each wrong certificate is rejected on receipt, and the signer is marked as failing.
 #[tokio::test]
-async fn a_signer_that_lies_is_refused_with_what_is_wrong() {
-    use Difference as D;
+async fn mismatched_certificate_is_rejected_with_reason() {
+    use TemplateMismatchError as D;
     let (outside, key) = (root(), public());
-    let wanted = wanted(&key);
+    let wanted = worker_template(&key);
     let (from, to) = (wanted.not_before_ms(), wanted.not_after_ms());
-    let leaf = |role, key: &PublicKey| What::Leaf {
+    let leaf = |role, key: &PublicKey| CertificateKind::Leaf {
         subject: subject(role),
         key: key.clone(),
     };
@@ -233,139 +234,161 @@ async fn a_signer_that_lies_is_refused_with_what_is_wrong() {
     let next = Root::from_der(root().root_der()).expect("a root");
     let mut serial = [0x41; 16];
     serial[15] = 0;
-    type Told = fn(&Difference) -> bool;
-    let lies: Vec<(&str, Order, Told)> = vec![
+    type Matcher = fn(&TemplateMismatchError) -> bool;
+    let lies: Vec<(&str, CertificateTemplate, Matcher)> = vec![
         (
             "another key",
             order(leaf(Role::Worker, &public()), from, to),
-            |it| *it == D::Key,
+            |difference| *difference == D::Key,
         ),
-        ("an authority", order(What::Cross(next), from, to), |it| {
-            matches!(it, D::Profile(_))
-        }),
-        ("another role", order(leaf(Role::Manager, &key), from, to), |it| {
-            matches!(it, D::Role { .. })
-        }),
-        ("expired", order(worker(), from - YEAR_MS, to - YEAR_MS), |it| {
-            matches!(it, D::Validity { .. })
-        }),
-        ("ten years", order(worker(), from, to + 10 * YEAR_MS), |it| {
-            matches!(it, D::Validity { .. })
-        }),
+        (
+            "an authority",
+            order(CertificateKind::Cross(next), from, to),
+            |difference| matches!(difference, D::Profile(_)),
+        ),
+        (
+            "another role",
+            order(leaf(Role::Manager, &key), from, to),
+            |difference| matches!(difference, D::Role { .. }),
+        ),
+        (
+            "expired",
+            order(worker(), from - YEAR_MS, to - YEAR_MS),
+            |difference| matches!(difference, D::Validity { .. }),
+        ),
+        (
+            "ten years",
+            order(worker(), from, to + 10 * YEAR_MS),
+            |difference| matches!(difference, D::Validity { .. }),
+        ),
         (
             "another serial",
-            Order::with_serial(serial, worker(), from, to),
-            |it| *it == D::Serial,
+            CertificateTemplate::with_serial(serial, worker(), from, to),
+            |difference| *difference == D::Serial,
         ),
     ];
-    for (what, lie, told) in lies {
+    for (what, lie, is_expected) in lies {
         let der = outside.sign(&lie).expect("signed");
-        let (result, signers) = answered(&outside, &wanted, good(&der)).await;
+        let (result, signers) = sign_with_response(&outside, &wanted, good(&der)).await;
         match result {
-            Err(SignerError::Lie(difference)) => assert!(told(&difference), "{what}: {difference}"),
+            Err(SignerError::Mismatch(difference)) => {
+                assert!(is_expected(&difference), "{what}: {difference}")
+            }
             other => panic!("{what}: {other:?}"),
         }
         let id = Root::from_der(outside.root_der()).expect("a root").key_id();
-        assert!(!signers.works(id), "{what}");
+        assert!(!signers.is_healthy(id), "{what}");
         let status = signers.status(id, &ExternalSigner::default());
         assert!(
-            status.failing_since > 0 && status.reason.contains("another certificate"),
+            status.failing_since > 0 && status.reason.contains("does not match the request"),
             "{what}"
         );
     }
     let by_another = root().sign(&wanted).expect("signed");
-    let (result, _) = answered(&outside, &wanted, good(&by_another)).await;
-    assert!(matches!(result, Err(SignerError::Lie(D::Issuer))), "{result:?}");
+    let (result, _) = sign_with_response(&outside, &wanted, good(&by_another)).await;
+    assert!(
+        matches!(result, Err(SignerError::Mismatch(D::Issuer))),
+        "{result:?}"
+    );
 }
 
 #[tokio::test]
-async fn an_answer_that_is_none_is_refused() {
+async fn malformed_response_is_rejected() {
     let (outside, key) = (root(), public());
-    let wanted = wanted(&key);
-    let huge = vec![b' '; limits::SIGNER_ANSWER_BYTES + 1];
+    let wanted = worker_template(&key);
+    let huge = vec![b' '; limits::MAX_SIGNER_RESPONSE_BYTES + 1];
     let refusal = json!({ "error": format!("no\r\n\u{1b}[31m{}", "x".repeat(9_999)) }).to_string();
-    type Told = fn(&SignerError) -> bool;
-    let answers: Vec<(&str, Vec<u8>, Told)> = vec![
-        ("too large", http("200 OK", "", &huge), |it| {
-            matches!(it, SignerError::Long)
+    type Matcher = fn(&SignerError) -> bool;
+    let answers: Vec<(&str, Vec<u8>, Matcher)> = vec![
+        ("too large", http("200 OK", "", &huge), |error| {
+            matches!(error, SignerError::TooLarge)
         }),
-        ("not JSON", http("200 OK", "", b"<html>"), |it| {
-            matches!(it, SignerError::Format(_))
+        ("not JSON", http("200 OK", "", b"<html>"), |error| {
+            matches!(error, SignerError::Format(_))
         }),
-        ("no certificate", http("200 OK", "", b"{}"), |it| {
-            matches!(it, SignerError::Format(_))
+        ("no certificate", http("200 OK", "", b"{}"), |error| {
+            matches!(error, SignerError::Format(_))
         }),
         (
             "not base64",
             http("200 OK", "", br#"{"certificate":"*"}"#),
-            |it| matches!(it, SignerError::Format(_)),
+            |error| matches!(error, SignerError::Format(_)),
         ),
-        ("empty", http("200 OK", "", br#"{"certificate":""}"#), |it| {
-            matches!(it, SignerError::Lie(Difference::Profile(_)))
+        ("empty", http("200 OK", "", br#"{"certificate":""}"#), |error| {
+            matches!(error, SignerError::Mismatch(TemplateMismatchError::Profile(_)))
         }),
         (
             "a redirect",
             http("302 Found", "location: https://127.0.0.1:1/\r\n", b""),
-            |it| matches!(it, SignerError::Refused { status: 302, .. }),
+            |error| matches!(error, SignerError::Rejected { status: 302, .. }),
         ),
-        ("a refusal", http("403 Forbidden", "", refusal.as_bytes()), |it| {
-            let SignerError::Refused { status: 403, said } = it else {
-                return false;
-            };
-            said.starts_with("no") && said.chars().count() == 200 && !said.contains(char::is_control)
-        }),
-        ("no HTTP", b"220 mail.example\r\n".to_vec(), |it| {
-            matches!(it, SignerError::Http(_))
+        (
+            "a refusal",
+            http("403 Forbidden", "", refusal.as_bytes()),
+            |error| {
+                let SignerError::Rejected { status: 403, said } = error else {
+                    return false;
+                };
+                said.starts_with("no") && said.chars().count() == 200 && !said.contains(char::is_control)
+            },
+        ),
+        ("no HTTP", b"220 mail.example\r\n".to_vec(), |error| {
+            matches!(error, SignerError::Http(_))
         }),
         (
             "cut",
             b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{".to_vec(),
-            |it| matches!(it, SignerError::Http(_)),
+            |error| matches!(error, SignerError::Http(_)),
         ),
-        ("nothing", Vec::new(), |it| matches!(it, SignerError::Http(_))),
+        ("nothing", Vec::new(), |error| {
+            matches!(error, SignerError::Http(_))
+        }),
     ];
-    for (what, answer, told) in answers {
-        let (result, _) = answered(&outside, &wanted, answer).await;
+    for (what, response, is_expected) in answers {
+        let (result, _) = sign_with_response(&outside, &wanted, response).await;
         let error = result.expect_err(what);
-        assert!(told(&error), "{what}: {error:?}");
+        assert!(is_expected(&error), "{what}: {error:?}");
         assert!(!error.hint().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_signer_that_does_not_answer_is_given_up_and_one_that_answers_again_works() {
+async fn unresponsive_signer_times_out_and_recovers() {
     let (cluster, outside, key) = (root(), root(), public());
-    let wanted = wanted(&key);
+    let wanted = worker_template(&key);
     let silent = Server::start(&cluster, |_, _| None).await;
     let patience = Duration::from_millis(200);
-    let signers = Signers {
-        patience,
+    let signers = SignerClient {
+        request_timeout: patience,
         ..signers(&cluster)
     };
     let sign = async |signer| signers.sign(&signer, outside.root_der(), &wanted).await;
     let late = sign(silent.signer()).await;
-    assert!(matches!(late, Err(SignerError::Late)), "{late:?}");
+    assert!(matches!(late, Err(SignerError::Timeout)), "{late:?}");
     let id = Root::from_der(outside.root_der()).expect("a root").key_id();
-    assert!(!signers.works(id));
+    assert!(!signers.is_healthy(id));
 
     let der = outside.sign(&wanted).expect("signed");
-    let answers = Server::start(&cluster, move |_, _| Some(good(&der))).await;
-    // The first may be too slow on a busy machine.
-    while sign(answers.signer()).await.is_err() {}
-    assert!(signers.works(id));
-    assert_eq!(signers.status(id, &answers.signer()).failing_since, 0);
-    signers.keep(&[]);
-    assert!(!signers.works(id), "of a root that is gone nothing is remembered");
+    let responsive = Server::start(&cluster, move |_, _| Some(good(&der))).await;
+    // The first attempt may time out on a busy machine.
+    while sign(responsive.signer()).await.is_err() {}
+    assert!(signers.is_healthy(id));
+    assert_eq!(signers.status(id, &responsive.signer()).failing_since, 0);
+    signers.retain_roots(&[]);
+    assert!(
+        !signers.is_healthy(id),
+        "the health of a removed root is discarded"
+    );
 }
 
 #[tokio::test]
-async fn who_answers_proves_its_name_under_the_given_authority_and_knows_the_caller() {
+async fn signer_and_manager_authenticate_each_other() {
     let (cluster, outside, key) = (root(), root(), public());
-    let wanted = wanted(&key);
+    let wanted = worker_template(&key);
     let der = outside.sign(&wanted).expect("signed");
-    let answer = good(&der);
-    let server = Server::start(&cluster, move |_, _| Some(answer.clone())).await;
-    let sign = async |signers: &Signers, signer: ExternalSigner| {
+    let response = good(&der);
+    let server = Server::start(&cluster, move |_, _| Some(response.clone())).await;
+    let sign = async |signers: &SignerClient, signer: ExternalSigner| {
         signers.sign(&signer, outside.root_der(), &wanted).await
     };
     let ours = signers(&cluster);
@@ -380,11 +403,11 @@ async fn who_answers_proves_its_name_under_the_given_authority_and_knows_the_cal
         let result = sign(&ours, signer).await;
         assert!(matches!(result, Err(SignerError::Dial(_))), "{result:?}");
     }
-    // A manager of a cluster that this signer does not know; TLS 1.3 says so with the first answer.
-    let stranger = sign(&signers(&root()), server.signer()).await;
+    // A manager of a cluster that the signer does not trust. With TLS 1.3 this only fails at the first read.
+    let untrusted = sign(&signers(&root()), server.signer()).await;
     assert!(
-        matches!(stranger, Err(SignerError::Dial(_) | SignerError::Http(_))),
-        "{stranger:?}"
+        matches!(untrusted, Err(SignerError::Dial(_) | SignerError::Http(_))),
+        "{untrusted:?}"
     );
     for url in ["http://127.0.0.1:1", "https://user:password@127.0.0.1:1", ""] {
         let mut signer = server.signer();
@@ -394,22 +417,22 @@ async fn who_answers_proves_its_name_under_the_given_authority_and_knows_the_cal
 }
 
 #[test]
-fn a_signer_is_asked_again_after_a_while_and_sooner_while_it_fails() {
-    let check = super::super::millis(limits::SIGNER_CHECK);
-    let retry = super::super::millis(limits::SIGNER_RETRY);
+fn signer_is_probed_periodically_and_sooner_while_failing() {
+    let check = super::super::millis(limits::SIGNER_CHECK_INTERVAL);
+    let retry = super::super::millis(limits::SIGNER_RETRY_INTERVAL);
     let mut health = Health::default();
-    assert!(health.is_due(Need::Later, 1_000_000), "never asked");
-    health.note(1_000_000, Ok(()));
-    assert!(health.works());
-    let due = |health: &Health, at| health.is_due(Need::Later, at);
+    assert!(health.is_due(Urgency::Later, 1_000_000), "never probed");
+    health.record_result(1_000_000, Ok(()));
+    assert!(health.is_healthy());
+    let due = |health: &Health, at| health.is_due(Urgency::Later, at);
     assert!(!due(&health, 1_000_000 + check - 1) && due(&health, 1_000_000 + check));
-    assert!(health.is_due(Need::Soon, 1_000_000 + retry));
-    health.note(2_000_000, Err("down".into()));
-    health.note(3_000_000, Err("still down".into()));
-    assert!(!health.works());
+    assert!(health.is_due(Urgency::Soon, 1_000_000 + retry));
+    health.record_result(2_000_000, Err("down".into()));
+    health.record_result(3_000_000, Err("still down".into()));
+    assert!(!health.is_healthy());
     assert_eq!(health.failing, Some((2_000_000, "still down".into())));
     assert!(!due(&health, 3_000_000 + retry - 1) && due(&health, 3_000_000 + retry));
-    assert!(due(&health, 2_999_999), "the clock was put back");
-    health.note(4_000_000, Ok(()));
-    assert_eq!((health.works(), health.failing), (true, None));
+    assert!(due(&health, 2_999_999), "the clock was set back");
+    health.record_result(4_000_000, Ok(()));
+    assert_eq!((health.is_healthy(), health.failing), (true, None));
 }

@@ -1,15 +1,15 @@
-//! Who gets in, with which key, and how often it may ask.
+//! Tests of enrollment, re-enrollment and renewal, including rate limits.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operators_right_ends_when_it_was_given_until() {
+async fn renewal_does_not_extend_operator_expiry() {
     let manager = Manager::start().await;
     let operator = manager
-        .admitted_for(Role::Operator, "an-hour", Duration::from_secs(3_600))
+        .add_node_with_validity(Role::Operator, "an-hour", Duration::from_secs(3_600))
         .await;
-    let ends = operator.current().certificate.not_after_ms();
-    let (own, _) = key();
+    let expiry = operator.current().certificate.not_after_ms();
+    let (own, _) = generate_key();
     let request = RenewRequest {
         csr: own.csr().expect("signed"),
         request_id: vec![5; 16],
@@ -20,26 +20,29 @@ async fn an_operators_right_ends_when_it_was_given_until() {
         .await;
     let renewed = renewed.expect("it is listed").into_inner();
     let renewed = Certificate::from_der(&renewed.certificate).expect("of the profile");
-    assert_eq!(renewed.not_after_ms(), ends);
-    let back = come_back(
+    assert_eq!(renewed.not_after_ms(), expiry);
+    let reenrolled = reenroll(
         &operator.current(),
         &manager.address,
-        Expect::AnyManager,
+        ExpectedServer::AnyManager,
         &SystemEntropy,
     )
     .await;
-    assert_eq!(back.expect("it is listed").certificate.not_after_ms(), ends);
+    assert_eq!(
+        reenrolled.expect("it is listed").certificate.not_after_ms(),
+        expiry
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restore_a_worker_comes_back_with_a_key_that_the_state_is_too_old_for() {
+async fn worker_reenrolls_after_restore_with_key_newer_than_backup() {
     let manager = Manager::start().await;
-    let one = manager.admitted(Role::Worker, "one").await;
+    let one = manager.add_node(Role::Worker, "one").await;
     let listed = one.current().certificate.clone();
     let state = manager.replica.state();
-    let cluster = state.cluster().expect("founded").clone();
-    // What it was given after the backup was made.
-    let (own, public) = key();
+    let cluster = state.cluster().expect("initialized").clone();
+    // A key and certificate that were issued after the backup was taken.
+    let (own, public) = generate_key();
     let validity = Validity {
         not_before: listed.not_before_ms() + 30_000,
         not_after: listed.not_after_ms(),
@@ -58,13 +61,19 @@ async fn after_a_restore_a_worker_comes_back_with_a_key_that_the_state_is_too_ol
         chain: Vec::new(),
         bundle: manager.bundle.clone(),
     };
-    let ask = async |credentials: &Credentials| {
-        come_back(credentials, &manager.address, Expect::AnyManager, &SystemEntropy).await
+    let reenroll = async |credentials: &Credentials| {
+        reenroll(
+            credentials,
+            &manager.address,
+            ExpectedServer::AnyManager,
+            &SystemEntropy,
+        )
+        .await
     };
-    let refused = ask(&credentials).await.expect_err("no restore");
-    assert!(refused_with(&refused, "BH-E0046"), "{refused:?}");
+    let error = reenroll(&credentials).await.expect_err("no restore");
+    assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
     let restored = Cluster {
-        return_until: i64::try_from(manager.clock.wall_millis()).expect("this age") + 60_000,
+        reenroll_until: i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64") + 60_000,
         ..cluster
     };
     let replace = Step::Replace(restored.into_object());
@@ -73,37 +82,43 @@ async fn after_a_restore_a_worker_comes_back_with_a_key_that_the_state_is_too_ol
             change: Some(replace),
         }])
         .await;
-    // The certificate alone is public: the key must be proved.
-    let (stranger, _) = key();
+    // A certificate is public, so the client must prove possession of the key.
+    let (unknown_key, _) = generate_key();
     let forged = Credentials {
-        key: stranger,
+        key: unknown_key,
         certificate: credentials.certificate.clone(),
         chain: Vec::new(),
         bundle: manager.bundle.clone(),
     };
-    let refused = ask(&forged).await.expect_err("another key");
-    assert!(refused_with(&refused, "BH-E0046"), "{refused:?}");
-    let back = ask(&credentials).await.expect("it proves a newer key");
-    assert_eq!(back.certificate.subject(), one.subject());
+    let error = reenroll(&forged).await.expect_err("another key");
+    assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
+    let reenrolled = reenroll(&credentials).await.expect("it proves a newer key");
+    assert_eq!(reenrolled.certificate.subject(), one.subject());
     let state = manager.replica.state();
     let record = state.node(one.subject().node).expect("listed");
-    assert!(record.keys.iter().any(|it| it.key_id == newer.key_id));
+    assert!(record.keys.iter().any(|listed| listed.key_id == newer.key_id));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_committed_key_brings_its_own_node_back() {
+async fn reenrollment_requires_the_nodes_committed_key() {
     let manager = Manager::start().await;
     let (one, two) = (
-        manager.admitted(Role::Worker, "one").await,
-        manager.admitted(Role::Worker, "two").await,
+        manager.add_node(Role::Worker, "one").await,
+        manager.add_node(Role::Worker, "two").await,
     );
-    let ask = async |credentials: &Credentials| {
-        come_back(credentials, &manager.address, Expect::AnyManager, &SystemEntropy).await
+    let reenroll = async |credentials: &Credentials| {
+        reenroll(
+            credentials,
+            &manager.address,
+            ExpectedServer::AnyManager,
+            &SystemEntropy,
+        )
+        .await
     };
-    let back = ask(&one.current()).await.expect("it is listed");
-    assert_eq!(back.certificate.subject(), one.subject());
-    // Its certificate says who it would be; the key is one's own, and not listed for that node.
-    let (stranger, _) = key();
+    let reenrolled = reenroll(&one.current()).await.expect("it is listed");
+    assert_eq!(reenrolled.certificate.subject(), one.subject());
+    // Present another node's certificate with a key that is not listed for that node.
+    let (unknown_key, _) = generate_key();
     let as_two = |key| Credentials {
         key,
         certificate: two.current().certificate.clone(),
@@ -111,24 +126,24 @@ async fn only_a_committed_key_brings_its_own_node_back() {
         bundle: manager.bundle.clone(),
     };
     let of_one = bulkhead_identity::Key::from_pkcs8(one.current().key.pkcs8()).expect("a key");
-    for forged in [as_two(stranger), as_two(of_one)] {
-        let refused = ask(&forged).await.expect_err("not that node's key");
-        assert!(refused_with(&refused, "BH-E0046"), "{refused:?}");
+    for forged in [as_two(unknown_key), as_two(of_one)] {
+        let error = reenroll(&forged).await.expect_err("not that node's key");
+        assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
     }
     manager.remove(two.subject().node).await;
-    let refused = ask(&two.current()).await.expect_err("removed");
-    assert!(refused_with(&refused, "BH-E0046"), "{refused:?}");
+    let error = reenroll(&two.current()).await.expect_err("removed");
+    assert!(is_rejected_with(&error, "BH-E0046"), "{error:?}");
 
-    // A request without a challenge of this manager, and one whose signature is another's.
-    let mut client = EnrolmentClient::new(manager.anonymous());
+    // Send one request with an invalid challenge, and one with an invalid signature.
+    let mut client = EnrollmentClient::new(manager.anonymous());
     let root = client
         .get_root(GetRootRequest {})
         .await
         .expect("open to anyone")
         .into_inner();
-    let (own, _) = key();
+    let (own, _) = generate_key();
     for challenge in [vec![0; 56], root.challenge] {
-        let forged = ReturnRequest {
+        let forged = ReenrollRequest {
             node_id: one.subject().node.to_wire(),
             key_id: one.current().key.key_id().to_wire(),
             csr: own.csr().expect("signed"),
@@ -137,23 +152,23 @@ async fn only_a_committed_key_brings_its_own_node_back() {
             request_id: vec![6; 16],
             ..Default::default()
         };
-        let refused = client.r#return(forged).await.expect_err("no proof");
+        let refused = client.reenroll(forged).await.expect_err("no proof");
         assert_eq!(code(&refused), "BH-E0046");
     }
 }
 
-fn refused_with(error: &ComebackError, wanted: &str) -> bool {
-    matches!(error, ComebackError::Refused(status) if code(status) == wanted)
+fn is_rejected_with(error: &RenewError, wanted: &str) -> bool {
+    matches!(error, RenewError::Rpc(status) if code(status) == wanted)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ticket_admits_one_key_and_the_same_key_again() {
+async fn single_use_join_token_admits_one_key_idempotently() {
     let manager = Manager::start().await;
-    let ticket = manager.ticket(WireRole::Worker, 1).await;
-    let mut client = EnrolmentClient::new(manager.anonymous());
-    let (own, _) = key();
-    let request = |secret: &[u8], csr: Vec<u8>| EnrolRequest {
-        ticket_secret: secret.to_vec(),
+    let join_token = manager.join_token(WireRole::Worker, 1).await;
+    let mut client = EnrollmentClient::new(manager.anonymous());
+    let (own, _) = generate_key();
+    let request = |secret: &[u8], csr: Vec<u8>| EnrollRequest {
+        join_token_secret: secret.to_vec(),
         csr,
         role: WireRole::Worker.into(),
         request_id: vec![5; 16],
@@ -161,24 +176,24 @@ async fn a_ticket_admits_one_key_and_the_same_key_again() {
         ..Default::default()
     };
     let csr = own.csr().expect("signed");
-    // However many guess at the same address: the one with a right ticket does not wait for them.
+    // Wrong guesses from the same address do not delay a client with a valid token.
     for _ in 0..50 {
         let wrong = client
-            .enrol(request(&[0; 16], csr.clone()))
+            .enroll(request(&[0; 16], csr.clone()))
             .await
-            .expect_err("a wrong ticket");
+            .expect_err("a wrong join token");
         assert_eq!(
             (wrong.code(), code(&wrong)),
             (tonic::Code::PermissionDenied, "BH-E0081")
         );
     }
     let first = client
-        .enrol(request(&ticket, csr.clone()))
+        .enroll(request(&join_token, csr.clone()))
         .await
         .expect("admitted")
         .into_inner();
     let again = client
-        .enrol(request(&ticket, csr))
+        .enroll(request(&join_token, csr))
         .await
         .expect("the same key")
         .into_inner();
@@ -188,12 +203,12 @@ async fn a_ticket_admits_one_key_and_the_same_key_again() {
     );
     assert_eq!((first.managers.len(), first.role()), (1, WireRole::Worker));
     let other = client
-        .enrol(request(&ticket, key().0.csr().expect("signed")))
+        .enroll(request(&join_token, generate_key().0.csr().expect("signed")))
         .await
         .expect_err("used up");
     assert_eq!(code(&other), "BH-E0083");
 
-    // The certificate works, for what a worker may do and for nothing else.
+    // The certificate grants a worker's permissions and no others.
     let worker = crate::testing::identity(own, &first.certificate, &manager.bundle);
     let channel = manager.channel(&worker);
     let denied = |status: Status| assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status:?}");
@@ -216,7 +231,7 @@ async fn a_ticket_admits_one_key_and_the_same_key_again() {
             .expect_err("no manager"),
     );
     let mut dispatcher = DispatcherClient::new(channel);
-    let (renewed_key, _) = key();
+    let (renewed_key, _) = generate_key();
     let renewed = dispatcher
         .renew(RenewRequest {
             csr: renewed_key.csr().expect("signed"),
@@ -228,20 +243,20 @@ async fn a_ticket_admits_one_key_and_the_same_key_again() {
         .into_inner();
     let renewed = crate::testing::identity(renewed_key, &renewed.certificate, &manager.bundle);
     assert_eq!(renewed.subject(), worker.subject());
-    Worker::begin(&manager, &renewed).await.assignments().await;
+    Worker::connect(&manager, &renewed).await.assignments().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_asks_for_one_certificate_as_often_as_it_likes_and_for_few_in_a_minute() {
+async fn renewals_are_rate_limited_but_retries_are_not() {
     let manager = Manager::start().await;
-    let identity = manager.admitted(Role::Worker, "worker-1").await;
+    let identity = manager.add_node(Role::Worker, "worker-1").await;
     let mut client = DispatcherClient::new(manager.channel(&identity));
     let request = |id: u8| RenewRequest {
-        csr: key().0.csr().expect("signed"),
+        csr: generate_key().0.csr().expect("signed"),
         request_id: vec![id; 16],
         ..Default::default()
     };
-    // As one does whose answers are lost, or who asks a manager that cannot tell now.
+    // Retry as a client does after a lost response or an error from a stale manager.
     let same = request(1);
     let first = client.renew(same.clone()).await.expect("its own").into_inner();
     for _ in 0..8 {

@@ -7,7 +7,7 @@ use super::super::{removal, revision};
 use super::world::{SERVICE, World, update_state};
 use crate::orchestrator::Step;
 
-/// A service of so many replicas that all run.
+/// Returns a world with a service whose replicas are all running.
 pub(super) fn running(nodes: u8, replicas: u32) -> World {
     let mut world = World::with_service(nodes, World::spec(replicas, "good"));
     world.run(5);
@@ -26,7 +26,7 @@ fn with_restart(mut spec: wire::ServiceSpec, condition: RestartCondition, max: u
 }
 
 #[test]
-fn every_slot_gets_one_task_and_a_second_pass_nothing() {
+fn each_slot_gets_one_task_and_second_pass_is_empty() {
     let mut world = World::with_service(2, World::spec(3, "good"));
     let steps = world.plan();
     assert_eq!(steps, world.plan(), "the same state gives the same plan");
@@ -43,26 +43,26 @@ fn every_slot_gets_one_task_and_a_second_pass_nothing() {
 }
 
 #[test]
-fn a_plan_from_an_older_state_is_refused_whole() {
+fn stale_plan_is_rejected_atomically() {
     let mut world = World::with_service(1, World::spec(2, "good"));
     let old = world.plan();
     world.revise(World::spec(1, "good"));
     let [batch] = &mut crate::leader::pack(old)[..] else {
         panic!("one batch")
     };
-    let rejection = world.apply(std::mem::take(batch)).expect("refused");
+    let rejection = world.apply(std::mem::take(batch)).expect("rejected");
     assert_eq!(rejection.code(), wire::RejectionCode::Stale);
     assert_eq!(world.tasks().len(), 0);
 }
 
 #[test]
-fn a_scale_down_ends_the_highest_slots_and_a_scale_up_uses_no_attempt_twice() {
+fn scale_down_stops_highest_slots_and_scale_up_reuses_no_attempt() {
     let mut world = running(2, 3);
     world.revise(World::spec(1, "good"));
     world.settle();
-    let wanted: Vec<_> = world.tasks().iter().map(wire::Task::desired).collect();
+    let desired: Vec<_> = world.tasks().iter().map(wire::Task::desired).collect();
     assert_eq!(
-        wanted,
+        desired,
         [DesiredState::Running, DesiredState::Remove, DesiredState::Remove]
     );
     world.run(3);
@@ -80,7 +80,7 @@ fn a_scale_down_ends_the_highest_slots_and_a_scale_up_uses_no_attempt_twice() {
 }
 
 #[test]
-fn a_slot_that_was_given_up_begins_anew_when_it_is_wanted_again() {
+fn retired_slot_starts_fresh_after_scale_up() {
     let spec = |replicas| with_restart(World::spec(replicas, "good"), RestartCondition::None, 0);
     let mut world = World::with_service(1, spec(1));
     world.run(5);
@@ -94,8 +94,8 @@ fn a_slot_that_was_given_up_begins_anew_when_it_is_wanted_again() {
 }
 
 #[test]
-fn slots_that_were_given_up_stand_in_the_way_of_no_update() {
-    let many = u32::try_from(limits::SPEC_VERSIONS).expect("few") + 2;
+fn retired_slots_do_not_block_updates() {
+    let many = u32::try_from(limits::MAX_SPEC_VERSIONS).expect("few") + 2;
     let mut world = running(1, many);
     for replicas in (1..many).rev() {
         let mut spec = World::spec(replicas, "good");
@@ -107,16 +107,16 @@ fn slots_that_were_given_up_stand_in_the_way_of_no_update() {
 }
 
 #[test]
-fn of_many_slots_that_were_given_up_some_are_remembered() {
-    let many = u32::try_from(limits::SLOTS_GIVEN_UP).expect("few") + 3;
+fn history_of_retired_slots_is_bounded() {
+    let many = u32::try_from(limits::MAX_RETAINED_SLOTS).expect("few") + 3;
     let mut world = running(1, many);
     world.revise(World::spec(0, "good"));
     world.run(5);
-    assert_eq!(world.tasks().len(), limits::SLOTS_GIVEN_UP);
+    assert_eq!(world.tasks().len(), limits::MAX_RETAINED_SLOTS);
 }
 
 #[test]
-fn a_surplus_task_that_no_node_has_goes_at_once() {
+fn unassigned_surplus_task_is_deleted_immediately() {
     let mut world = World::with_service(0, World::spec(2, "good"));
     world.settle();
     world.revise(World::spec(1, "good"));
@@ -125,7 +125,7 @@ fn a_surplus_task_that_no_node_has_goes_at_once() {
 }
 
 #[test]
-fn a_removed_service_ends_its_tasks_and_then_goes() {
+fn removed_service_is_deleted_after_its_tasks_stop() {
     let mut world = running(2, 2);
     let removing = revision::remove(&world.service().expect("there"));
     world.commit(|step| step.replace(removing));
@@ -136,7 +136,7 @@ fn a_removed_service_ends_its_tasks_and_then_goes() {
 }
 
 #[test]
-fn a_failed_task_is_followed_after_its_delay_on_the_same_spec() {
+fn failed_task_restarts_after_delay() {
     let spec = with_restart(World::spec(1, "good"), RestartCondition::OnFailure, 2);
     let mut world = World::with_service(1, spec);
     for restarts in 0..=2 {
@@ -162,7 +162,7 @@ fn a_failed_task_is_followed_after_its_delay_on_the_same_spec() {
 }
 
 #[test]
-fn a_completed_task_stays_complete_where_only_failures_restart() {
+fn completed_task_is_not_restarted_under_on_failure() {
     let spec = with_restart(World::spec(1, "good"), RestartCondition::OnFailure, 0);
     let mut world = World::with_service(1, spec);
     world.run(5);
@@ -172,7 +172,7 @@ fn a_completed_task_stays_complete_where_only_failures_restart() {
 }
 
 #[test]
-fn a_lost_node_s_tasks_run_elsewhere_at_once_and_do_not_count_as_restarts() {
+fn lost_tasks_are_rescheduled_without_counting_a_restart() {
     let spec = with_restart(World::spec(2, "good"), RestartCondition::None, 1);
     let mut world = World::with_service(2, spec);
     world.run(5);
@@ -201,7 +201,7 @@ fn a_lost_node_s_tasks_run_elsewhere_at_once_and_do_not_count_as_restarts() {
 }
 
 #[test]
-fn history_is_short_and_the_oldest_goes_first() {
+fn history_is_trimmed_oldest_first() {
     let spec = with_restart(World::spec(1, "good"), RestartCondition::Any, 0);
     let mut world = World::with_service(1, spec);
     for _ in 0..9 {
@@ -214,7 +214,7 @@ fn history_is_short_and_the_oldest_goes_first() {
 }
 
 #[test]
-fn a_drained_node_s_tasks_end_and_their_slots_are_filled_elsewhere() {
+fn drain_moves_tasks_to_other_nodes() {
     let mut world = running(2, 4);
     world.change_node(1, |node| node.availability = Availability::Drain.into());
     world.settle();
@@ -233,14 +233,14 @@ fn a_drained_node_s_tasks_end_and_their_slots_are_filled_elsewhere() {
 }
 
 #[test]
-fn a_paused_node_keeps_its_tasks() {
+fn paused_node_keeps_its_tasks() {
     let mut world = running(2, 2);
     world.change_node(1, |node| node.availability = Availability::Pause.into());
     assert_eq!(world.plan(), []);
 }
 
 #[test]
-fn a_task_leaves_a_node_that_lost_its_label() {
+fn task_is_evicted_when_node_loses_label() {
     let label = || Label {
         key: "zone".into(),
         value: "eu".into(),
@@ -266,7 +266,7 @@ fn a_task_leaves_a_node_that_lost_its_label() {
 }
 
 #[test]
-fn a_node_is_removed_with_its_tasks_lost() {
+fn tasks_of_removed_node_are_replaced() {
     let mut world = running(2, 2);
     let mut step = Step {
         changes: removal::lost_tasks(&world.state, NodeId::from_bytes([2; 16]), world.now_ms).collect(),
@@ -282,7 +282,7 @@ fn a_node_is_removed_with_its_tasks_lost() {
 }
 
 #[test]
-fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
+fn global_service_runs_one_task_per_eligible_node() {
     let spec = wire::ServiceSpec {
         global: true,
         ..World::spec(0, "good")
@@ -291,9 +291,9 @@ fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
     world.run(5);
     let nodes = |world: &World| {
         let running = world.tasks().into_iter();
-        let running =
-            running.filter(|it| it.state() == TaskState::Running && it.desired() == DesiredState::Running);
-        let mut nodes: Vec<u8> = running.map(|it| it.node_id[0]).collect();
+        let running = running
+            .filter(|task| task.state() == TaskState::Running && task.desired() == DesiredState::Running);
+        let mut nodes: Vec<u8> = running.map(|task| task.node_id[0]).collect();
         nodes.sort_unstable();
         nodes
     };
@@ -302,18 +302,18 @@ fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
         service
             .versions
             .last()
-            .and_then(|it| it.spec.as_ref())
+            .and_then(|version| version.spec.as_ref())
             .map(|spec| spec.replicas)
     };
     assert_eq!((nodes(&world), replicas(&world)), (vec![1, 2, 3], Some(3)));
     let others: Vec<_> = world
         .tasks()
         .into_iter()
-        .filter(|it| it.node_id[0] != 1)
-        .map(|it| it.id)
+        .filter(|task| task.node_id[0] != 1)
+        .map(|task| task.id)
         .collect();
 
-    // Whatever becomes of one node, the tasks of the others run on.
+    // Changes to one node do not affect the tasks on the others.
     world.lose(1);
     world.run(10);
     assert_eq!((nodes(&world), replicas(&world)), (vec![2, 3], Some(2)));
@@ -326,18 +326,18 @@ fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
     let left: Vec<_> = world
         .tasks()
         .into_iter()
-        .filter(|it| others.contains(&it.id))
+        .filter(|task| others.contains(&task.id))
         .collect();
-    assert!(left.len() == 2 && left.iter().all(|it| it.state() == TaskState::Running));
+    assert!(left.len() == 2 && left.iter().all(|task| task.state() == TaskState::Running));
 
     let crashed = left[0].clone();
     world.observe(&crashed, TaskState::Failed);
     world.run(10);
-    assert_eq!(nodes(&world), [2, 3], "it begins again where it was");
+    assert_eq!(nodes(&world), [2, 3], "the task restarts on the same node");
 }
 
 #[test]
-fn specs_that_no_task_points_to_are_dropped() {
+fn unreferenced_spec_versions_are_dropped() {
     let mut world = running(2, 1);
     for round in 0..12 {
         world.revise(World::spec(1, &format!("good-{round}")));
@@ -353,16 +353,16 @@ fn specs_that_no_task_points_to_are_dropped() {
 }
 
 #[test]
-fn statuses_of_nodes_follow_the_signs_of_life() {
-    use super::super::liveness::Verdict;
+fn node_status_follows_heartbeats() {
+    use super::super::liveness::LivenessVerdict;
     let id = |node: u8| NodeId::from_bytes([node; 16]);
     let mut world = World::new(3);
     world.lose(3);
-    let plan_for = |world: &World, alive: &[u8], verdict: Verdict| {
+    let plan_for = |world: &World, alive: &[u8], verdict: LivenessVerdict| {
         let alive = alive.iter().map(|&node| id(node)).collect();
-        super::super::node_status(&world.state, &alive, &verdict, 7).steps
+        super::super::plan_node_status(&world.state, &alive, &verdict, 7).steps
     };
-    let down = || Verdict::Down([id(2)].into());
+    let down = || LivenessVerdict::Down([id(2)].into());
     let steps = plan_for(&world, &[1, 3], down());
     assert_eq!(steps.len(), 2, "one down, one back, one unchanged");
     for step in steps {
@@ -371,7 +371,7 @@ fn statuses_of_nodes_follow_the_signs_of_life() {
     let statuses: Vec<_> = world.state.nodes().map(|node| node.status()).collect();
     assert_eq!(statuses, [NodeStatus::Ready, NodeStatus::Down, NodeStatus::Ready]);
     assert_eq!(plan_for(&world, &[1, 3], down()), []);
-    let frozen = || Verdict::Frozen {
+    let frozen = || LivenessVerdict::Frozen {
         expiring: 9,
         live: 9,
         silent: [id(1)].into(),
@@ -387,16 +387,16 @@ fn statuses_of_nodes_follow_the_signs_of_life() {
     assert_eq!(plan_for(&world, &[3], frozen()), []);
     let node = world.state.node(id(1)).expect("it is there");
     assert_eq!(node.status(), NodeStatus::Ready);
-    assert!(node.status_reason.starts_with("silent"));
+    assert!(node.status_reason.starts_with("no heartbeats"));
     assert_eq!(
         plan_for(&world, &[1, 3], down()).len(),
         1,
-        "heard again, unmarked"
+        "a heartbeat clears the reason"
     );
 }
 
 #[test]
-fn a_service_with_a_schedule_runs_at_its_times_and_with_the_spec_of_then() {
+fn scheduled_service_runs_on_time_with_current_spec() {
     const HOUR: i64 = 3_600_000;
     let spec = |user: &str| wire::ServiceSpec {
         schedule: Some(wire::Schedule {
@@ -411,9 +411,9 @@ fn a_service_with_a_schedule_runs_at_its_times_and_with_the_spec_of_then() {
         ..World::spec(2, user)
     };
     let mut world = World::with_service(3, spec("good"));
-    let attempts = |world: &World| world.tasks().iter().map(|it| it.attempt).collect::<Vec<_>>();
+    let attempts = |world: &World| world.tasks().iter().map(|task| task.attempt).collect::<Vec<_>>();
     world.run(5);
-    assert!(world.tasks().is_empty(), "it is not time");
+    assert!(world.tasks().is_empty(), "no run is due yet");
 
     world.now_ms = HOUR + 5;
     world.run(5);
@@ -422,14 +422,10 @@ fn a_service_with_a_schedule_runs_at_its_times_and_with_the_spec_of_then() {
     world.observe(&one, TaskState::Complete);
     world.observe(&two, TaskState::Failed);
     world.run(5);
-    assert_eq!(
-        attempts(&world),
-        [1, 1, 2],
-        "what failed is tried again, what is done is not"
-    );
+    assert_eq!(attempts(&world), [1, 1, 2], "only the failed task is retried");
     world.observe(&world.head(2), TaskState::Complete);
 
-    // Another spec waits for the next run, and so does a slot that is new.
+    // A new spec and a new slot both wait for the next run.
     world.now_ms += 120_000;
     world.revise(wire::ServiceSpec {
         replicas: 3,
@@ -441,14 +437,14 @@ fn a_service_with_a_schedule_runs_at_its_times_and_with_the_spec_of_then() {
     world.run(5);
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2)]);
 
-    // One run is left out while the one before goes on; somebody may ask for one at any time.
+    // A run is skipped while the previous one is still running. A manual run can start at any time.
     world.observe(&world.head(1), TaskState::Complete);
     world.now_ms = 3 * HOUR;
     world.run(5);
     assert_eq!(
         world.running().len(),
         3,
-        "the first slot began again, the others go on"
+        "the first slot started a new run, and the others are still running"
     );
     assert_eq!(world.head(2).attempt, 3);
     for slot in 1..=3 {
@@ -458,7 +454,7 @@ fn a_service_with_a_schedule_runs_at_its_times_and_with_the_spec_of_then() {
     assert!(world.running().is_empty());
     world.revise(wire::ServiceSpec {
         replicas: 3,
-        forced: 1,
+        force_update: 1,
         ..spec("other")
     });
     world.run(5);

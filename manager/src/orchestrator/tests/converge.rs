@@ -1,5 +1,5 @@
-//! Whatever happens in whatever order: the invariants of [`super::world`] hold after each commit, and once the
-//! trouble ends the cluster runs what was asked for.
+//! Property test: for any sequence of events, the invariants of [`super::world`] hold after each commit, and
+//! once the faults stop the cluster converges to the desired state.
 
 use bulkhead_proto::wire::{
     Availability, DesiredState, RestartCondition, RestartPolicy, Task, TaskState, UpdatePolicy, UpdateState,
@@ -7,9 +7,9 @@ use bulkhead_proto::wire::{
 use proptest::prelude::*;
 
 use super::world::World;
-use crate::leader::{Agenda, pack};
+use crate::leader::{WorkQueue, pack};
 use crate::orchestrator::Step;
-use crate::scheduler::{self, Board};
+use crate::scheduler::{self, SchedulerCache};
 
 #[derive(Debug, Clone)]
 enum Event {
@@ -26,14 +26,14 @@ enum Event {
     Wait(i64),
     Work,
     Pass,
-    /// A leader that commits half of its plan and is gone.
+    /// A leader commits half of its plan and then fails.
     HalfPass,
     Place,
-    /// A task is asked to run elsewhere.
+    /// A task is marked for eviction.
     Move(usize),
-    /// A leader proposes and hears nothing.
+    /// A leader proposes a plan and gets no response.
     Propose,
-    /// What was proposed then is committed after all, unless it does not hold any more.
+    /// The delayed proposal is committed, unless its preconditions no longer hold.
     Commit,
 }
 
@@ -78,7 +78,7 @@ fn spec(replicas: u32, user: &str, start_first: bool) -> bulkhead_proto::wire::S
     spec
 }
 
-fn end(world: &mut World, pick: usize, state: TaskState) {
+fn terminate(world: &mut World, pick: usize, state: TaskState) {
     let live: Vec<_> = world
         .tasks()
         .into_iter()
@@ -89,24 +89,24 @@ fn end(world: &mut World, pick: usize, state: TaskState) {
     }
 }
 
-/// What was last asked for, and what was proposed without an answer.
-struct Told {
+/// The most recently requested spec, and the proposals that are still in flight.
+struct Scenario {
     replicas: u32,
     user: String,
     start_first: bool,
-    unanswered: Vec<Step>,
+    in_flight: Vec<Step>,
 }
 
-fn happen(world: &mut World, event: &Event, told: &mut Told) {
+fn apply_event(world: &mut World, event: &Event, scenario: &mut Scenario) {
     match event {
-        Event::Scale(count) => told.replicas = *count,
-        Event::Update(number) => told.user = format!("good-{number}"),
-        Event::UpdateToBad => told.user = "bad".into(),
+        Event::Scale(count) => scenario.replicas = *count,
+        Event::Update(number) => scenario.user = format!("good-{number}"),
+        Event::UpdateToBad => scenario.user = "bad".into(),
         _ => {}
     }
     match event {
         Event::Scale(_) | Event::Update(_) | Event::UpdateToBad => {
-            world.revise(spec(told.replicas, &told.user, told.start_first));
+            world.revise(spec(scenario.replicas, &scenario.user, scenario.start_first));
         }
         Event::Drain(node) => world.change_node(*node, |node| node.availability = Availability::Drain.into()),
         Event::Pause(node) => world.change_node(*node, |node| node.availability = Availability::Pause.into()),
@@ -116,15 +116,16 @@ fn happen(world: &mut World, event: &Event, told: &mut Told) {
         Event::Lose(node) => world.lose(*node),
         Event::Regain(node) => world.regain(*node),
         Event::Move(pick) => {
-            let runs = |it: &Task| it.state() == TaskState::Running && it.desired() == DesiredState::Running;
+            let runs =
+                |task: &Task| task.state() == TaskState::Running && task.desired() == DesiredState::Running;
             let running = world.tasks().into_iter().filter(runs).nth(*pick);
             if let Some(mut moved) = running {
-                moved.leaves = "somebody asked".into();
+                moved.eviction_reason = "evicted by the test".into();
                 world.commit(|step| step.replace(moved));
             }
         }
-        Event::Fail(pick) => end(world, *pick, TaskState::Failed),
-        Event::Complete(pick) => end(world, *pick, TaskState::Complete),
+        Event::Fail(pick) => terminate(world, *pick, TaskState::Failed),
+        Event::Complete(pick) => terminate(world, *pick, TaskState::Complete),
         Event::Wait(ms) => world.now_ms += ms,
         Event::Work => world.work(),
         Event::Pass => {
@@ -136,22 +137,23 @@ fn happen(world: &mut World, event: &Event, told: &mut Told) {
             for batch in pack(steps) {
                 assert_eq!(world.apply(batch), None);
             }
-            world.agenda = Agenda::default();
+            world.queue = WorkQueue::default();
         }
         Event::Place => {
             world.place();
         }
         Event::Propose => {
-            told.unanswered = world.plan();
-            let board = Board::of(world.state.clone());
-            told.unanswered
+            scenario.in_flight = world.plan();
+            let board = SchedulerCache::of(world.state.clone());
+            scenario
+                .in_flight
                 .extend(scheduler::plan(&board, world.now_ms).steps);
         }
         Event::Commit => {
-            // Each alone: a refused one must not hide what the others would do.
-            for step in told.unanswered.drain(..) {
+            // Apply each step separately, so that a rejected one does not mask the others.
+            for step in scenario.in_flight.drain(..) {
                 for batch in pack(vec![step]) {
-                    let _may_be_refused = world.apply(batch);
+                    let _may_be_rejected = world.apply(batch);
                 }
             }
         }
@@ -162,15 +164,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_cluster_converges_after_any_trouble(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
-        let mut told = Told { replicas: 3, user: "good".into(), start_first, unanswered: Vec::new() };
-        let mut world = World::with_service(4, spec(told.replicas, &told.user, start_first));
+    fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
+        let mut scenario = Scenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
+        let mut world = World::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
         for event in &events {
-            happen(&mut world, event, &mut told);
+            apply_event(&mut world, event, &mut scenario);
         }
-        let replicas = told.replicas;
+        let replicas = scenario.replicas;
         (1..=4).for_each(|node| world.regain(node));
-        // What runs is good again: the last word of the operator, who may have to wait for room for it.
+        // Finally deploy a working spec. Retry, because the version limit may reject it at first.
         for _ in 0..20 {
             world.run(10);
             world.revise(spec(replicas, "last", start_first));

@@ -1,4 +1,4 @@
-//! The plans against the real state machine: what they commit is applied, and every rule of `apply` holds for it.
+//! Tests that apply plans to the real state machine, so that every rule of `apply` is checked.
 
 mod cases;
 mod converge;

@@ -1,4 +1,4 @@
-//! How a service comes from one spec to the next, and back.
+//! Tests of rolling updates and rollbacks.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, FailureAction, TaskState, UpdatePolicy, UpdateState};
@@ -8,7 +8,7 @@ use super::cases::running;
 use super::world::{World, update_state};
 
 #[test]
-fn an_update_replaces_one_slot_at_a_time_and_waits_for_the_monitor() {
+fn update_replaces_one_slot_per_monitor_period() {
     let mut world = running(3, 3);
     world.revise(World::spec(3, "better"));
     for replaced in 1..=3 {
@@ -34,7 +34,7 @@ fn an_update_replaces_one_slot_at_a_time_and_waits_for_the_monitor() {
         );
         assert_eq!(update_state(&world), Some(UpdateState::Updating));
         let due = world.now_ms + i64::try_from(limits::UPDATE_MONITOR.as_millis()).expect("small");
-        assert_eq!(world.agenda.next_at_ms(), due);
+        assert_eq!(world.queue.next_at_ms(), due);
         world.now_ms = due;
     }
     world.settle();
@@ -43,7 +43,7 @@ fn an_update_replaces_one_slot_at_a_time_and_waits_for_the_monitor() {
 }
 
 #[test]
-fn parallelism_is_the_number_of_slots_under_way() {
+fn parallelism_limits_slots_in_progress() {
     let mut world = running(3, 5);
     let mut spec = World::spec(5, "better");
     spec.update = Some(UpdatePolicy {
@@ -59,7 +59,7 @@ fn parallelism_is_the_number_of_slots_under_way() {
 }
 
 #[test]
-fn an_update_waits_between_replicas_and_goes_on_over_failures_if_it_is_to() {
+fn update_honors_delay_and_continue_on_failure() {
     let mut world = running(3, 2);
     let mut spec = World::spec(2, "bad");
     spec.update = Some(UpdatePolicy {
@@ -93,7 +93,7 @@ fn an_update_waits_between_replicas_and_goes_on_over_failures_if_it_is_to() {
 }
 
 #[test]
-fn a_failing_update_pauses_says_why_and_leaves_the_others_alone() {
+fn failing_update_pauses_with_reason_and_spares_other_slots() {
     let mut world = running(3, 3);
     world.revise(World::spec(3, "bad"));
     world.run(20);
@@ -101,7 +101,7 @@ fn a_failing_update_pauses_says_why_and_leaves_the_others_alone() {
     assert_eq!(status.state(), UpdateState::Paused);
     assert!(
         [
-            "replica 1 ended with exit code 1",
+            "replica 1 terminated with exit code 1",
             "replica 1 could not be started"
         ]
         .contains(&&status.message[..]),
@@ -113,7 +113,7 @@ fn a_failing_update_pauses_says_why_and_leaves_the_others_alone() {
     world.observe(&world.head(3), TaskState::Failed);
     world.run(20);
     assert!(world.running().contains(&(3, 1)));
-    // The same again tries once more; something better heals it.
+    // Submitting the same spec retries the update, and a working spec completes it.
     world.revise(World::spec(3, "bad"));
     assert_eq!(update_state(&world), Some(UpdateState::Updating));
     world.run(20);
@@ -125,15 +125,15 @@ fn a_failing_update_pauses_says_why_and_leaves_the_others_alone() {
 }
 
 #[test]
-fn an_empty_update_is_complete() {
+fn update_without_replicas_completes() {
     let mut world = World::with_service(1, World::spec(0, "good"));
     world.revise(World::spec(0, "better"));
     world.settle();
     assert_eq!(update_state(&world), Some(UpdateState::Completed));
 }
 
-/// What `user` runs as, with this way of updating.
-fn updated(replicas: u32, user: &str, policy: UpdatePolicy) -> wire::ServiceSpec {
+/// Returns a spec with the given user and update policy.
+fn spec_with_policy(replicas: u32, user: &str, policy: UpdatePolicy) -> wire::ServiceSpec {
     wire::ServiceSpec {
         update: Some(policy),
         ..World::spec(replicas, user)
@@ -141,22 +141,22 @@ fn updated(replicas: u32, user: &str, policy: UpdatePolicy) -> wire::ServiceSpec
 }
 
 #[test]
-fn start_first_ends_a_task_once_its_successor_stayed_up() {
+fn start_first_stops_old_task_after_monitor_period() {
     let mut world = running(3, 2);
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
     };
-    world.revise(updated(2, "better", policy));
+    world.revise(spec_with_policy(2, "better", policy));
     let mut together = 0;
     while update_state(&world) == Some(UpdateState::Updating) {
         world.run(1);
         let run = world
             .tasks()
             .into_iter()
-            .filter(|it| it.state() == TaskState::Running);
+            .filter(|task| task.state() == TaskState::Running);
         let run = run.count();
-        assert!(run >= 2, "nobody misses a replica: {:?}", world.tasks());
+        assert!(run >= 2, "no replica is missing: {:?}", world.tasks());
         together = together.max(run);
     }
     assert_eq!(together, 3, "one at a time");
@@ -165,12 +165,12 @@ fn start_first_ends_a_task_once_its_successor_stayed_up() {
 }
 
 #[test]
-fn start_first_also_holds_for_a_node_that_is_drained() {
+fn start_first_applies_to_drain() {
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
     };
-    let mut world = World::with_service(3, updated(2, "good", policy));
+    let mut world = World::with_service(3, spec_with_policy(2, "good", policy));
     world.run(10);
     let node = world.head(1).node_id[0];
     world.change_node(node, |node| node.availability = wire::Availability::Drain.into());
@@ -178,7 +178,11 @@ fn start_first_also_holds_for_a_node_that_is_drained() {
     let mut together = 0;
     for _ in 0..12 {
         world.run(1);
-        assert!(runs(&world) >= 1, "somebody does the work: {:?}", world.tasks());
+        assert!(
+            runs(&world) >= 1,
+            "the slot always has a running task: {:?}",
+            world.tasks()
+        );
         together = together.max(runs(&world));
     }
     assert_eq!((together, runs(&world)), (2, 1));
@@ -186,34 +190,39 @@ fn start_first_also_holds_for_a_node_that_is_drained() {
         world
             .tasks()
             .iter()
-            .all(|it| !it.is_live() || it.node_id[0] != node)
+            .all(|task| !task.is_live() || task.node_id[0] != node)
     );
 
-    // With nowhere to go it stays, and not for ever.
+    // Without an eligible node, the task stays until the eviction deadline.
     for node in 1..=3 {
         world.change_node(node, |node| node.availability = wire::Availability::Drain.into());
     }
     world.run(20);
     assert_eq!(runs(&world), 1);
-    world.now_ms += i64::try_from(bulkhead_proto::limits::MOVE_WAIT.as_millis()).expect("small");
+    world.now_ms += i64::try_from(bulkhead_proto::limits::MOVE_TIMEOUT.as_millis()).expect("small");
     world.run(5);
     assert_eq!(runs(&world), 0);
 }
 
 #[test]
-fn a_drained_node_is_left_though_the_next_task_fails_again_and_again() {
+fn drain_completes_even_if_replacement_keeps_failing() {
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
     };
-    let mut world = World::with_service(2, updated(1, "good", policy));
+    let mut world = World::with_service(2, spec_with_policy(1, "good", policy));
     world.run(10);
     let old = world.head(1);
     world.change_node(old.node_id[0], |node| {
         node.availability = wire::Availability::Drain.into()
     });
     let drained_at = world.now_ms;
-    let is_live = |world: &World| world.tasks().iter().any(|it| it.id == old.id && it.is_live());
+    let is_live = |world: &World| {
+        world
+            .tasks()
+            .iter()
+            .any(|task| task.id == old.id && task.is_live())
+    };
     while is_live(&world) {
         world.now_ms += 5_000;
         world.run(1);
@@ -221,7 +230,7 @@ fn a_drained_node_is_left_though_the_next_task_fails_again_and_again() {
         if next.id != old.id && next.is_live() && !next.node_id.is_empty() {
             world.observe(&next, TaskState::Failed);
         }
-        let longest = i64::try_from(bulkhead_proto::limits::MOVE_WAIT.as_millis()).expect("small");
+        let longest = i64::try_from(bulkhead_proto::limits::MOVE_TIMEOUT.as_millis()).expect("small");
         assert!(
             world.now_ms < drained_at + longest + 60_000,
             "{:?}",
@@ -232,61 +241,68 @@ fn a_drained_node_is_left_though_the_next_task_fails_again_and_again() {
 }
 
 #[test]
-fn start_first_with_a_spec_that_does_not_run_leaves_the_old_tasks_alone() {
+fn start_first_with_failing_spec_keeps_old_tasks() {
     let mut world = running(3, 2);
-    let before: Vec<_> = world.tasks().into_iter().map(|it| it.id).collect();
+    let before: Vec<_> = world.tasks().into_iter().map(|task| task.id).collect();
     let policy = UpdatePolicy {
         start_first: true,
         ..Default::default()
     };
-    world.revise(updated(2, "bad", policy));
+    world.revise(spec_with_policy(2, "bad", policy));
     world.run(30);
     assert_eq!(update_state(&world), Some(UpdateState::Paused));
     let run = world
         .tasks()
         .into_iter()
-        .filter(|it| it.state() == TaskState::Running);
-    assert_eq!(run.map(|it| it.id).collect::<Vec<_>>(), before);
+        .filter(|task| task.state() == TaskState::Running);
+    assert_eq!(run.map(|task| task.id).collect::<Vec<_>>(), before);
 }
 
 #[test]
-fn a_failed_update_goes_back_where_it_is_to_and_fails_once() {
-    let back = UpdatePolicy {
+fn failed_update_rolls_back_at_most_once() {
+    let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()
     };
-    let mut world = World::with_service(3, updated(3, "good", back));
+    let mut world = World::with_service(3, spec_with_policy(3, "good", rollback_policy));
     world.run(5);
     let untouched = [world.head(2).id, world.head(3).id];
-    world.revise(updated(3, "bad", back));
+    world.revise(spec_with_policy(3, "bad", rollback_policy));
     world.run(60);
     let status = world.service().expect("there").update.expect("a status");
     assert_eq!(status.state(), UpdateState::RolledBack);
     assert!(status.message.starts_with("replica 1 "), "{}", status.message);
     assert_eq!(world.running().len(), 3);
     let same = [world.head(2).id, world.head(3).id];
-    assert_eq!(same, untouched, "what ran all the time runs on");
+    assert_eq!(same, untouched, "tasks that were never replaced keep running");
     let service = world.service().expect("there");
-    let spec = service.versions.last().and_then(|it| it.spec.as_ref());
-    assert_eq!(spec.map(|it| &it.user[..]), Some("good"));
+    let spec = service.versions.last().and_then(|version| version.spec.as_ref());
+    assert_eq!(spec.map(|latest| &latest.user[..]), Some("good"));
 
-    // Also where the tasks of before never ended.
-    let beside = UpdatePolicy {
+    // Rollback also works if the old tasks never stopped.
+    let overlapping = UpdatePolicy {
         start_first: true,
-        ..back
+        ..rollback_policy
     };
-    let mut world = World::with_service(3, updated(2, "good", beside));
+    let mut world = World::with_service(3, spec_with_policy(2, "good", overlapping));
     world.run(5);
-    world.revise(updated(2, "bad", beside));
+    world.revise(spec_with_policy(2, "bad", overlapping));
     world.run(60);
     assert_eq!(update_state(&world), Some(UpdateState::RolledBack));
     assert_eq!(world.running().len(), 2);
 
-    // Where what it goes back to fails as well, it pauses: going to and fro heals nothing.
-    let mut world = World::with_service(3, updated(1, "bad", back));
+    // If the rollback fails too, the update pauses instead of alternating.
+    let mut world = World::with_service(3, spec_with_policy(1, "bad", rollback_policy));
     world.run(3);
-    world.revise(updated(1, "bad", UpdatePolicy { delay_ms: 1, ..back }));
-    let mut worse = updated(1, "bad", back);
+    world.revise(spec_with_policy(
+        1,
+        "bad",
+        UpdatePolicy {
+            delay_ms: 1,
+            ..rollback_policy
+        },
+    ));
+    let mut worse = spec_with_policy(1, "bad", rollback_policy);
     worse.environment = vec!["N=1".into()];
     world.revise(worse);
     world.run(60);
@@ -299,14 +315,14 @@ const START_FIRST: UpdatePolicy = UpdatePolicy {
     failure_action: 0,
     delay_ms: 0,
     start_first: true,
-    tolerated: 0,
+    max_failure_permille: 0,
 };
 
 #[test]
-fn start_first_goes_on_when_the_new_task_s_node_is_lost() {
+fn start_first_continues_after_new_tasks_node_is_lost() {
     let mut world = running(3, 1);
     let old = world.head(1);
-    world.revise(updated(1, "better", START_FIRST));
+    world.revise(spec_with_policy(1, "better", START_FIRST));
     while world.head(1).id == old.id || world.head(1).node_id.is_empty() {
         world.run(1);
     }
@@ -319,32 +335,34 @@ fn start_first_goes_on_when_the_new_task_s_node_is_lost() {
 }
 
 #[test]
-fn after_a_pause_the_task_that_did_the_work_is_followed_by_one_like_it() {
+fn paused_update_restarts_serving_task_with_its_own_spec() {
     let mut world = running(3, 1);
     let old = world.head(1);
-    world.revise(updated(1, "bad", START_FIRST));
+    world.revise(spec_with_policy(1, "bad", START_FIRST));
     world.run(30);
     assert_eq!(update_state(&world), Some(UpdateState::Paused));
     world.observe(&old, TaskState::Failed);
     world.run(30);
-    assert_eq!(world.running(), [(1, 1)], "and not by what never ran");
-    // Nor does it hold up a drain.
+    assert_eq!(world.running(), [(1, 1)], "the failing spec is not used");
+    // The paused update does not block a drain either.
     let node = world.head(1).node_id[0];
-    world.change_node(node, |it| it.availability = wire::Availability::Drain.into());
+    world.change_node(node, |record| {
+        record.availability = wire::Availability::Drain.into()
+    });
     world.run(30);
     assert_eq!(world.running(), [(1, 1)]);
     assert_ne!(world.head(1).node_id[0], node);
 }
 
 #[test]
-fn a_way_back_gives_nobody_access_that_was_taken_meanwhile() {
-    let back = UpdatePolicy {
+fn rollback_does_not_restore_revoked_access() {
+    let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()
     };
     let with = |user: &str, callers: &[&str]| wire::ServiceSpec {
-        callers: callers.iter().map(|it| (*it).to_owned()).collect(),
-        ..updated(1, user, back)
+        allow_from: callers.iter().map(|caller| (*caller).to_owned()).collect(),
+        ..spec_with_policy(1, user, rollback_policy)
     };
     let mut world = World::with_service(1, with("good", &["shop", "spy"]));
     world.run(5);
@@ -356,45 +374,45 @@ fn a_way_back_gives_nobody_access_that_was_taken_meanwhile() {
     let spec = service
         .versions
         .last()
-        .and_then(|it| it.spec.clone())
+        .and_then(|version| version.spec.clone())
         .expect("one");
     assert_eq!(
-        (&spec.user[..], &spec.callers[..]),
+        (&spec.user[..], &spec.allow_from[..]),
         ("good", &["shop".to_owned()][..])
     );
 }
 
 #[test]
-fn an_update_that_goes_on_ends_old_tasks_although_new_ones_fail() {
+fn continue_on_failure_stops_old_tasks() {
     let mut world = running(3, 2);
     let policy = UpdatePolicy {
         failure_action: FailureAction::Continue.into(),
         ..START_FIRST
     };
-    world.revise(updated(2, "bad", policy));
+    world.revise(spec_with_policy(2, "bad", policy));
     world.run(60);
     assert_eq!(update_state(&world), Some(UpdateState::Completed));
     assert!(
         world
             .tasks()
             .iter()
-            .all(|it| task::is_over(it) || it.spec_version == 2)
+            .all(|task| task::is_over(task) || task.spec_version == 2)
     );
 }
 
 #[test]
-fn a_newer_spec_ends_nobody_that_alone_does_the_work() {
+fn newer_spec_does_not_stop_only_serving_task() {
     let mut world = running(3, 1);
-    world.revise(updated(1, "better", START_FIRST));
-    // Until the first one has been told to end, and has not ended yet.
+    world.revise(spec_with_policy(1, "better", START_FIRST));
+    // Run until the first task is shutting down but has not stopped yet.
     while world
         .tasks()
         .iter()
-        .all(|it| it.desired() == DesiredState::Running)
+        .all(|task| task.desired() == DesiredState::Running)
     {
         world.run(1);
     }
-    world.revise(updated(1, "best", START_FIRST));
+    world.revise(spec_with_policy(1, "best", START_FIRST));
     while update_state(&world) == Some(UpdateState::Updating) {
         assert!(!world.running().is_empty(), "{:?}", world.tasks());
         world.run(1);
@@ -403,23 +421,23 @@ fn a_newer_spec_ends_nobody_that_alone_does_the_work() {
 }
 
 #[test]
-fn a_drain_during_a_pause_brings_no_failing_spec_and_a_crash_no_old_one() {
+fn paused_update_keeps_each_slots_spec_across_drain_and_crash() {
     let mut world = running(3, 1);
     let old = world.head(1);
-    world.revise(updated(1, "bad", START_FIRST));
+    world.revise(spec_with_policy(1, "bad", START_FIRST));
     world.run(30);
     assert_eq!(update_state(&world), Some(UpdateState::Paused));
-    world.change_node(old.node_id[0], |it| {
-        it.availability = wire::Availability::Drain.into()
+    world.change_node(old.node_id[0], |node| {
+        node.availability = wire::Availability::Drain.into()
     });
     world.run(10);
     assert_eq!(world.running(), [(1, 1)]);
-    let tried = world.tasks().iter().filter(|it| it.spec_version == 2).count();
+    let tried = world.tasks().iter().filter(|task| task.spec_version == 2).count();
     assert_eq!(tried, 1, "the failing spec was tried once");
 
-    // A replica that had been replaced when another one failed stays what it is.
+    // A replica that was already updated before the pause keeps the new spec.
     let mut world = running(3, 2);
-    world.revise(updated(2, "better", START_FIRST));
+    world.revise(spec_with_policy(2, "better", START_FIRST));
     while !world.running().contains(&(1, 2)) || world.running().contains(&(1, 1)) {
         world.run(1);
     }
@@ -433,8 +451,8 @@ fn a_drain_during_a_pause_brings_no_failing_spec_and_a_crash_no_old_one() {
 }
 
 #[test]
-fn a_way_back_leads_past_a_failing_spec_that_was_tried_twice() {
-    let back = UpdatePolicy {
+fn rollback_skips_retried_failing_spec() {
+    let rollback_policy = UpdatePolicy {
         failure_action: FailureAction::Rollback.into(),
         ..Default::default()
     };
@@ -442,8 +460,8 @@ fn a_way_back_leads_past_a_failing_spec_that_was_tried_twice() {
     world.revise(World::spec(2, "bad"));
     world.run(30);
     assert_eq!(update_state(&world), Some(UpdateState::Paused));
-    world.revise(updated(2, "bad", back));
-    world.revise(updated(2, "bad", back));
+    world.revise(spec_with_policy(2, "bad", rollback_policy));
+    world.revise(spec_with_policy(2, "bad", rollback_policy));
     world.run(60);
     assert_eq!(update_state(&world), Some(UpdateState::RolledBack));
     assert_eq!(world.running().len(), 2);

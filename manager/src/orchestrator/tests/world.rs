@@ -1,4 +1,4 @@
-//! A cluster in memory: the state machine, the plans that the leader runs, and workers that do as they are told.
+//! An in-memory cluster: the state machine, the leader's planning, and well-behaved workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +8,9 @@ use bulkhead_raft::state::{Key, State, Stored as _};
 use prost::Message as _;
 
 use super::super::{plan, revision, task};
-use crate::leader::{Agenda, pack};
-use crate::orchestrator::{Look, Step};
-use crate::scheduler::Board;
+use crate::leader::{WorkQueue, pack};
+use crate::orchestrator::{DirtySlots, Step};
+use crate::scheduler::SchedulerCache;
 use crate::view::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
@@ -23,19 +23,19 @@ pub(super) fn update_state(world: &World) -> Option<wire::UpdateState> {
 pub(super) struct World {
     pub(super) state: State,
     pub(super) now_ms: i64,
-    pub(super) agenda: Agenda,
-    /// Nodes that do what is wanted of them.
+    pub(super) queue: WorkQueue,
+    /// Nodes that act on their assignments.
     pub(super) reachable: BTreeSet<u8>,
     created: BTreeSet<Vec<u8>>,
 }
 
 impl World {
-    /// Workers 1 to `nodes`, ready.
+    /// Creates a cluster with ready workers 1 to `nodes`.
     pub(super) fn new(nodes: u8) -> Self {
         let mut world = Self {
             state: State::default(),
             now_ms: 1_000_000,
-            agenda: Agenda::default(),
+            queue: WorkQueue::default(),
             reachable: (1..=nodes).collect(),
             created: BTreeSet::new(),
         };
@@ -69,7 +69,7 @@ impl World {
         world
     }
 
-    /// Commits what must be accepted.
+    /// Commits a step, and asserts that it is accepted.
     #[track_caller]
     pub(super) fn commit(&mut self, fill: impl FnOnce(&mut Step)) {
         let mut step = Step::default();
@@ -87,7 +87,7 @@ impl World {
         });
         let creates: Vec<_> = creates.collect();
         let transaction = wire::Transaction {
-            level: 1,
+            feature_version: 1,
             request_id: u128::from(index).to_be_bytes().to_vec(),
             at: self.now_ms,
             preconditions: batch.preconditions,
@@ -95,7 +95,7 @@ impl World {
             ..Default::default()
         };
         let applied = self.state.apply(index, 1, &transaction.encode_to_vec());
-        let rejection = applied.expect("a known level").outcome.rejection;
+        let rejection = applied.expect("a supported feature version").outcome.rejection;
         if rejection.is_none() {
             let used_once = creates.into_iter().all(|id| self.created.insert(id));
             assert!(used_once, "an id is used once");
@@ -104,31 +104,31 @@ impl World {
         rejection
     }
 
-    /// What a leader that looks at every service would do.
+    /// Returns the steps of a full reconciliation of every service.
     pub(super) fn plan(&self) -> Vec<Step> {
-        let board = Board::of(self.state.clone());
+        let board = SchedulerCache::of(self.state.clone());
         let services = self.state.services();
-        let plans = services.map(|service| plan(&board, service, &mut Look::all(), self.now_ms));
+        let plans = services.map(|service| plan(&board, service, &mut DirtySlots::all(), self.now_ms));
         plans.flat_map(|plan| plan.steps).collect()
     }
 
-    /// One pass of the leader, as it runs; how many changes were committed.
+    /// Runs one pass like the real leader, and returns the number of committed changes.
     #[track_caller]
     pub(super) fn pass(&mut self) -> usize {
-        self.agenda.follow(&self.state);
-        let decided = self.agenda.plan(self.now_ms);
+        self.queue.follow(&self.state);
+        let decided = self.queue.plan(self.now_ms);
         self.commit_all(decided.steps) + self.place()
     }
 
     #[track_caller]
     pub(super) fn place(&mut self) -> usize {
-        self.agenda.follow(&self.state);
-        let anew = Board::of(self.state.clone());
+        self.queue.follow(&self.state);
+        let rebuilt = SchedulerCache::of(self.state.clone());
         assert!(
-            *self.agenda.board() == anew,
-            "the board is as one that is built anew"
+            *self.queue.cache() == rebuilt,
+            "the incrementally updated cache equals a rebuilt one"
         );
-        let placed = self.agenda.place(self.now_ms);
+        let placed = self.queue.schedule(self.now_ms);
         self.commit_all(placed.steps)
     }
 
@@ -137,12 +137,16 @@ impl World {
         let mut count = 0;
         for batch in pack(steps) {
             count += batch.changes.len();
-            assert_eq!(self.apply(batch), None, "a plan from the newest state holds");
+            assert_eq!(
+                self.apply(batch),
+                None,
+                "a plan from the latest state is accepted"
+            );
         }
         count
     }
 
-    /// Passes until there is nothing to do.
+    /// Runs passes until there is nothing to do.
     #[track_caller]
     pub(super) fn settle(&mut self) {
         for _ in 0..50 {
@@ -150,7 +154,7 @@ impl World {
                 return;
             }
         }
-        panic!("the plans find no end: {:?}", self.plan());
+        panic!("planning does not converge: {:?}", self.plan());
     }
 
     pub(super) fn tasks(&self) -> Vec<wire::Task> {
@@ -187,7 +191,7 @@ impl World {
         self.commit(|step| step.replace(changed));
     }
 
-    /// The node falls silent and is called down.
+    /// Makes a node unreachable and marks it as down.
     pub(super) fn lose(&mut self, node: u8) {
         self.reachable.remove(&node);
         self.change_node(node, |node| node.status = wire::NodeStatus::Down.into());
@@ -221,7 +225,7 @@ impl World {
         assert_eq!(rejection, None);
     }
 
-    /// Every reachable worker does the next thing for each of its tasks. A spec whose user is "bad" does not run.
+    /// Advances each task on a reachable worker by one state. Tasks whose user is "bad" fail.
     pub(super) fn work(&mut self) {
         let mut reports = Vec::new();
         for task in self.state.tasks().filter(|task| task.is_live()) {
@@ -245,7 +249,8 @@ impl World {
         }
     }
 
-    /// Leader and workers go on until nothing is left to do but wait; time passes where something waits for it.
+    /// Runs the leader and the workers for `rounds` rounds. Advances the clock by a second after each round
+    /// without changes.
     #[track_caller]
     pub(super) fn run(&mut self, rounds: usize) {
         for _ in 0..rounds {
@@ -259,7 +264,7 @@ impl World {
         self.settle();
     }
 
-    /// (slot, version) of every task that runs and is to run.
+    /// Returns (slot, spec version) of every task whose desired and observed states are running.
     pub(super) fn running(&self) -> Vec<(u32, u64)> {
         let running = self
             .tasks()
@@ -274,9 +279,12 @@ impl World {
             slots.entry(task.slot).or_default().push(task);
         }
         let service = self.service().unwrap_or_default();
-        let updates = service.versions.iter().filter_map(|it| it.spec.as_ref()?.update);
-        // A task that starts before the one that it follows ends.
-        let most = 1 + usize::from(updates.into_iter().any(|it| it.start_first));
+        let updates = service
+            .versions
+            .iter()
+            .filter_map(|version| version.spec.as_ref()?.update);
+        // With start-first, a replacement runs alongside its predecessor.
+        let most = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
         for (slot, tasks) in slots {
             let may_run = tasks.iter().filter(|task| !task::is_over(task)).count();
             let wanted = tasks
@@ -287,7 +295,8 @@ impl World {
                 may_run <= most && wanted <= most,
                 "one task in slot {slot}: {tasks:?}"
             );
-            // Beside two that run, one that just ended, and the first that was to follow the older one.
+            // In addition to the history: two running tasks, one that just terminated, and the older one's
+            // first replacement.
             assert!(
                 tasks.len() <= limits::TASK_HISTORY + 4,
                 "slot {slot} keeps {}",
@@ -297,9 +306,9 @@ impl World {
                 tasks
                     .iter()
                     .all(|task| task.id == task::id(&SERVICE, slot, task.attempt)),
-                "ids follow from the place"
+                "ids derive from service, slot and attempt"
             );
         }
-        assert!(service.versions.len() <= limits::SPEC_VERSIONS);
+        assert!(service.versions.len() <= limits::MAX_SPEC_VERSIONS);
     }
 }

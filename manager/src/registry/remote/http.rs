@@ -1,9 +1,9 @@
-//! One HTTP request to a registry. The size and duration of its answer are bounded.
+//! Sends one HTTP request to a registry. The size and duration of the response are bounded.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::outside::{self, Anchor};
+use bulkhead_identity::outside::{self, TrustAnchor};
 use bulkhead_proto::Digest;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -19,19 +19,19 @@ use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{RemoteError, SLOWEST, Seen};
+use super::{MIN_BYTES_PER_SECOND, RemoteError, TransferProgress};
 use crate::exchange::exchange;
 use crate::registry::{BlobError, BlobStore};
 
-/// Bytes of the headers of an answer: a redirect to a storage service has a long signature.
-const HEADER_BYTES: usize = 64 << 10;
-/// An answer begins, and goes on, within this time.
-const IDLE: Duration = Duration::from_secs(30);
+/// Maximum size of the response headers. A redirect to a storage service carries a long signature.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// Timeout for the start of a response and between its chunks.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MALFORMED: RemoteError = RemoteError::Format("a malformed address");
 
-/// A place on the web.
+/// An HTTP or HTTPS URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct HttpUrl {
     /// `host:port`.
     pub(super) address: String,
     /// Path and query.
@@ -39,24 +39,27 @@ pub(super) struct Place {
     pub(super) tls: bool,
 }
 
-impl Place {
-    /// Adds a value to the query.
-    pub(super) fn add(&mut self, name: &str, value: &str) {
+impl HttpUrl {
+    /// Appends a query parameter.
+    pub(super) fn add_query(&mut self, name: &str, value: &str) {
         let mark = if self.path.contains('?') { '&' } else { '?' };
-        self.path += &format!("{mark}{name}={}", encoded(value));
+        self.path += &format!("{mark}{name}={}", percent_encode(value));
     }
 
-    /// Reads an address that a registry sent, from where it was sent.
-    pub(super) fn parse(&self, text: &str) -> Result<Self, RemoteError> {
+    /// Resolves a URL from a registry relative to this one.
+    pub(super) fn resolve(&self, text: &str) -> Result<Self, RemoteError> {
         let uri: Uri = text.parse().or(Err(MALFORMED))?;
-        let path = uri.path_and_query().map_or("/", |it| it.as_str()).to_owned();
+        let path = uri
+            .path_and_query()
+            .map_or("/", |target| target.as_str())
+            .to_owned();
         let Some(authority) = uri.authority() else {
             return match path.starts_with('/') {
                 true => Ok(Self { path, ..self.clone() }),
                 false => Err(MALFORMED),
             };
         };
-        // A password in an address is not what anybody meant to send.
+        // Reject credentials embedded in the URL.
         if authority.as_str().contains('@') {
             return Err(MALFORMED);
         }
@@ -74,8 +77,8 @@ impl Place {
     }
 }
 
-/// As a value in a query (RFC 3986, 2.1).
-fn encoded(text: &str) -> String {
+/// Percent-encodes a query value (RFC 3986, 2.1).
+fn percent_encode(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~/:".contains(&b);
     let byte = |b: u8| match plain(b) {
         true => char::from(b).to_string(),
@@ -84,57 +87,57 @@ fn encoded(text: &str) -> String {
     text.bytes().map(byte).collect()
 }
 
-/// What is asked besides the place.
+/// The parts of a request other than its URL.
 #[derive(Default)]
-pub(super) struct Asked<'a> {
+pub(super) struct RequestOptions<'a> {
     pub(super) method: Method,
     pub(super) accept: &'a str,
-    /// Bytes that are here already.
-    pub(super) from: u64,
-    pub(super) content: Option<Content>,
+    /// Offset from which to resume a download.
+    pub(super) offset: u64,
+    pub(super) content: Option<RequestBody>,
 }
 
-impl Asked<'_> {
-    pub(super) fn by(method: Method) -> Self {
+impl RequestOptions<'_> {
+    pub(super) fn with_method(method: Method) -> Self {
         Self {
             method,
             ..Self::default()
         }
     }
 
-    pub(super) fn put(content: Content) -> Self {
+    pub(super) fn put(content: RequestBody) -> Self {
         Self {
             content: Some(content),
-            ..Self::by(Method::PUT)
+            ..Self::with_method(Method::PUT)
         }
     }
 }
 
-/// What is sent along.
-pub(super) enum Content {
-    /// Bytes of this media type.
+/// The body of a request.
+pub(super) enum RequestBody {
+    /// A media type and its bytes.
     Document(String, Bytes),
-    /// A blob of this size, and who is told how far it is.
-    Blob(Arc<BlobStore>, Digest, u64, Seen),
+    /// A stored blob with its size, and the progress tracker to update.
+    Blob(Arc<BlobStore>, Digest, u64, TransferProgress),
 }
 
 type Body = UnsyncBoxBody<Bytes, BlobError>;
 
-fn whole(bytes: Bytes) -> Body {
+fn full_body(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-impl Content {
-    /// Its media type, its size, and its bytes from the start.
+impl RequestBody {
+    /// Returns the media type, the size, and a body that starts at the first byte.
     async fn open(&self) -> Result<(&str, u64, Body), BlobError> {
-        let (store, digest, size, seen) = match self {
-            Self::Document(kind, bytes) => return Ok((kind, bytes.len() as u64, whole(bytes.clone()))),
-            Self::Blob(store, digest, size, seen) => (store, *digest, *size, seen.clone()),
+        let (store, digest, size, progress) = match self {
+            Self::Document(kind, bytes) => return Ok((kind, bytes.len() as u64, full_body(bytes.clone()))),
+            Self::Blob(store, digest, size, progress) => (store, *digest, *size, progress.clone()),
         };
         let mut sent = 0;
         let frames = store.read(digest, 0).await?.map_ok(move |chunk| {
             sent += chunk.len() as u64;
-            seen.set(digest, sent.min(size.saturating_sub(1)), size); // whole only when it was taken
+            progress.set(digest, sent.min(size.saturating_sub(1)), size); // complete only once the registry accepts it
             Frame::data(Bytes::from(chunk))
         });
         Ok((
@@ -145,37 +148,37 @@ impl Content {
     }
 }
 
-/// An answer whose body is still to be read.
-pub(super) struct Answer {
+/// A response whose body has not been read yet.
+pub(super) struct RegistryResponse {
     pub(super) response: Response<Incoming>,
-    /// Moves the bytes.
+    /// Keeps the connection's task alive.
     _connection: AbortOnDropHandle<()>,
 }
 
-/// Asks once. The authorization goes to this place alone.
-pub(super) async fn ask(
-    place: &Place,
-    anchor: &Anchor,
-    asked: &Asked<'_>,
+/// Sends one request without following redirects, so `authorization` goes only to `url`.
+pub(super) async fn send_request(
+    url: &HttpUrl,
+    anchor: &TrustAnchor,
+    options: &RequestOptions<'_>,
     authorization: Option<HeaderValue>,
-) -> Result<Answer, RemoteError> {
+) -> Result<RegistryResponse, RemoteError> {
     let mut request = Request::builder()
-        .method(&asked.method)
-        .uri(&place.path)
-        .header(HOST, &place.address)
+        .method(&options.method)
+        .uri(&url.path)
+        .header(HOST, &url.address)
         .header(USER_AGENT, concat!("bulkhead/", env!("CARGO_PKG_VERSION")))
         .header(CONNECTION, "close");
-    let (kind, size, body) = match &asked.content {
+    let (kind, size, body) = match &options.content {
         Some(content) => content.open().await?,
-        None => ("", 0, whole(Bytes::new())),
+        None => ("", 0, full_body(Bytes::new())),
     };
-    for (name, value) in [(ACCEPT, asked.accept), (CONTENT_TYPE, kind)] {
+    for (name, value) in [(ACCEPT, options.accept), (CONTENT_TYPE, kind)] {
         if !value.is_empty() {
             request = request.header(name, value);
         }
     }
-    if asked.from > 0 {
-        request = request.header(RANGE, format!("bytes={}-", asked.from));
+    if options.offset > 0 {
+        request = request.header(RANGE, format!("bytes={}-", options.offset));
     }
     if let Some(authorization) = authorization {
         request = request.header(AUTHORIZATION, authorization);
@@ -184,27 +187,31 @@ pub(super) async fn ask(
         request = request.header(CONTENT_LENGTH, size);
     }
     let request = request.body(body).or(Err(MALFORMED))?;
-    let answer = async {
-        let stream = match place.tls {
-            true => Either::Left(outside::reach(&place.address, anchor).await?),
-            false => Either::Right(outside::reach_plain(&place.address).await?),
+    let sent = async {
+        let stream = match url.tls {
+            true => Either::Left(outside::connect_anonymously(&url.address, anchor).await?),
+            false => Either::Right(outside::reach_plain(&url.address).await?),
         };
-        Ok::<_, RemoteError>(exchange(stream, request, HEADER_BYTES).await?)
+        Ok::<_, RemoteError>(exchange(stream, request, MAX_HEADER_BYTES).await?)
     };
-    let answer = timeout(IDLE + Duration::from_secs(size / SLOWEST), answer).await;
-    let (response, connection) = answer.map_err(|_| RemoteError::Silent)??;
-    Ok(Answer {
+    let sent = timeout(
+        IDLE_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND),
+        sent,
+    )
+    .await;
+    let (response, connection) = sent.map_err(|_| RemoteError::Timeout)??;
+    Ok(RegistryResponse {
         response,
         _connection: connection,
     })
 }
 
-impl Answer {
-    /// The next bytes of the body; nothing at its end.
+impl RegistryResponse {
+    /// Returns the next chunk of the body, or `None` at its end.
     pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, RemoteError> {
         loop {
-            let frame = timeout(IDLE, self.response.body_mut().frame()).await;
-            let frame = frame.map_err(|_| RemoteError::Silent)?;
+            let frame = timeout(IDLE_TIMEOUT, self.response.body_mut().frame()).await;
+            let frame = frame.map_err(|_| RemoteError::Timeout)?;
             match frame.transpose()?.map(http_body::Frame::into_data) {
                 None => return Ok(None),
                 Some(Ok(data)) if !data.is_empty() => return Ok(Some(data)),
@@ -213,19 +220,19 @@ impl Answer {
         }
     }
 
-    /// The whole body, of at most so many bytes.
-    pub(super) async fn all(&mut self, limit: usize) -> Result<Vec<u8>, RemoteError> {
+    /// Reads the whole body, which may have at most `limit` bytes.
+    pub(super) async fn read_to_end(&mut self, limit: usize) -> Result<Vec<u8>, RemoteError> {
         let mut all = Vec::new();
         while let Some(data) = self.chunk().await? {
             if all.len() + data.len() > limit {
-                return Err(RemoteError::Long(limit));
+                return Err(RemoteError::TooLarge(limit));
             }
             all.extend_from_slice(&data);
         }
         Ok(all)
     }
 
-    /// A header, where it is text.
+    /// Returns a header's value if it is valid text.
     pub(super) fn header(&self, name: impl http::header::AsHeaderName) -> Option<&str> {
         self.response.headers().get(name)?.to_str().ok()
     }
@@ -236,20 +243,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_written_into_a_query() {
-        assert_eq!(encoded("a b&c=ä"), "a%20b%26c%3D%C3%A4");
+    fn query_values_are_percent_encoded() {
+        assert_eq!(percent_encode("a b&c=ä"), "a%20b%26c%3D%C3%A4");
     }
 
     #[test]
-    fn addresses_that_a_registry_sends_are_read_from_where_they_come() {
-        let here = Place {
+    fn urls_resolve_relative_to_request() {
+        let here = HttpUrl {
             address: "r.example:5000".into(),
             path: "/v2/x".into(),
             tls: true,
         };
         let check = |text: &str, want: Option<(&str, &str, bool)>| {
-            let found = here.parse(text).ok();
-            let found = found.as_ref().map(|it| (&*it.address, &*it.path, it.tls));
+            let found = here.resolve(text).ok();
+            let found = found.as_ref().map(|url| (&*url.address, &*url.path, url.tls));
             assert_eq!(found, want, "{text}");
         };
         check("/blob?a=b", Some(("r.example:5000", "/blob?a=b", true)));

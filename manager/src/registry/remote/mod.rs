@@ -1,7 +1,8 @@
-//! Registries outside of the cluster: how they are reached and logged in to. [`exchange`] pulls and pushes images.
+//! Client for external registries: connections and authentication. [`exchange`] pulls and pushes images.
 //!
-//! A manager speaks with them, so no credential ever reaches a worker; workers get blobs from the managers, by digest. What a registry sends
-//! is believed where its digest says so and nowhere else, within the limits of the cluster's own store.
+//! Only managers contact registries, so no credential ever reaches a worker. Workers fetch blobs from the
+//! managers by digest. Content from a registry is trusted only if its digest matches, and is subject to the
+//! limits of the cluster's own store.
 
 mod exchange;
 mod http;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use ::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use ::http::{HeaderValue, StatusCode};
 use bulkhead_identity::DialError;
-use bulkhead_identity::outside::{Anchor, AnchorError};
+use bulkhead_identity::outside::{TrustAnchor, TrustAnchorError};
 use bulkhead_proto::Digest;
 use bulkhead_proto::text::printable;
 use data_encoding::BASE64;
@@ -21,71 +22,71 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use self::http::{Answer, Asked, Place};
+use self::http::{HttpUrl, RegistryResponse, RequestOptions};
 use super::{BlobError, ImageError, lock};
 
-pub(crate) use exchange::{Exchange, Seen};
+pub(crate) use exchange::{ImageTransfer, TransferProgress};
 pub(crate) use reference::{Reference, address};
 
-/// Redirects in a row. Storage services take one or two.
-const REDIRECTS: usize = 5;
-/// Tries in a row that bring nothing new.
-const TRIES: u32 = 5;
-/// The first pause between tries; each is twice as long as the one before.
-const PAUSE: Duration = Duration::from_millis(250);
-/// A registry that asks for more patience than this is told to the operator instead.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Bytes a second that a blob brings at least, after its first minute.
-const SLOWEST: u64 = 64 << 10;
-/// Bytes of a token's document, and of a refusal.
-const DOCUMENT_BYTES: usize = 64 << 10;
-const SAID_CHARS: usize = 200;
+/// Maximum number of consecutive redirects. Storage services need one or two.
+const MAX_REDIRECTS: usize = 5;
+/// Maximum number of consecutive attempts without progress.
+const MAX_ATTEMPTS: u32 = 5;
+/// Base delay between attempts, which doubles each time.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Longest `Retry-After` to wait for. A longer one is reported to the operator.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// Minimum transfer rate of a blob, after its first minute.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+/// Maximum size of a token response or an error response.
+const MAX_DOCUMENT_BYTES: usize = 64 << 10;
+const MAX_ERROR_MESSAGE_CHARS: usize = 200;
 
-/// Why a registry gave nothing.
+/// An error from a request to an external registry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RemoteError {
-    /// No connection.
+    /// The connection could not be established.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// It ended in the middle.
+    /// The connection failed during the request.
     #[error("the connection broke")]
     Http(#[from] hyper::Error),
-    /// It sent nothing for too long.
-    #[error("it stopped answering")]
-    Silent,
-    /// The content ended before its size.
-    #[error("it ended too early")]
-    Cut,
-    /// A blob takes far too long.
-    #[error("it sends less than 64 KiB a second")]
+    /// The registry sent nothing within the idle timeout.
+    #[error("it stopped responding")]
+    Timeout,
+    /// The body was shorter than the blob's size.
+    #[error("its response was truncated")]
+    Truncated,
+    /// A blob transfer is below the minimum rate.
+    #[error("it sends less than 64 KiB per second")]
     Slow,
-    /// Nothing of this name, or not for this user.
+    /// The image does not exist, or this user may not see it.
     #[error("it has no such image, or the image is private")]
     NotFound,
-    /// It wants another user, or a user at all.
+    /// Credentials are missing or invalid.
     #[error("it requires a login with valid credentials")]
     Login,
-    /// It gave as much as it gives for now.
-    #[error("it takes no more requests for {} s", .0.as_secs())]
-    Limited(Duration),
-    /// Another refusal.
-    #[error("it answers {status}: {said}")]
-    Refused {
-        /// HTTP's number.
+    /// The registry's rate limit is exceeded.
+    #[error("it rate-limits requests for the next {} s", .0.as_secs())]
+    RateLimited(Duration),
+    /// Any other error status.
+    #[error("it responded with status {status}: {message}")]
+    HttpStatus {
+        /// The HTTP status code.
         status: u16,
-        /// In its words, cut.
-        said: String,
+        /// The registry's error message, truncated.
+        message: String,
     },
-    /// It sends to where no image should come from.
+    /// A redirect is insecure, or there are too many.
     #[error("it redirects to {0}, which is not safe")]
     Redirect(String),
-    /// More than is read.
+    /// A document exceeds the size limit.
     #[error("it sends a document of more than {0} bytes")]
-    Long(usize),
-    /// Not what the specification says.
+    TooLarge(usize),
+    /// The response violates the specification.
     #[error("it sends {0}")]
     Format(&'static str),
-    /// The image is not one that this cluster takes, or this manager cannot store or read it.
+    /// The image is unsupported, or this manager cannot store or read it.
     #[error(transparent)]
     Image(#[from] ImageError),
 }
@@ -97,18 +98,19 @@ impl From<BlobError> for RemoteError {
 }
 
 impl RemoteError {
-    /// Pauses before the next try for a blob. Returns the error itself if it will not pass, or after too many tries.
-    async fn wait_out(self, tries: u32, digest: Digest) -> Result<(), Self> {
-        // Spread by the digest, so that the layers of an image do not come back all at once.
+    /// Sleeps before the next attempt for a blob. Returns the error if it is permanent or there were too many
+    /// attempts.
+    async fn backoff(self, tries: u32, digest: Digest) -> Result<(), Self> {
+        // Derive jitter from the digest, so that the layers of an image do not retry at the same time.
         let spread = 128 + u32::from(digest.as_bytes()[0]);
         let pause = match self {
-            _ if tries >= TRIES => return Err(self),
-            Self::Limited(wait) if wait <= PATIENCE => wait,
+            _ if tries >= MAX_ATTEMPTS => return Err(self),
+            Self::RateLimited(wait) if wait <= MAX_RETRY_AFTER => wait,
             Self::Dial(_)
             | Self::Http(_)
-            | Self::Silent
-            | Self::Cut
-            | Self::Refused { status: 500.., .. } => PAUSE * (1 << tries) * spread / 256,
+            | Self::Timeout
+            | Self::Truncated
+            | Self::HttpStatus { status: 500.., .. } => INITIAL_BACKOFF * (1 << tries) * spread / 256,
             _ => return Err(self),
         };
         sleep(pause).await;
@@ -116,120 +118,133 @@ impl RemoteError {
     }
 }
 
-/// Who logs in at a registry.
+/// Credentials for a registry.
 pub(crate) struct Login {
-    /// The name.
+    /// The user name.
     pub(crate) username: String,
-    /// The password, or a token in its place.
+    /// The password or access token.
     pub(crate) password: Zeroizing<Vec<u8>>,
 }
 
-/// A registry, and how it is reached.
-pub(crate) struct Remote {
-    place: Place,
-    anchor: Anchor,
-    /// For other places that it sends to.
-    beyond: Anchor,
+/// A client for one external registry.
+pub(crate) struct RemoteRegistry {
+    base_url: HttpUrl,
+    anchor: TrustAnchor,
+    /// Trust anchor for other hosts that the registry redirects to.
+    redirect_anchor: TrustAnchor,
     login: Option<Login>,
-    /// What was accepted last.
+    /// The `Authorization` header from the last successful authentication.
     authorization: Mutex<Option<HeaderValue>>,
 }
 
-impl Remote {
-    /// The registry of this name. `ca`: DER, the one authority under which it proves itself; empty for those of the web.
+impl RemoteRegistry {
+    /// Creates a client for `registry`. `ca` is the DER certificate of the only CA to trust for it; if it is
+    /// empty, the public roots are used.
     ///
     /// # Errors
-    /// Where that is no certificate.
+    /// Fails if `ca` is not a valid certificate.
     pub(crate) fn new(
         registry: &str,
         ca: &[u8],
         plain_http: bool,
         login: Option<Login>,
-    ) -> Result<Self, AnchorError> {
+    ) -> Result<Self, TrustAnchorError> {
         let (anchor, beyond) = match ca.is_empty() {
-            true => (Anchor::public(), Anchor::public()),
-            false => (Anchor::from_der(ca)?, Anchor::public_and(ca)?),
+            true => (TrustAnchor::public(), TrustAnchor::public()),
+            false => (TrustAnchor::from_der(ca)?, TrustAnchor::public_and(ca)?),
         };
         Ok(Self {
-            place: Place {
+            base_url: HttpUrl {
                 address: address(registry, plain_http),
                 path: "/".into(),
                 tls: !plain_http,
             },
             anchor,
-            beyond,
+            redirect_anchor: beyond,
             login,
             authorization: Mutex::default(),
         })
     }
 
-    /// Whether it answers, and takes the login ("Determining Support").
+    /// Checks that the registry responds and accepts the credentials ("Determining Support").
     ///
     /// # Errors
-    /// Why not.
+    /// Returns [`RemoteError`] if the request fails.
     pub(crate) async fn check(&self) -> Result<(), RemoteError> {
-        self.ask(self.at("/v2/".into()), "", &Asked::default())
+        self.send(self.url_for("/v2/".into()), "", &RequestOptions::default())
             .await
             .map(drop)
     }
 
-    fn at(&self, path: String) -> Place {
-        Place {
+    fn url_for(&self, path: String) -> HttpUrl {
+        HttpUrl {
             path,
-            ..self.place.clone()
+            ..self.base_url.clone()
         }
     }
 
-    /// Asks, logs in where that is wanted, and follows to where the content is.
-    async fn ask(&self, mut place: Place, scope: &str, asked: &Asked<'_>) -> Result<Answer, RemoteError> {
+    /// Sends a request, authenticating if challenged and following redirects.
+    async fn send(
+        &self,
+        mut url: HttpUrl,
+        scope: &str,
+        options: &RequestOptions<'_>,
+    ) -> Result<RegistryResponse, RemoteError> {
         let (mut challenged, mut redirects) = (false, 0);
         loop {
-            let own = self.is_own(&place);
+            let own = self.is_own(&url);
             let authorization = lock(&self.authorization).clone().filter(|_| own);
-            let mut answer = http::ask(&place, self.anchor(&place), asked, authorization).await?;
-            match answer.response.status() {
-                status if status.is_success() => return Ok(answer),
+            let mut reply = http::send_request(&url, self.anchor(&url), options, authorization).await?;
+            match reply.response.status() {
+                status if status.is_success() => return Ok(reply),
                 StatusCode::UNAUTHORIZED if own && !challenged => {
                     challenged = true;
-                    let challenge = answer.header(WWW_AUTHENTICATE).unwrap_or_default().to_owned();
-                    drop(answer);
+                    let challenge = reply.header(WWW_AUTHENTICATE).unwrap_or_default().to_owned();
+                    drop(reply);
                     let accepted = self.authorize(&challenge, scope).await?;
                     *lock(&self.authorization) = Some(accepted);
                 }
                 status if status.is_redirection() => {
-                    place = self.sent_to(&place, &answer, "a redirect without an address")?;
+                    url = self.location(&url, &reply, "a redirect without an address")?;
                     redirects += 1;
-                    if redirects > REDIRECTS {
-                        return Err(RemoteError::Redirect(place.address));
+                    if redirects > MAX_REDIRECTS {
+                        return Err(RemoteError::Redirect(url.address));
                     }
                 }
-                _ => return Err(refusal(&mut answer).await),
+                _ => return Err(error_from_response(&mut reply).await),
             }
         }
     }
 
-    /// Where it sends to. Plain HTTP is for the registry that an operator named so, and for nobody else.
-    fn sent_to(&self, from: &Place, answer: &Answer, missing: &'static str) -> Result<Place, RemoteError> {
-        let place = from.parse(answer.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
-        match place.tls || self.is_own(&place) {
-            true => Ok(place),
-            false => Err(RemoteError::Redirect(place.address)),
+    /// Returns the URL in the `Location` header. Plain HTTP is allowed only for a registry that an operator
+    /// configured that way.
+    fn location(
+        &self,
+        from: &HttpUrl,
+        reply: &RegistryResponse,
+        missing: &'static str,
+    ) -> Result<HttpUrl, RemoteError> {
+        let url = from.resolve(reply.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
+        match url.tls || self.is_own(&url) {
+            true => Ok(url),
+            false => Err(RemoteError::Redirect(url.address)),
         }
     }
 
-    /// Under what a place proves itself.
-    fn anchor(&self, place: &Place) -> &Anchor {
-        match self.is_own(place) {
+    /// Returns the trust anchor for a URL.
+    fn anchor(&self, url: &HttpUrl) -> &TrustAnchor {
+        match self.is_own(url) {
             true => &self.anchor,
-            false => &self.beyond,
+            false => &self.redirect_anchor,
         }
     }
 
-    fn is_own(&self, place: &Place) -> bool {
-        (&place.address, place.tls) == (&self.place.address, self.place.tls)
+    fn is_own(&self, url: &HttpUrl) -> bool {
+        (&url.address, url.tls) == (&self.base_url.address, self.base_url.tls)
     }
 
-    /// What the registry accepts after this challenge: the login itself (RFC 7617), or a token for reading one repository.
+    /// Returns the `Authorization` header for a challenge: basic credentials (RFC 7617), or a bearer token
+    /// for `scope`.
     async fn authorize(&self, challenge: &str, scope: &str) -> Result<HeaderValue, RemoteError> {
         let (scheme, parameters) = challenge.split_once(' ').unwrap_or((challenge, ""));
         if scheme.eq_ignore_ascii_case("basic") {
@@ -237,24 +252,24 @@ impl Remote {
         }
         let realm = parameter(parameters, "realm").filter(|_| scheme.eq_ignore_ascii_case("bearer"));
         let realm = realm.ok_or(RemoteError::Format("an unknown authentication scheme"))?;
-        let mut place = self.place.parse(&realm)?;
-        if !place.tls && self.place.tls {
-            return Err(RemoteError::Redirect(place.address));
+        let mut url = self.base_url.resolve(&realm)?;
+        if !url.tls && self.base_url.tls {
+            return Err(RemoteError::Redirect(url.address));
         }
         let service = parameter(parameters, "service").unwrap_or_default();
         for (name, value) in [("service", service.as_str()), ("scope", scope)] {
             if !value.is_empty() {
-                place.add(name, value);
+                url.add_query(name, value);
             }
         }
-        let asked = Asked {
+        let options = RequestOptions {
             accept: "application/json",
-            ..Asked::default()
+            ..RequestOptions::default()
         };
-        let mut answer = http::ask(&place, self.anchor(&place), &asked, self.basic()).await?;
-        match answer.response.status() {
-            StatusCode::OK => bearer(&answer.all(DOCUMENT_BYTES).await?),
-            _ => Err(refusal(&mut answer).await),
+        let mut reply = http::send_request(&url, self.anchor(&url), &options, self.basic()).await?;
+        match reply.response.status() {
+            StatusCode::OK => bearer(&reply.read_to_end(MAX_DOCUMENT_BYTES).await?),
+            _ => Err(error_from_response(&mut reply).await),
         }
     }
 
@@ -262,12 +277,12 @@ impl Remote {
         let login = self.login.as_ref()?;
         let pair = Zeroizing::new([login.username.as_bytes(), b":", &login.password].concat());
         let text = Zeroizing::new(format!("Basic {}", BASE64.encode(&pair)));
-        secret(&text)
+        sensitive_header(&text)
     }
 }
 
-/// A header that is not printed.
-fn secret(text: &str) -> Option<HeaderValue> {
+/// Creates a header value that is marked as sensitive, so that it is never printed.
+fn sensitive_header(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);
     Some(value)
@@ -281,13 +296,13 @@ fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
     }
     let found = serde_json::from_slice::<Token>(document).ok();
     let token = found
-        .and_then(|it| it.token.or(it.access_token))
+        .and_then(|body| body.token.or(body.access_token))
         .map(Zeroizing::new);
-    let header = token.and_then(|token| secret(&Zeroizing::new(format!("Bearer {}", *token))));
+    let header = token.and_then(|token| sensitive_header(&Zeroizing::new(format!("Bearer {}", *token))));
     header.ok_or(RemoteError::Format("no token where one was expected"))
 }
 
-/// The value of `name="value"` in a challenge (RFC 9110, 11.2).
+/// Returns the value of `name="value"` in a challenge (RFC 9110, 11.2).
 fn parameter(parameters: &str, name: &str) -> Option<String> {
     let mut rest = parameters;
     while let Some((key, after)) = rest.split_once('=') {
@@ -303,26 +318,26 @@ fn parameter(parameters: &str, name: &str) -> Option<String> {
     None
 }
 
-async fn refusal(answer: &mut Answer) -> RemoteError {
-    let status = answer.response.status();
+async fn error_from_response(reply: &mut RegistryResponse) -> RemoteError {
+    let status = reply.response.status();
     match status {
         StatusCode::NOT_FOUND => return RemoteError::NotFound,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return RemoteError::Login,
         StatusCode::TOO_MANY_REQUESTS => {
-            let after = answer.header(RETRY_AFTER).and_then(|it| it.parse().ok());
-            return RemoteError::Limited(Duration::from_secs(after.unwrap_or(3_600)));
+            let after = reply.header(RETRY_AFTER).and_then(|value| value.parse().ok());
+            return RemoteError::RateLimited(Duration::from_secs(after.unwrap_or(3_600)));
         }
         _ => {}
     }
-    let document = answer.all(DOCUMENT_BYTES).await.unwrap_or_default();
+    let document = reply.read_to_end(MAX_DOCUMENT_BYTES).await.unwrap_or_default();
     let document: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
-    let said = document["errors"][0]["message"]
+    let detail = document["errors"][0]["message"]
         .as_str()
-        .filter(|it| !it.is_empty());
-    let said = printable(said.unwrap_or("it does not say why"));
-    RemoteError::Refused {
+        .filter(|text| !text.is_empty());
+    let detail = printable(detail.unwrap_or("no reason given"));
+    RemoteError::HttpStatus {
         status: status.as_u16(),
-        said: said.chars().take(SAID_CHARS).collect(),
+        message: detail.chars().take(MAX_ERROR_MESSAGE_CHARS).collect(),
     }
 }
 

@@ -1,44 +1,43 @@
-//! Names of images as people write them, and where they lead (distribution specification, "Pulling manifests"; the short forms are
-//! Docker's).
+//! Parses image references (distribution specification, "Pulling manifests"), including Docker's short forms.
 
 use std::str::FromStr;
 
 use bulkhead_proto::{Digest, limits};
 
-/// The registry that a name without one means, and where it answers.
+/// The default registry for a reference without one, and its API host.
 pub(crate) const DEFAULT: &str = "docker.io";
 const DEFAULT_HOST: &str = "registry-1.docker.io";
 
-/// Where an image is: a registry, a repository in it, and a tag or digest.
+/// An image reference: a registry, a repository, and a tag or digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Reference {
-    /// As people call the registry: `host`, or `host:port`.
+    /// The registry's name: `host` or `host:port`.
     pub(crate) registry: String,
     /// The path in the registry.
     pub(crate) repository: String,
-    /// The tag; a digest stands above it.
+    /// The tag. A digest takes precedence.
     pub(crate) tag: String,
-    /// The one content that is meant.
+    /// The digest that pins the content.
     pub(crate) digest: Option<Digest>,
 }
 
-/// A text that names no image of a registry.
+/// The text is not a valid image reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not [HOST[:PORT]/]REPOSITORY[:TAG][@sha256:…]")]
+#[error("expected [HOST[:PORT]/]REPOSITORY[:TAG][@sha256:…]")]
 pub(crate) struct ReferenceError;
 
 impl FromStr for Reference {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
-        if text.len() > limits::IMAGE_REFERENCE_CHARS {
+        if text.len() > limits::MAX_IMAGE_REFERENCE_CHARS {
             return Err(ReferenceError);
         }
         let (name, digest) = match text.split_once('@') {
             Some((name, digest)) => (name, Some(digest.parse().map_err(|_| ReferenceError)?)),
             None => (text, None),
         };
-        // A colon in the last part is a tag's, one before it a port's.
+        // A colon in the last path component starts the tag. An earlier one belongs to the port.
         let last = name.rfind('/').map_or(0, |at| at + 1);
         let (name, tag) = match name[last..].find(':') {
             Some(at) => (&name[..last + at], &name[last + at + 1..]),
@@ -63,13 +62,14 @@ impl FromStr for Reference {
 }
 
 impl Reference {
-    /// The tag or digest, as the registry's paths have it.
-    pub(crate) fn content(&self) -> String {
-        self.digest.map_or_else(|| self.tag.clone(), |it| it.to_string())
+    /// Returns the digest or else the tag, as used in the registry's URL paths.
+    pub(crate) fn tag_or_digest(&self) -> String {
+        self.digest
+            .map_or_else(|| self.tag.clone(), |digest| digest.to_string())
     }
 }
 
-/// Where a registry of this name answers: `host:port`.
+/// Returns the `host:port` of a registry's API.
 pub(crate) fn address(registry: &str, plain_http: bool) -> String {
     let host = match registry {
         DEFAULT => DEFAULT_HOST,
@@ -84,16 +84,17 @@ pub(crate) fn address(registry: &str, plain_http: bool) -> String {
     }
 }
 
-/// Whether the first part of a name is a registry's: only those have dots or a port.
+/// Returns whether the first component of a name is a registry: it has a dot or a port, or is `localhost`.
 fn is_host(part: &str) -> bool {
     let (host, port) = part.rsplit_once(':').unwrap_or((part, "443"));
     let plain = |c: char| c.is_ascii_alphanumeric() || ".-".contains(c);
     let named = part.contains(['.', ':']) || part == "localhost";
-    let is_port = port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|it| it > 0);
+    let is_port =
+        port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|number| number > 0);
     named && !host.is_empty() && host.chars().all(plain) && is_port
 }
 
-/// `[a-z0-9]+` with single separators between, as the specification has it.
+/// Returns whether `part` is a valid repository path component: `[a-z0-9]+` with separators in between.
 fn is_part(part: &str) -> bool {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     let end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -110,12 +111,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_where_people_expect() {
+    fn references_follow_docker_conventions() {
         let check = |text: &str, want: Option<(&str, &str, &str)>| {
             let found = text.parse::<Reference>().ok();
             let found = found
                 .as_ref()
-                .map(|it| (&*it.registry, &*it.repository, &*it.tag));
+                .map(|reference| (&*reference.registry, &*reference.repository, &*reference.tag));
             assert_eq!(found, want, "{text}");
         };
         check("nginx", Some(("docker.io", "library/nginx", "latest")));
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_answers_at_its_port() {
+    fn registry_address_has_default_port() {
         for (name, plain, want) in [
             ("docker.io", false, "registry-1.docker.io:443"),
             ("ghcr.io", false, "ghcr.io:443"),

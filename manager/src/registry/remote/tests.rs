@@ -17,9 +17,9 @@ use tokio::task::JoinHandle;
 use super::super::{Peers, Registry};
 use super::*;
 
-struct Alone;
+struct NoPeers;
 
-impl Peers for Alone {
+impl Peers for NoPeers {
     fn others(&self) -> Vec<(bulkhead_proto::MemberId, tonic::transport::Channel)> {
         Vec::new()
     }
@@ -35,17 +35,17 @@ fn reply(status: u16, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Reply
     reply.body(Full::new(body.into())).expect("a reply")
 }
 
-/// A registry that answers as it is told, over plain HTTP.
+/// Starts a plain HTTP registry that responds with `handler`.
 async fn serve(
-    answer: impl Fn(SocketAddr, &Request<Body>) -> Reply + Clone + Send + 'static,
-) -> (Remote, JoinHandle<()>) {
+    handler: impl Fn(SocketAddr, &Request<Body>) -> Reply + Clone + Send + 'static,
+) -> (RemoteRegistry, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
     let serving = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let answer = answer.clone();
+            let handler = handler.clone();
             let service = service_fn(move |request| {
-                let reply = answer(address, &request);
+                let reply = handler(address, &request);
                 async move { Ok::<_, Infallible>(reply) }
             });
             let _gone = http1::Builder::new()
@@ -57,7 +57,7 @@ async fn serve(
         username: "me".into(),
         password: Zeroizing::new(b"pass".to_vec()),
     };
-    let remote = Remote::new(&address.to_string(), &[], true, Some(login)).expect("a registry");
+    let remote = RemoteRegistry::new(&address.to_string(), &[], true, Some(login)).expect("a registry");
     (remote, serving)
 }
 
@@ -75,17 +75,20 @@ fn manifest() -> Vec<u8> {
     serde_json::to_vec(&manifest).expect("JSON")
 }
 
-fn has(request: &Request<Body>, value: &str) -> bool {
-    request.headers().get(AUTHORIZATION).is_some_and(|it| it == value)
+fn has_authorization(request: &Request<Body>, value: &str) -> bool {
+    request
+        .headers()
+        .get(AUTHORIZATION)
+        .is_some_and(|header| header == value)
 }
 
-async fn import(remote: Remote) -> Result<(Digest, u64), RemoteError> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let exchange = Exchange {
-        local: Registry::open(folder.path(), Arc::new(Alone)).expect("a store"),
+async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteError> {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let exchange = ImageTransfer {
+        local: Registry::open(directory.path(), Arc::new(NoPeers)).expect("a store"),
         remote,
         reference: "a/web:1".parse().expect("a reference"),
-        seen: Seen::default(),
+        progress: TransferProgress::default(),
     };
     let imported = exchange.import().await;
     if imported.is_ok() {
@@ -96,23 +99,23 @@ async fn import(remote: Remote) -> Result<(Digest, u64), RemoteError> {
 }
 
 #[tokio::test]
-async fn a_token_for_one_repository_opens_it_and_broken_blobs_go_on() {
+async fn pull_uses_scoped_token_and_resumes_truncated_blobs() {
     let broken = Arc::new(Mutex::new(0));
     let (remote, serving) = serve(move |address, request| {
         let path = request
             .uri()
             .path_and_query()
-            .map_or("", |it| it.as_str())
+            .map_or("", |target| target.as_str())
             .to_owned();
         if path.starts_with("/token") {
             assert!(
-                has(request, "Basic bWU6cGFzcw=="),
-                "the login goes to the token's place"
+                has_authorization(request, "Basic bWU6cGFzcw=="),
+                "the credentials are sent to the token endpoint"
             );
             assert_eq!(path, "/token?service=a%20b&scope=repository:a/web:pull");
             return reply(200, &[], r#"{"access_token":"t0"}"#);
         }
-        if !has(request, "Bearer t0") {
+        if !has_authorization(request, "Bearer t0") {
             let challenge = format!(
                 r#"Bearer realm="http://{address}/token",service="a b",scope="repository:a/web:push""#
             );
@@ -122,10 +125,10 @@ async fn a_token_for_one_repository_opens_it_and_broken_blobs_go_on() {
         match path.as_str() {
             "/v2/a/web/manifests/1" => reply(200, &[], manifest()),
             path if path == layer => {
-                let from = request.headers().get(RANGE).and_then(|it| it.to_str().ok());
+                let from = request.headers().get(RANGE).and_then(|value| value.to_str().ok());
                 *broken.lock().expect("alone") += 1;
                 match from {
-                    // The first time it ends in the middle, the second time it knows no ranges.
+                    // The first response is truncated, and the second ignores the range.
                     None => reply(200, &[], &LAYER[..7]),
                     Some("bytes=7-") => reply(200, &[], &LAYER[..12]),
                     Some("bytes=12-") => reply(206, &[], &LAYER[12..]),
@@ -136,18 +139,18 @@ async fn a_token_for_one_repository_opens_it_and_broken_blobs_go_on() {
         }
     })
     .await;
-    let (digest, size) = import(remote).await.expect("taken");
+    let (digest, size) = import(remote).await.expect("pulled");
     assert_eq!((digest, size), (Digest::of(&manifest()), manifest().len() as u64));
     serving.abort();
 }
 
 #[tokio::test]
-async fn a_registry_that_lies_gets_nothing_in() {
+async fn malicious_registry_responses_are_rejected() {
     for (what, expected) in [
         ("other", "does not match"),
         ("endless", "does not match"),
         ("redirect", "not safe"),
-        ("limit", "for 900 s"),
+        ("limit", "for the next 900 s"),
         ("huge", "more than"),
         ("missing", "no such image"),
         ("login", "a login"),
@@ -157,13 +160,14 @@ async fn a_registry_that_lies_gets_nothing_in() {
             match (what, path.contains("/blobs/")) {
                 ("other", true) => reply(200, &[], vec![b'x'; LAYER.len()]),
                 ("endless", true) => reply(200, &[], vec![b'x'; 1 << 20]),
-                // A manager's port, or whatever listens here: nothing but what an operator named is spoken to without TLS.
+                // This could be a manager's port or any local service. Only the configured registry may be
+                // reached without TLS.
                 ("redirect", true) => {
                     let other = format!("http://{}:1/", address.ip());
                     reply(307, &[("location", &other)], "")
                 }
                 ("limit", _) => reply(429, &[("retry-after", "900")], ""),
-                ("huge", _) => reply(200, &[], vec![b' '; limits::MANIFEST_BYTES + 1]),
+                ("huge", _) => reply(200, &[], vec![b' '; limits::MAX_MANIFEST_BYTES + 1]),
                 ("missing", _) => reply(404, &[], ""),
                 ("login", _) => reply(401, &[("www-authenticate", "Basic realm=\"x\"")], ""),
                 _ => reply(200, &[], manifest()),
@@ -177,8 +181,11 @@ async fn a_registry_that_lies_gets_nothing_in() {
 }
 
 #[tokio::test]
-async fn indexes_are_followed_to_a_depth_and_no_further() {
-    for (depth, is_taken) in [(limits::INDEX_DEPTH, true), (limits::INDEX_DEPTH + 1, false)] {
+async fn index_nesting_is_limited() {
+    for (depth, is_accepted) in [
+        (limits::MAX_INDEX_DEPTH, true),
+        (limits::MAX_INDEX_DEPTH + 1, false),
+    ] {
         let mut contents = vec![LAYER.to_vec(), CONFIG.to_vec(), manifest()];
         for _ in 0..depth {
             let inner = Digest::of(contents.last().expect("a manifest")).to_string();
@@ -186,20 +193,21 @@ async fn indexes_are_followed_to_a_depth_and_no_further() {
             contents.push(index.to_string().into_bytes());
         }
         let (remote, serving) = serve(move |_, request| {
-            let is_meant = |it: &&Vec<u8>| request.uri().path().ends_with(&Digest::of(it).to_string());
+            let is_requested =
+                |content: &&Vec<u8>| request.uri().path().ends_with(&Digest::of(content).to_string());
             // The tag names the outermost index.
-            let found = contents.iter().find(is_meant).or(contents.last());
+            let found = contents.iter().find(is_requested).or(contents.last());
             reply(200, &[], found.expect("an index").clone())
         })
         .await;
         let imported = import(remote).await;
-        assert_eq!(imported.is_ok(), is_taken, "{depth}: {imported:?}");
+        assert_eq!(imported.is_ok(), is_accepted, "{depth}: {imported:?}");
         serving.abort();
     }
 }
 
 #[test]
-fn challenges_are_read() {
+fn challenge_parameters_are_parsed() {
     let text = r#"realm="https://a.example/t?x=1",service="r, s" , scope=plain"#;
     for (name, want) in [
         ("realm", Some("https://a.example/t?x=1")),

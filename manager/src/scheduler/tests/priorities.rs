@@ -1,4 +1,4 @@
-//! Tasks that end for those that matter more.
+//! Tests for preemption.
 
 use super::*;
 
@@ -8,14 +8,14 @@ fn with_priority(id: u8, memory_mib: u64, priority: i32) -> wire::Service {
     service
 }
 
-fn on(id: u8, slot: u8, node: u8) -> wire::Task {
+fn assigned_task(id: u8, slot: u8, node: u8) -> wire::Task {
     wire::Task {
         node_id: vec![node; 16],
         ..pending(id, slot)
     }
 }
 
-fn leaving(task: wire::Task) -> wire::Task {
+fn stopping(task: wire::Task) -> wire::Task {
     wire::Task {
         desired: wire::DesiredState::Shutdown as i32,
         ..task
@@ -23,38 +23,42 @@ fn leaving(task: wire::Task) -> wire::Task {
 }
 
 #[test]
-fn room_is_there_when_all_have_ended_who_held_it() {
-    // One of the first service ends for one of the second, which waits for that, and is to end itself now.
+fn preempting_a_waiting_task_also_waits_for_its_victims() {
+    // A task of service 8 is waiting for its victim from service 7, and is now preempted itself.
     let waits = wire::Task {
-        waits_for: vec![pending(7, 1).id],
-        ..on(8, 1, 1)
+        preempted_task_ids: vec![pending(7, 1).id],
+        ..assigned_task(8, 1, 1)
     };
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300)],
         services: vec![
             with_priority(7, 300, 0),
             with_priority(8, 300, 1),
             with_priority(9, 300, 2),
         ],
-        tasks: vec![leaving(on(7, 1, 1)), waits, pending(9, 1)],
+        tasks: vec![stopping(assigned_task(7, 1, 1)), waits, pending(9, 1)],
     };
-    world.pass();
+    world.run_pass();
     assert_eq!(world.tasks[1].desired(), wire::DesiredState::Shutdown);
-    let mut waits_for = world.tasks[2].waits_for.clone();
+    let mut waits_for = world.tasks[2].preempted_task_ids.clone();
     waits_for.sort_unstable();
     assert_eq!(waits_for, [pending(7, 1).id, pending(8, 1).id]);
 }
 
 #[test]
-fn nobody_ends_where_who_ends_anyway_is_enough_nor_for_its_own_service() {
-    let mut world = World {
+fn preemption_prefers_stopping_tasks_and_spares_own_service() {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
-        tasks: vec![on(7, 1, 1), leaving(on(7, 2, 2)), pending(9, 1)],
+        tasks: vec![
+            assigned_task(7, 1, 1),
+            stopping(assigned_task(7, 2, 2)),
+            pending(9, 1),
+        ],
     };
-    world.pass();
+    world.run_pass();
     assert_eq!(world.tasks[0].desired(), wire::DesiredState::Running);
-    assert_eq!(world.tasks[2].waits_for, [pending(7, 2).id]);
+    assert_eq!(world.tasks[2].preempted_task_ids, [pending(7, 2).id]);
 
     let mut raised = with_priority(9, 300, 0);
     let mut spec = raised.versions[0].clone();
@@ -70,66 +74,69 @@ fn nobody_ends_where_who_ends_anyway_is_enough_nor_for_its_own_service() {
         once: true,
         ..Default::default()
     });
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![raised, once],
-        tasks: vec![on(9, 1, 1), on(8, 1, 2), next],
+        tasks: vec![assigned_task(9, 1, 1), assigned_task(8, 1, 2), next],
     };
-    world.pass();
+    world.run_pass();
     assert!(
         world
             .tasks
             .iter()
-            .all(|it| it.desired() == wire::DesiredState::Running)
+            .all(|task| task.desired() == wire::DesiredState::Running)
     );
     assert!(world.tasks[2].node_id.is_empty());
 }
 
 #[test]
-fn who_waits_for_room_leaves_for_a_node_that_has_some() {
+fn waiting_task_moves_to_node_with_free_capacity() {
     let waits = wire::Task {
-        waits_for: vec![pending(7, 1).id],
-        ..on(9, 1, 1)
+        preempted_task_ids: vec![pending(7, 1).id],
+        ..assigned_task(9, 1, 1)
     };
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
-        tasks: vec![leaving(on(7, 1, 1)), waits],
+        tasks: vec![stopping(assigned_task(7, 1, 1)), waits],
     };
-    assert_eq!(world.pass(), 0);
+    assert_eq!(world.run_pass(), 0);
     world.nodes.push(node(2, 300));
-    assert_eq!(world.pass(), 1);
-    assert_eq!(world.tasks[1].leaves, "another node has room for it by now");
-    assert_eq!(world.pass(), 0);
+    assert_eq!(world.run_pass(), 1);
+    assert_eq!(
+        world.tasks[1].eviction_reason,
+        "another node now has capacity for the task"
+    );
+    assert_eq!(world.run_pass(), 0);
 }
 
 #[test]
-fn who_has_room_by_now_stays_though_another_node_has_some_too() {
+fn task_stays_on_its_node_once_victims_have_stopped() {
     let ended = wire::Task {
         status: Some(wire::TaskStatus {
             state: wire::TaskState::Shutdown as i32,
             ..Default::default()
         }),
-        ..leaving(on(7, 1, 1))
+        ..stopping(assigned_task(7, 1, 1))
     };
     let waits = wire::Task {
-        waits_for: vec![pending(7, 1).id],
-        ..on(9, 1, 1)
+        preempted_task_ids: vec![pending(7, 1).id],
+        ..assigned_task(9, 1, 1)
     };
-    let mut world = World {
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![with_priority(7, 300, 0), with_priority(9, 300, 2)],
         tasks: vec![ended, waits],
     };
-    assert_eq!(world.pass(), 1);
+    assert_eq!(world.run_pass(), 1);
     let task = &world.tasks[1];
-    assert_eq!((task.waits_for.len(), &*task.leaves), (0, ""));
+    assert_eq!((task.preempted_task_ids.len(), &*task.eviction_reason), (0, ""));
 }
 
 #[test]
-fn tasks_end_for_one_of_a_higher_priority_that_runs_after_them() {
-    // On the first node two would have to end, on the second one that matters more.
-    let mut world = World {
+fn higher_priority_task_preempts_and_waits_for_victims() {
+    // The first node needs two victims; the second needs one victim of higher priority.
+    let mut world = ClusterFixture {
         nodes: vec![node(1, 300), node(2, 300)],
         services: vec![
             with_priority(7, 150, -5),
@@ -137,37 +144,41 @@ fn tasks_end_for_one_of_a_higher_priority_that_runs_after_them() {
             with_priority(9, 300, 5),
         ],
         tasks: vec![
-            on(7, 1, 1),
-            on(7, 2, 1),
-            on(8, 1, 2),
+            assigned_task(7, 1, 1),
+            assigned_task(7, 2, 1),
+            assigned_task(8, 1, 2),
             pending(9, 1),
             pending(9, 2),
             pending(9, 3),
         ],
     };
-    world.pass();
-    let ending = |world: &World| {
-        let ends = |it: &wire::Task| it.desired() == wire::DesiredState::Shutdown;
+    world.run_pass();
+    let ending = |world: &ClusterFixture| {
+        let ends = |task: &wire::Task| task.desired() == wire::DesiredState::Shutdown;
         world.tasks.iter().map(ends).collect::<Vec<_>>()
     };
     assert_eq!(ending(&world), [true, true, true, false, false, false]);
     let [first, second, third] = &world.tasks[3..] else {
         panic!("there are three");
     };
-    let place = |it: &wire::Task| (it.node_id.first().copied(), it.waits_for.len());
+    let place = |task: &wire::Task| (task.node_id.first().copied(), task.preempted_task_ids.len());
     assert_eq!(place(first), (Some(1), 2));
     assert_eq!(place(second), (Some(2), 1));
-    assert_eq!(place(third), (None, 0), "nobody ends for its like");
-    assert_eq!(world.tasks[0].leaves, "makes room for s9, whose priority is 5");
+    assert_eq!(
+        place(third),
+        (None, 0),
+        "tasks of equal priority are not preempted"
+    );
+    assert_eq!(world.tasks[0].eviction_reason, "preempted by s9 (priority 5)");
 
-    assert_eq!(world.pass(), 0, "the others have not ended");
+    assert_eq!(world.run_pass(), 0, "the victims have not stopped yet");
     for task in &mut world.tasks[..2] {
         task.status = Some(wire::TaskStatus {
             state: wire::TaskState::Shutdown as i32,
             ..Default::default()
         });
     }
-    world.pass();
+    world.run_pass();
     assert_eq!(place(&world.tasks[3]), (Some(1), 0));
     assert_eq!(place(&world.tasks[4]), (Some(2), 1));
 }

@@ -1,7 +1,7 @@
-//! The log as a model, and every way in which a disk may lose power under the real one.
+//! Model-based tests of the log, covering every way in which the disk can lose power.
 //!
-//! After a crash the store opens and is as the model was after some change: none before the last one that was
-//! acknowledged, none after the last one that was asked for.
+//! After a crash, the store must open and equal the model at some point between the last acknowledged change
+//! and the last requested one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -11,11 +11,11 @@ use futures::executor::block_on;
 use proptest::prelude::*;
 
 use super::*;
-use crate::encryption::{Frame, Part};
+use crate::encryption::{Frame, StorePart};
 use crate::file_system::Fault;
 use crate::file_system::tests::seeded_chooser;
 
-/// What a test does to a log.
+/// An operation on the log.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Vote(u64),
@@ -23,17 +23,17 @@ enum Step {
         count: u64,
         bytes: usize,
     },
-    /// Cuts so many of the newest entries.
+    /// Truncates this many of the newest entries.
     Truncate(u64),
-    /// Purges all but so many of the newest entries. Not acknowledged by itself.
+    /// Purges all but this many of the newest entries. Not acknowledged on its own.
     Purge(u64),
-    /// All but so many of the newest entries are committed. Not acknowledged by itself.
+    /// Commits all but this many of the newest entries. Not acknowledged on its own.
     Commit(u64),
-    /// Takes another data key, and begins a segment under it.
+    /// Rotates the data key and starts a segment with the new key.
     Rekey,
-    /// Forgets the data key of before, once the segments that it sealed are gone.
+    /// Drops the previous data key, once the segments encrypted with it are gone.
     Forget,
-    /// Closes the store and opens it again. What was not acknowledged may be gone.
+    /// Closes and reopens the store. Unacknowledged changes may be lost.
     Reopen,
 }
 
@@ -60,7 +60,7 @@ impl Model {
         self.entries.get(&index).map(|entry| entry.log_id)
     }
 
-    /// What is on disk of it. The term is the test's own.
+    /// Returns the persisted part of the model. The term exists only in the test.
     fn on_disk(&self) -> Self {
         Self {
             term: 0,
@@ -69,23 +69,23 @@ impl Model {
     }
 }
 
-/// A store, the model beside it, and all that the model was at each acknowledgement.
+/// A store, its model, and the states that the store may have after a crash.
 struct Run {
     fs: SimFileSystem,
     store: Option<LogStore>,
     model: Model,
-    /// What the store may be found as, oldest first: the last one acknowledged, then what was asked for since.
+    /// The allowed states, oldest first: the last acknowledged one, then those requested since.
     possible: Vec<Model>,
     keys: Keys,
 }
 
-/// What the key file beside the store says, which is written before a key is used and after one is not needed.
+/// The contents of the key file, which is written before a key is used and after one is no longer needed.
 #[derive(Debug, Clone)]
 struct Keys {
     present: u8,
     former: Option<u8>,
-    /// The first segment that the former key did not seal.
-    anew: u64,
+    /// The first segment that is not encrypted with the previous key.
+    first_rekeyed: u64,
     live: Arc<DataKeys>,
 }
 
@@ -94,16 +94,16 @@ impl Keys {
         Self {
             present: 1,
             former: None,
-            anew: 0,
+            first_rekeyed: 0,
             live: Arc::new(DataKeys::new(&[1; 32], None)),
         }
     }
 
-    /// As a program that starts reads them.
-    fn read(&mut self) -> Sealing {
+    /// Loads the keys, as a starting process does.
+    fn read(&mut self) -> FrameCipher {
         let former = self.former.map(|byte| [byte; 32]);
         self.live = Arc::new(DataKeys::new(&[self.present; 32], former.as_ref()));
-        Sealing {
+        FrameCipher {
             keys: self.live.clone(),
             ..sealing()
         }
@@ -113,7 +113,7 @@ impl Keys {
         if self.former.is_none() {
             self.former = Some(self.present);
             self.present += 1;
-            assert!(self.live.renew(&[self.present; 32]));
+            assert!(self.live.rotate(&[self.present; 32]));
         }
     }
 }
@@ -130,7 +130,7 @@ impl Run {
         }
     }
 
-    /// Does one step; false once the disk refused.
+    /// Performs one step. Returns `false` once the disk has failed.
     fn step(&mut self, step: Step) -> bool {
         let Some(store) = &mut self.store else {
             return false;
@@ -177,19 +177,19 @@ impl Run {
             }
             Step::Rekey => {
                 self.keys.renew();
-                match store.begin_anew() {
+                match store.start_new_segment() {
                     Ok(first) => {
-                        self.keys.anew = first;
+                        self.keys.first_rekeyed = first;
                         None
                     }
                     Err(error) => Some(Err(error)),
                 }
             }
-            Step::Forget => match block_on(store.oldest()) {
-                Ok(oldest) if oldest >= self.keys.anew => {
-                    while let Ok(true) = store.remove_older(self.keys.anew) {}
+            Step::Forget => match block_on(store.oldest_segment()) {
+                Ok(oldest) if oldest >= self.keys.first_rekeyed => {
+                    while let Ok(true) = store.remove_older(self.keys.first_rekeyed) {}
                     self.keys.former = None;
-                    self.keys.live.forget_former();
+                    self.keys.live.forget_previous();
                     Some(Ok(()))
                 }
                 done => Some(done.map(drop)),
@@ -199,7 +199,7 @@ impl Run {
                 self.store = try_open(&self.fs, &mut self.keys).ok();
                 if let Some(store) = &mut self.store {
                     let term = model.term;
-                    *model = found(store);
+                    *model = read_model(store);
                     assert!(self.possible.contains(model), "after opening again: {model:?}");
                     self.possible = vec![model.clone()];
                     model.term = term;
@@ -220,14 +220,14 @@ impl Run {
         }
     }
 
-    /// Loses power and looks at what is left.
+    /// Simulates a power loss and checks the recovered state.
     fn crash(&self, fs: &SimFileSystem, choose: &mut dyn FnMut(usize) -> usize) -> LogStore {
         fs.crash(choose);
         let mut store = match try_open(fs, &mut self.keys.clone()) {
             Ok(store) => store,
-            Err(error) => panic!("a crash is no damage: {error}"),
+            Err(error) => panic!("a crash must not look like corruption: {error}"),
         };
-        let found = found(&mut store);
+        let found = read_model(&mut store);
         assert!(
             self.possible.contains(&found),
             "found {found:?}, which is none of {:?}",
@@ -241,7 +241,7 @@ fn try_open(fs: &SimFileSystem, keys: &mut Keys) -> Result<LogStore, OpenError> 
     open_with(fs, keys.read())
 }
 
-fn found(store: &mut LogStore) -> Model {
+fn read_model(store: &mut LogStore) -> Model {
     block_on(async {
         let state = store.get_log_state().await.expect("a state");
         Model {
@@ -249,7 +249,7 @@ fn found(store: &mut LogStore) -> Model {
             committed: store.read_committed().await.expect("an id"),
             purged: state.last_purged_log_id,
             last: state.last_log_id,
-            entries: all(store)
+            entries: read_all(store)
                 .await
                 .into_iter()
                 .map(|entry| (entry.log_id.index, entry))
@@ -259,8 +259,9 @@ fn found(store: &mut LogStore) -> Model {
     })
 }
 
-/// A short life with everything in it: rotation, a recycled segment, a conflict, frames of one block and of many.
-const LIFE: [Step; 15] = [
+/// A short scenario that covers rotation, a recycled segment, a conflict, and frames of one and of many
+/// blocks.
+const SCENARIO: [Step; 15] = [
     Step::Vote(1),
     Step::Append { count: 2, bytes: 100 },
     Step::Append {
@@ -290,38 +291,39 @@ const LIFE: [Step; 15] = [
     Step::Append { count: 1, bytes: 40 },
 ];
 
-/// The same, under three data keys.
+/// Returns the same scenario with three data keys.
 fn rekeyed() -> Vec<Step> {
-    let mut life = LIFE.to_vec();
+    let mut scenario = SCENARIO.to_vec();
     for (after, step) in [(14, Step::Rekey), (13, Step::Forget), (5, Step::Rekey)] {
-        life.insert(after, step);
+        scenario.insert(after, step);
     }
-    life
+    scenario
 }
 
-/// Runs the life on a disk that fails after so many changes; false once the life is over before that.
-fn live_until(changes: u64, fault: Fault) -> (Run, bool) {
-    live(&rekeyed(), changes, fault)
+/// Runs the scenario on a disk that fails after `changes` changes. The flag is `false` if the scenario
+/// finished first.
+fn run_until_fault(changes: u64, fault: Fault) -> (Run, bool) {
+    run_scenario(&rekeyed(), changes, fault)
 }
 
-fn live(life: &[Step], changes: u64, fault: Fault) -> (Run, bool) {
+fn run_scenario(scenario: &[Step], changes: u64, fault: Fault) -> (Run, bool) {
     let fs = SimFileSystem::new();
-    fs.create_directory(&folder()).expect("a folder");
+    fs.create_directory(&directory()).expect("a directory");
     fs.set_fault_after(changes, fault);
     let mut run = Run::start(fs);
-    let cut = !life.iter().all(|step| run.step(*step));
+    let cut = !scenario.iter().all(|step| run.step(*step));
     (run, cut)
 }
 
 #[test]
-fn every_crash_at_every_point_of_a_life_loses_nothing_acknowledged() {
-    // This is the longest test of the crate, so two threads share it. Each takes the next point that nobody has.
+fn crash_at_any_point_loses_nothing_acknowledged() {
+    // This is the crate's longest test, so two threads share it. Each takes the next untested point.
     let (next, points, states) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let try_points = || {
         loop {
-            let (mut run, cut) = live_until(next.fetch_add(1, Relaxed), Fault::WriteError);
+            let (mut run, cut) = run_until_fault(next.fetch_add(1, Relaxed), Fault::WriteError);
             run.store = None;
-            let mut choices = crate::file_system::tests::EveryChoice::default();
+            let mut choices = crate::file_system::tests::ExhaustiveChooser::default();
             loop {
                 let fs = run.fs.fork();
                 run.crash(&fs, &mut |below| choices.pick(below));
@@ -345,11 +347,11 @@ fn every_crash_at_every_point_of_a_life_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn a_crash_while_a_store_opens_loses_nothing_either() {
+fn crash_during_open_loses_nothing_acknowledged() {
     let mut opens = 0;
     for seed in 0..150 {
         let mut choose = seeded_chooser(seed);
-        let (mut run, _) = live_until(choose(90) as u64, Fault::WriteError);
+        let (mut run, _) = run_until_fault(choose(90) as u64, Fault::WriteError);
         run.store = None;
         run.fs.crash(&mut choose);
         for _ in 0..3 {
@@ -368,17 +370,18 @@ fn a_crash_while_a_store_opens_loses_nothing_either() {
 }
 
 #[test]
-fn what_a_killed_program_left_in_memory_survives_a_later_loss_of_power() {
-    // The program is killed between write and flush; the next one finds the frame, and must flush what it builds on.
+fn frame_recovered_after_kill_survives_power_loss() {
+    // The process is killed between write and flush. The next one finds the frame and must flush it before
+    // building on it.
     let mut kept = 0;
     for changes in 0..90 {
-        let (mut run, _) = live_until(changes, Fault::WriteError);
+        let (mut run, _) = run_until_fault(changes, Fault::WriteError);
         run.store = None; // killed: the kernel keeps what was written
         run.fs.set_fault(Fault::None);
         let Ok(mut store) = try_open(&run.fs, &mut run.keys) else {
-            panic!("a kill is no damage")
+            panic!("a kill must not look like corruption")
         };
-        let before = found(&mut store);
+        let before = read_model(&mut store);
         assert!(run.possible.contains(&before), "{before:?}");
         kept += usize::from(before != run.possible[0]);
         run.possible = vec![before];
@@ -390,19 +393,19 @@ fn what_a_killed_program_left_in_memory_survives_a_later_loss_of_power() {
 }
 
 #[test]
-fn a_full_or_broken_disk_stops_the_log_and_a_restart_has_all_that_was_acknowledged() {
+fn write_failure_stops_log_and_restart_keeps_acknowledged_data() {
     for fault in [Fault::Full, Fault::WriteError] {
-        let mut refusals = 0;
+        let mut failures = 0;
         for changes in 20..90 {
-            let (mut run, cut) = live_until(changes, fault);
+            let (mut run, cut) = run_until_fault(changes, fault);
             if !cut {
                 continue;
             }
             if let Some(mut store) = run.store.take() {
-                refusals += 1;
-                run.fs.set_fault(Fault::None); // mended, but what reached the disk is unknown: it stays refused
+                failures += 1;
+                run.fs.set_fault(Fault::None); // repaired, but the disk's state is unknown, so writes still fail
                 let refused = block_on(append(&mut store, vec![entry(9, run.model.last_index() + 1, 1)]));
-                let error = refused.expect_err("nothing is taken after a failed write");
+                let error = refused.expect_err("nothing is accepted after a failed write");
                 let inner = error.get_ref().expect("a reason");
                 assert!(inner.downcast_ref::<WriteError>().is_some(), "{error}");
                 assert_eq!(error.kind() == io::ErrorKind::StorageFull, fault == Fault::Full);
@@ -410,32 +413,33 @@ fn a_full_or_broken_disk_stops_the_log_and_a_restart_has_all_that_was_acknowledg
                 assert!(block_on(store.save_committed(None)).is_err());
             }
             run.fs.set_fault(Fault::None);
-            let mut store = try_open(&run.fs, &mut run.keys).expect("nothing is damaged");
-            let found = found(&mut store);
+            let mut store = try_open(&run.fs, &mut run.keys).expect("nothing is corrupt");
+            let found = read_model(&mut store);
             assert!(run.possible.contains(&found), "{found:?}");
         }
-        assert!(refusals > 0, "{fault:?} was met by a running store");
+        assert!(failures > 0, "{fault:?} was met by a running store");
     }
 }
 
-/// Every file of the store that a whole life left, closed cleanly.
-fn lived() -> (SimFileSystem, Model) {
-    let (mut run, cut) = live(&LIFE, u64::MAX, Fault::WriteError);
-    assert!(!cut, "the life was lived to its end");
+/// Returns the disk and the expected state after the whole scenario and a clean shutdown.
+fn completed_scenario() -> (SimFileSystem, Model) {
+    let (mut run, cut) = run_scenario(&SCENARIO, u64::MAX, Fault::WriteError);
+    assert!(!cut, "the scenario ran to completion");
     run.store = None;
     let expected = run.possible.pop().expect("the last state");
     (run.fs, expected)
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
-    let (fs, expected) = lived();
+fn any_flipped_bit_is_detected_or_harmless() {
+    let (fs, expected) = completed_scenario();
     let (mut noticed, mut harmless) = (0, 0);
     for name in names(&fs) {
-        let path = folder().join(&name);
+        let path = directory().join(&name);
         let content = crate::file_system::read_file(&fs, &path, 1 << 20).expect("a file");
         for (at, byte) in content.iter().enumerate() {
-            // Most of what is zero was never written, or pads a frame: a sample of it will do; so of long entries.
+            // Most zero bytes are unwritten space or padding, so a sample is enough. The same goes for long
+            // entries.
             let sampled = at % 61 == 0 || at % 4096 < 200;
             if !(sampled && (*byte != 0 || at % 7 == 0)) {
                 continue;
@@ -447,7 +451,7 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
                 Err(OpenError::Io { source, .. }) => panic!("{name} at {at}: {source}"),
                 Err(_) => noticed += 1,
                 Ok(mut store) => {
-                    assert_eq!(found(&mut store), expected, "{name} at {at}");
+                    assert_eq!(read_model(&mut store), expected, "{name} at {at}");
                     harmless += 1;
                 }
             }
@@ -460,26 +464,26 @@ fn a_flipped_bit_anywhere_is_noticed_or_harmless() {
 }
 
 #[test]
-fn damage_names_the_place() {
-    let (fs, _) = lived();
+fn corruption_error_names_file_and_offset() {
+    let (fs, _) = completed_scenario();
     let mut store = open(&fs);
     for _ in 0..2 {
-        let next = found(&mut store).last.map_or(1, |last| last.index + 1);
+        let next = read_model(&mut store).last.map_or(1, |last| last.index + 1);
         block_on(append(&mut store, vec![entry(9, next, 10)])).expect("an append");
     }
-    let expected = found(&mut store);
+    let expected = read_model(&mut store);
     drop(store);
     let last = names(&fs)
         .into_iter()
         .rfind(|name| name.starts_with("log-"))
         .expect("a segment");
-    let path = folder().join(&last);
+    let path = directory().join(&last);
     let content = crate::file_system::read_file(&fs, &path, 1 << 20).expect("a file");
     let starts: Vec<usize> = (0..content.len())
         .step_by(files::BLOCK_BYTES)
         .filter(|at| {
-            Frame::read(Part::Log, &content[*at..])
-                .is_ok_and(|frame| frame.place.number >= files::segment_of(&last).expect("its name"))
+            Frame::read(StorePart::Log, &content[*at..])
+                .is_ok_and(|frame| frame.position.number >= files::segment_of(&last).expect("its name"))
         })
         .collect();
     assert!(starts.len() >= 2, "{starts:?}");
@@ -487,13 +491,13 @@ fn damage_names_the_place() {
         let copy = fs.fork();
         copy.flip_bit(&path, (at + 60) as u64 * 8).expect("a bit");
         let text = open_with(&copy, sealing()).expect_err("damage").to_string();
-        let place = format!("{} at byte {at}", path.display());
+        let location = format!("{} at byte {at}", path.display());
         assert!(
-            text.contains(&place) && text.contains("the store is damaged"),
+            text.contains(&location) && text.contains("the store is corrupt"),
             "{text}"
         );
     }
-    // Without the mark, a later frame still proves all but the last one.
+    // Without the marker, a later frame still proves the acknowledgment of all but the last one.
     let copy = fs.fork();
     Mark::write(&copy, 0);
     let tail = *starts.last().expect("a frame");
@@ -507,30 +511,30 @@ fn damage_names_the_place() {
             "the documented limit, and no more: byte {at}"
         );
     }
-    // The unharmed one opens.
-    assert_eq!(found(&mut open(&fs)), expected);
+    // The unmodified store opens.
+    assert_eq!(read_model(&mut open(&fs)), expected);
 }
 
-/// Sets the mark as if it had not reached the disk.
+/// Sets the marker as if its last update had not reached the disk.
 struct Mark;
 
 impl Mark {
     fn write(fs: &SimFileSystem, sequence: u64) {
-        let (mark, _) = files::Mark::open(&store(fs, sealing())).expect("a mark");
+        let (mark, _) = files::AckMarker::open(&store(fs, sealing())).expect("a mark");
         mark.set(sequence).and_then(|()| mark.sync()).expect("a write");
     }
 }
 
 #[test]
-fn missing_files_are_noticed() {
-    let (fs, _) = lived();
+fn missing_files_are_detected() {
+    let (fs, _) = completed_scenario();
     for name in names(&fs).iter().filter(|name| !name.starts_with("spare-")) {
         let copy = fs.fork();
-        copy.unlink(&folder().join(name)).expect("a file");
-        copy.sync_directory(&folder()).expect("a sync");
+        copy.unlink(&directory().join(name)).expect("a file");
+        copy.sync_directory(&directory()).expect("a sync");
         let refused = open_with(&copy, sealing());
         assert!(
-            matches!(refused, Err(OpenError::Damaged { .. })),
+            matches!(refused, Err(OpenError::Corrupt { .. })),
             "without {name}: {refused:?}"
         );
     }
@@ -554,9 +558,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_life_agrees_with_the_model(life in steps(), end in 0..400_u64, seed in any::<u64>()) {
+    fn any_scenario_agrees_with_model(life in steps(), end in 0..400_u64, seed in any::<u64>()) {
         let fs = SimFileSystem::new();
-        fs.create_directory(&folder()).expect("a folder");
+        fs.create_directory(&directory()).expect("a directory");
         fs.set_fault_after(end, Fault::WriteError);
         let mut run = Run::start(fs.clone());
         for step in life {
@@ -564,7 +568,7 @@ proptest! {
                 break;
             }
             if let Some(store) = &mut run.store {
-                prop_assert_eq!(found(store), run.model.on_disk());
+                prop_assert_eq!(read_model(store), run.model.on_disk());
             }
         }
         run.store = None;

@@ -1,4 +1,4 @@
-//! openraft's own suite for log stores, with the least state machine that it runs with.
+//! Runs openraft's test suite for log stores, with a minimal state machine.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftSnapshotBuilder, StorageError};
 
 use super::*;
-use crate::type_config::{Answer, Member, StoredMembership};
+use crate::type_config::{ApplyResponse, Member, StoredMembership};
 
 type Meta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, ()>;
 
-/// The suite makes memberships of members without an address.
+/// The suite creates memberships of members without an address.
 impl Default for Member {
     fn default() -> Self {
         Self {
@@ -24,13 +24,13 @@ impl Default for Member {
 }
 
 #[derive(Default)]
-struct Machine {
+struct MinimalStateMachine {
     last: Option<LogId>,
     membership: StoredMembership,
     snapshot: Option<Meta>,
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for MinimalStateMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Builder;
 
@@ -49,7 +49,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
             if let Some(responder) = responder {
-                responder.send(Answer(Default::default()));
+                responder.send(ApplyResponse(Default::default()));
             }
         }
         Ok(())
@@ -89,32 +89,36 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Makes empty stores.
-struct Fresh(Flushing);
+/// Builds empty stores.
+struct EmptyStoreBuilder(FlushMode);
 
-impl StoreBuilder<TypeConfig, LogStore, Machine> for Fresh {
-    async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, MinimalStateMachine> for EmptyStoreBuilder {
+    async fn build(&self) -> Result<((), LogStore, MinimalStateMachine), StorageError<TypeConfig>> {
         let mut store = store(&SimFileSystem::new(), sealing());
         store.log.flushing = self.0.clone();
         let store = LogStore::open(&store).expect("an empty store");
-        Ok(((), store, Machine::default()))
+        Ok(((), store, MinimalStateMachine::default()))
     }
 }
 
 #[tokio::test]
 async fn openrafts_suite_passes_with_a_thread() {
-    Suite::test_all(Fresh(Flushing::Thread)).await.expect("the suite");
+    Suite::test_all(EmptyStoreBuilder(FlushMode::Thread))
+        .await
+        .expect("the suite");
 }
 
 #[tokio::test]
 async fn openrafts_suite_passes_inline() {
-    Suite::test_all(Fresh(Flushing::Inline)).await.expect("the suite");
+    Suite::test_all(EmptyStoreBuilder(FlushMode::Inline))
+        .await
+        .expect("the suite");
 }
 
 #[tokio::test(start_paused = true)]
 async fn openrafts_suite_passes_with_delayed_flushes() {
     let delay = || tokio::time::sleep(Duration::from_millis(3)).boxed();
-    Suite::test_all(Fresh(Flushing::Delayed(Arc::new(delay))))
+    Suite::test_all(EmptyStoreBuilder(FlushMode::Delayed(Arc::new(delay))))
         .await
         .expect("the suite");
 }

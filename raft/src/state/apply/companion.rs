@@ -3,15 +3,15 @@
 //! Only `apply` writes the link, so both records always agree. A link requires a join token that was created for it:
 //! `node.role == manager` can guard a secret, so a node must not be able to claim a companion.
 
-use bulkhead_proto::wire::{Node, Rejection, RejectionCode, Role, Ticket};
+use bulkhead_proto::wire::{JoinToken, Node, Rejection, RejectionCode, Role};
 
-use super::{Run, reject};
+use super::{TransactionApplier, reject};
 use crate::state::{IntoObject as _, Key, State, Stored as _};
 
-impl Run<'_> {
+impl TransactionApplier<'_> {
     /// Creates `node` as the second record of the machine that its `companion_id` names.
     pub(super) fn create_companion(&mut self, key: Key, mut node: Node) -> Result<(), Rejection> {
-        let token = self.state.by_id::<Ticket>(&node.ticket_id);
+        let token = self.state.by_id::<JoinToken>(&node.join_token_id);
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
         let epoch = |state: &State| state.cluster().map(|cluster| cluster.epoch);
         let is_recovery = epoch(&self.state) > epoch(self.before);
@@ -22,7 +22,7 @@ impl Run<'_> {
         });
         let Some(first) = first else {
             return reject(
-                RejectionCode::Ticket,
+                RejectionCode::JoinToken,
                 key,
                 "the join token does not add this role to this machine",
             );

@@ -4,10 +4,10 @@ use bulkhead_proto::audit::Head;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     AuditAction as Action, AuditNote, AuditRecord, Autolock, Availability, Change, CloneSeen, Cluster,
-    ClusterSettings, DesiredState, Envelope, ExternalSigner, FormerRoot, Image, KeyRingEpoch, Kind, Label,
-    Node, NodeDescription, NodeKey, NodeStatus, RejectionCode, Role, Rotation, RotationPhase, Sealed, Secret,
-    SecretReference, Service, ServiceSpec, ServiceVersion, SupersededKey, Task, TaskObserved, TaskState,
-    TaskStatus, Ticket, TicketUse, Transaction, change::Change as Step, object::Object as Any,
+    ClusterSettings, DesiredState, Envelope, ExternalSigner, Image, JoinToken, JoinTokenUse, KeyRingEpoch,
+    Kind, Label, Node, NodeDescription, NodeKey, NodeStatus, PreviousRoot, RejectionCode, Role, Rotation,
+    RotationPhase, Sealed, Secret, SecretReference, Service, ServiceSpec, ServiceVersion, SupersededKey,
+    Task, TaskObserved, TaskState, TaskStatus, Transaction, change::Change as Step, object::Object as Any,
 };
 use proptest::prelude::*;
 use prost::Message as _;
@@ -16,10 +16,10 @@ use super::super::{Decoder, IntoObject, Key, State, chunks};
 
 const HOUR: i64 = 3_600_000;
 
-/// The nodes, the ticket and the secret that the tests are about.
-const BOSS: u8 = 1;
+/// Ids of the objects that the tests use.
+const MANAGER: u8 = 1;
 const WORKER: u8 = 2;
-const TICKET: u8 = 5;
+const JOIN_TOKEN: u8 = 5;
 const SECRET: u8 = 6;
 const SERVICE: u8 = 7;
 
@@ -45,9 +45,9 @@ fn actor(n: u8) -> String {
 
 fn transaction(request: u8, at: i64, steps: Vec<Step>) -> Vec<u8> {
     Transaction {
-        level: 1,
+        feature_version: 1,
         request_id: vec![request; 16],
-        actor: actor(BOSS),
+        actor: actor(MANAGER),
         at,
         changes: steps
             .into_iter()
@@ -62,10 +62,10 @@ fn apply(state: &mut State, request: u8, at: i64, steps: Vec<Step>) -> Option<Re
     let index = state.index() + 1;
     let bytes = transaction(request, at, steps);
     let applied = state.apply(index, 1, &bytes).expect("a known level");
-    applied.outcome.rejection.map(|it| it.code())
+    applied.outcome.rejection.map(|rejection| rejection.code())
 }
 
-fn must(state: &mut State, steps: Vec<Step>) {
+fn apply_ok(state: &mut State, steps: Vec<Step>) {
     let request = u8::try_from(state.index() % 200).expect("small");
     assert_eq!(apply(state, request, 1_000, steps), None);
 }
@@ -78,7 +78,7 @@ fn key(n: u8) -> NodeKey {
     }
 }
 
-fn a_node(n: u8, role: Role) -> Node {
+fn test_node(n: u8, role: Role) -> Node {
     Node {
         id: id(n),
         name: format!("node-{n}"),
@@ -88,16 +88,16 @@ fn a_node(n: u8, role: Role) -> Node {
     }
 }
 
-fn a_cluster() -> Cluster {
+fn test_cluster() -> Cluster {
     Cluster {
         id: id(9),
         root_certificate: b"old".to_vec(),
-        level: 1,
+        feature_version: 1,
         ..Default::default()
     }
 }
 
-fn a_secret(n: u8) -> Secret {
+fn test_secret(n: u8) -> Secret {
     Secret {
         id: id(n),
         name: format!("secret-{n}"),
@@ -110,9 +110,9 @@ fn a_secret(n: u8) -> Secret {
     }
 }
 
-fn a_ticket() -> Ticket {
-    Ticket {
-        id: id(TICKET),
+fn test_join_token() -> JoinToken {
+    JoinToken {
+        id: id(JOIN_TOKEN),
         role: Role::Worker.into(),
         secret_hash: vec![0xC5; 32],
         expires_at: 5_000,
@@ -121,7 +121,7 @@ fn a_ticket() -> Ticket {
     }
 }
 
-fn a_service(secrets: &[u8]) -> Service {
+fn test_service(secrets: &[u8]) -> Service {
     let secrets = secrets.iter().map(|n| SecretReference {
         secret_id: id(*n),
         name: String::new(),
@@ -143,7 +143,7 @@ fn a_service(secrets: &[u8]) -> Service {
     }
 }
 
-fn a_task(n: u8, node: Option<u8>) -> Task {
+fn test_task(n: u8, node: Option<u8>) -> Task {
     Task {
         id: id(n),
         service_id: id(SERVICE),
@@ -154,34 +154,40 @@ fn a_task(n: u8, node: Option<u8>) -> Task {
     }
 }
 
-/// A cluster with a manager, a worker, a ticket, a secret and a service that uses it.
-fn given() -> State {
+/// Returns a cluster with a manager, a worker, a join token, a secret and a service that uses the secret.
+fn initial_state() -> State {
     let mut state = State::default();
-    must(
+    apply_ok(
         &mut state,
         vec![
-            create(a_cluster()),
-            create(a_node(BOSS, Role::Manager)),
-            create(a_node(WORKER, Role::Worker)),
-            create(a_ticket()),
-            create(a_secret(SECRET)),
-            create(a_service(&[SECRET])),
+            create(test_cluster()),
+            create(test_node(MANAGER, Role::Manager)),
+            create(test_node(WORKER, Role::Worker)),
+            create(test_join_token()),
+            create(test_secret(SECRET)),
+            create(test_service(&[SECRET])),
         ],
     );
     state
 }
 
-/// The records of one transaction, as action, kind and name of the object, and detail.
-fn made(state: &mut State, steps: Vec<Step>) -> Vec<String> {
+/// Applies a transaction and returns its records, formatted as action, object kind, name and detail.
+fn audit_lines(state: &mut State, steps: Vec<Step>) -> Vec<String> {
     let before = state.audit().head().sequence;
-    must(state, steps);
-    state.audit().since(before).map(|it| line(it)).collect()
+    apply_ok(state, steps);
+    state
+        .audit()
+        .since(before)
+        .map(|record| format_record(record))
+        .collect()
 }
 
-fn line(record: &AuditRecord) -> String {
-    let kind = |of: &Option<bulkhead_proto::wire::ObjectRef>| of.as_ref().map(|it| it.kind().as_str_name());
+fn format_record(record: &AuditRecord) -> String {
+    let kind = |of: &Option<bulkhead_proto::wire::ObjectRef>| {
+        of.as_ref().map(|reference| reference.kind().as_str_name())
+    };
     [
-        bulkhead_proto::audit::word(record.action()).to_owned(),
+        bulkhead_proto::audit::action_name(record.action()).to_owned(),
         kind(&record.object).unwrap_or_default().to_owned(),
         record.name.clone(),
         kind(&record.related).unwrap_or_default().to_owned(),
@@ -189,7 +195,7 @@ fn line(record: &AuditRecord) -> String {
         record.detail.clone(),
     ]
     .into_iter()
-    .filter(|it| !it.is_empty())
+    .filter(|part| !part.is_empty())
     .collect::<Vec<_>>()
     .join(" ")
 }
@@ -203,72 +209,72 @@ fn clone_from(address: &str) -> CloneSeen {
 }
 
 fn worker(edit: fn(&mut Node)) -> Step {
-    let mut node = a_node(WORKER, Role::Worker);
+    let mut node = test_node(WORKER, Role::Worker);
     edit(&mut node);
     replace(node)
 }
 
-fn boss(edit: fn(&mut Node)) -> Step {
-    let mut node = a_node(BOSS, Role::Manager);
+fn manager(edit: fn(&mut Node)) -> Step {
+    let mut node = test_node(MANAGER, Role::Manager);
     edit(&mut node);
     replace(node)
 }
 
 fn cluster(edit: fn(&mut Cluster)) -> Step {
-    let mut cluster = a_cluster();
+    let mut cluster = test_cluster();
     edit(&mut cluster);
     replace(cluster)
 }
 
 fn secret(edit: fn(&mut Secret)) -> Step {
-    let mut secret = a_secret(SECRET);
+    let mut secret = test_secret(SECRET);
     edit(&mut secret);
     replace(secret)
 }
 
 #[track_caller]
 fn check(what: &str, steps: Vec<Step>, expected: &[&str]) {
-    assert_eq!(made(&mut given(), steps), expected, "{what}");
+    assert_eq!(audit_lines(&mut initial_state(), steps), expected, "{what}");
 }
 
 #[test]
-fn each_change_of_a_node_makes_its_one_record() {
+fn node_changes_produce_one_record_each() {
     let joiner = Node {
-        ticket_id: id(TICKET),
-        ..a_node(3, Role::Worker)
+        join_token_id: id(JOIN_TOKEN),
+        ..test_node(3, Role::Worker)
     };
-    let ticket_use = Step::UseTicket(TicketUse {
-        ticket_id: id(TICKET),
+    let join_token_use = Step::UseJoinToken(JoinTokenUse {
+        join_token_id: id(JOIN_TOKEN),
         waiting: None,
     });
     check(
-        "a node joins by a ticket",
-        vec![ticket_use.clone(), create(joiner)],
-        &["join KIND_NODE node-3 KIND_TICKET"],
+        "a node joins with a join token",
+        vec![join_token_use.clone(), create(joiner)],
+        &["join KIND_NODE node-3 KIND_JOIN_TOKEN"],
     );
     check(
         "a use without a node",
-        vec![ticket_use],
-        &["change KIND_TICKET uses left: 1"],
+        vec![join_token_use],
+        &["change KIND_JOIN_TOKEN uses left: 1"],
     );
     check(
         "an operator is issued",
-        vec![create(a_node(4, Role::Operator))],
+        vec![create(test_node(4, Role::Operator))],
         &["issue KIND_NODE node-4"],
     );
     check(
         "a renewal",
-        vec![worker(|it| it.keys.push(key(40)))],
+        vec![worker(|node| node.keys.push(key(40)))],
         &["renew KIND_NODE node-2"],
     );
     check(
         "a new certificate of the same key",
-        vec![worker(|it| it.keys[0].certificate = vec![1])],
+        vec![worker(|node| node.keys[0].certificate = vec![1])],
         &["renew KIND_NODE node-2"],
     );
     check(
         "a key is forgotten",
-        vec![worker(|it| it.keys.clear())],
+        vec![worker(|node| node.keys.clear())],
         &["change KIND_NODE node-2 keys"],
     );
     check(
@@ -278,36 +284,36 @@ fn each_change_of_a_node_makes_its_one_record() {
     );
     check(
         "a quarantine",
-        vec![worker(|it| {
-            it.keys.clear();
-            it.quarantined_at = 1_000;
-            it.availability = Availability::Drain.into();
+        vec![worker(|node| {
+            node.keys.clear();
+            node.quarantined_at = 1_000;
+            node.availability = Availability::Drain.into();
         })],
         &["quarantine KIND_NODE node-2"],
     );
     check(
-        "a clone of a worker, which is in quarantine by that",
-        vec![worker(|it| {
-            it.keys.clear();
-            it.quarantined_at = 1_000;
-            it.clone_seen = Some(clone_from("10.0.0.9"));
+        "a cloned worker is quarantined",
+        vec![worker(|node| {
+            node.keys.clear();
+            node.quarantined_at = 1_000;
+            node.clone_seen = Some(clone_from("10.0.0.9"));
         })],
         &["clone KIND_NODE node-2 a superseded key of it was shown from 10.0.0.9; it is in quarantine"],
     );
     check(
-        "a clone of a node that is told of alone",
-        vec![worker(|it| it.clone_seen = Some(clone_from("")))],
+        "a clone is only reported",
+        vec![worker(|node| node.clone_seen = Some(clone_from("")))],
         &["clone KIND_NODE node-2 a superseded key of it was shown"],
     );
     check(
-        "that a newer key is in use",
-        vec![worker(|it| it.superseded = vec![SupersededKey::default()])],
+        "a key is superseded",
+        vec![worker(|node| node.superseded = vec![SupersededKey::default()])],
         &[],
     );
     check(
         "labels",
-        vec![worker(|it| {
-            it.labels = vec![Label {
+        vec![worker(|node| {
+            node.labels = vec![Label {
                 key: "zone".into(),
                 value: "eu".into(),
             }];
@@ -317,38 +323,38 @@ fn each_change_of_a_node_makes_its_one_record() {
 }
 
 #[test]
-fn each_change_of_managers_and_the_cluster_makes_its_one_record() {
+fn manager_and_cluster_changes_produce_one_record_each() {
     check(
         "a manager's address",
-        vec![boss(|it| it.address = "10.0.0.1:7443".into())],
+        vec![manager(|node| node.address = "10.0.0.1:7443".into())],
         &["change KIND_NODE node-1 address"],
     );
     check(
         "a manager registers its key",
         vec![
-            cluster(|it| {
-                it.key_ring = vec![KeyRingEpoch {
+            cluster(|cluster| {
+                cluster.key_ring = vec![KeyRingEpoch {
                     epoch: 1,
                     envelopes: vec![Envelope {
-                        node_id: id(BOSS),
+                        node_id: id(MANAGER),
                         ..Default::default()
                     }],
                     ..Default::default()
                 }];
             }),
-            boss(|it| it.envelope_key = vec![1; 32]),
+            manager(|node| node.envelope_key = vec![1; 32]),
         ],
         &["key-ring KIND_NODE node-1 registered: every live epoch is enveloped to it"],
     );
     check(
-        "a manager opens an epoch",
-        vec![boss(|it| it.opened_epoch = 1)],
+        "a manager decrypts an epoch",
+        vec![manager(|node| node.opened_epoch = 1)],
         &["key-ring KIND_NODE node-1 opens epoch 1"],
     );
     check(
         "an epoch begins",
-        vec![cluster(|it| {
-            it.key_ring = vec![KeyRingEpoch {
+        vec![cluster(|cluster| {
+            cluster.key_ring = vec![KeyRingEpoch {
                 epoch: 2,
                 ..Default::default()
             }]
@@ -357,13 +363,13 @@ fn each_change_of_managers_and_the_cluster_makes_its_one_record() {
     );
     check(
         "voters",
-        vec![cluster(|it| it.desired_voters = vec![1, 7])],
+        vec![cluster(|cluster| cluster.desired_voters = vec![1, 7])],
         &["voters KIND_CLUSTER members 1, 7"],
     );
     check(
         "settings",
-        vec![cluster(|it| {
-            it.settings = Some(ClusterSettings {
+        vec![cluster(|cluster| {
+            cluster.settings = Some(ClusterSettings {
                 node_certificate_validity_ms: 1,
                 ..Default::default()
             });
@@ -372,8 +378,8 @@ fn each_change_of_managers_and_the_cluster_makes_its_one_record() {
     );
     check(
         "autolock",
-        vec![cluster(|it| {
-            it.autolock = Some(Autolock {
+        vec![cluster(|cluster| {
+            cluster.autolock = Some(Autolock {
                 on: true,
                 generation: 2,
                 confirmed: 1,
@@ -383,56 +389,56 @@ fn each_change_of_managers_and_the_cluster_makes_its_one_record() {
         &["change KIND_CLUSTER autolock on, unlock key 2, confirmed 1"],
     );
     check(
-        "the root's key is sealed anew",
-        vec![cluster(|it| it.root_key = Some(Sealed::default()))],
+        "the root key is re-encrypted",
+        vec![cluster(|cluster| cluster.root_key = Some(Sealed::default()))],
         &["key-ring KIND_CLUSTER the root's key is sealed anew"],
     );
     check(
-        "a manager's key file is sealed with another key",
-        vec![boss(|it| it.locked_with = 2)],
+        "a manager's key file is encrypted with another key",
+        vec![manager(|node| node.unlock_key_generation = 2)],
         &["change KIND_NODE node-1 the unlock key of its key file"],
     );
     check(
-        "what has no word",
-        vec![cluster(|it| it.lab = true)],
+        "a field without a label",
+        vec![cluster(|cluster| cluster.allow_fault_injection = true)],
         &["change KIND_CLUSTER other"],
     );
 }
 
 #[test]
-fn each_change_of_who_may_read_a_secret_makes_its_one_record() {
+fn secret_access_changes_produce_one_record_each() {
     check(
-        "a ticket is revoked",
-        vec![delete(Kind::Ticket, TICKET)],
-        &["remove KIND_TICKET"],
+        "a join token is revoked",
+        vec![delete(Kind::JoinToken, JOIN_TOKEN)],
+        &["remove KIND_JOIN_TOKEN"],
     );
     check(
         "a secret is stored",
-        vec![create(a_secret(61))],
+        vec![create(test_secret(61))],
         &["create KIND_SECRET secret-61"],
     );
     check(
         "a secret is changed",
-        vec![secret(|it| {
-            it.value.as_mut().expect("sealed").ciphertext = vec![1]
+        vec![secret(|secret| {
+            secret.value.as_mut().expect("sealed").ciphertext = vec![1]
         })],
         &["change KIND_SECRET secret-6"],
     );
     check(
-        "a secret is sealed under another epoch",
-        vec![secret(|it| it.value.as_mut().expect("sealed").epoch = 2)],
+        "a secret is re-encrypted with another epoch",
+        vec![secret(|secret| secret.value.as_mut().expect("sealed").epoch = 2)],
         &["key-ring KIND_CLUSTER secrets sealed anew under epoch 2"],
     );
     check(
         "a service takes another secret",
-        vec![create(a_secret(61)), replace(a_service(&[SECRET, 61]))],
+        vec![create(test_secret(61)), replace(test_service(&[SECRET, 61]))],
         &[
             "create KIND_SECRET secret-61",
             "grant KIND_SECRET secret-61 KIND_SERVICE web image web:1",
         ],
     );
     let service = |secrets: &[u8], edit: fn(&mut ServiceSpec)| {
-        let mut service = a_service(secrets);
+        let mut service = test_service(secrets);
         edit(service.versions[0].spec.as_mut().expect("it has one"));
         replace(service)
     };
@@ -442,93 +448,114 @@ fn each_change_of_who_may_read_a_secret_makes_its_one_record() {
         ..Default::default()
     };
     check(
-        "another program may read a service's secret",
+        "a different application can read a service's secret",
         vec![
             create(spy),
-            service(&[SECRET], |it| {
-                it.image_name = "spy:1".into();
-                it.image_id = id(62);
-                it.arguments = vec!["/run/secrets/db".into()];
+            service(&[SECRET], |spec| {
+                spec.image_name = "spy:1".into();
+                spec.image_id = id(62);
+                spec.arguments = vec!["/run/secrets/db".into()];
             }),
         ],
         &["grant KIND_SECRET secret-6 KIND_SERVICE web image spy:1, with another image, arguments"],
     );
-    // With the first one TLS ended before the program, which never had it.
-    let mut state = given();
+    // At first the secret is only used for TLS termination, so the application never sees it.
+    let mut state = initial_state();
     let with = |tls_port| {
-        let mut service = a_service(&[SECRET]);
+        let mut service = test_service(&[SECRET]);
         let spec = service.versions[0].spec.as_mut().expect("it has one");
         spec.secrets[0].tls_port = tls_port;
         replace(service)
     };
-    must(&mut state, vec![service(&[], |_| {})]);
-    assert_eq!(made(&mut state, vec![with(443)]).len(), 1);
-    assert_eq!(made(&mut state, vec![with(8443)]).len(), 0, "another port");
-    assert_eq!(made(&mut state, vec![with(0)]).len(), 1, "now it is a file");
-    assert_eq!(made(&mut state, vec![with(443)]).len(), 0, "it had it");
+    apply_ok(&mut state, vec![service(&[], |_| {})]);
+    assert_eq!(audit_lines(&mut state, vec![with(443)]).len(), 1);
+    assert_eq!(audit_lines(&mut state, vec![with(8443)]).len(), 0, "another port");
+    assert_eq!(
+        audit_lines(&mut state, vec![with(0)]).len(),
+        1,
+        "now it is a file"
+    );
+    assert_eq!(
+        audit_lines(&mut state, vec![with(443)]).len(),
+        0,
+        "the service already had access"
+    );
     let others: [fn(&mut ServiceSpec); 3] = [
-        |it| it.command = vec!["cat".into()],
-        |it| it.environment = vec!["LD_PRELOAD=/spy.so".into()],
-        |it| it.user = "0".into(),
+        |spec| spec.command = vec!["cat".into()],
+        |spec| spec.environment = vec!["LD_PRELOAD=/spy.so".into()],
+        |spec| spec.user = "0".into(),
     ];
     for other in others {
-        assert_eq!(made(&mut given(), vec![service(&[SECRET], other)]).len(), 1);
         assert_eq!(
-            made(&mut given(), vec![service(&[], other)]).len(),
+            audit_lines(&mut initial_state(), vec![service(&[SECRET], other)]).len(),
+            1
+        );
+        assert_eq!(
+            audit_lines(&mut initial_state(), vec![service(&[], other)]).len(),
             0,
             "no secret"
         );
     }
     check(
-        "a service and its secret go",
+        "a service and its secret are removed",
         vec![delete(Kind::Service, SERVICE), delete(Kind::Secret, SECRET)],
         &["remove KIND_SECRET secret-6"],
     );
     check(
         "tasks that use a secret are placed",
-        vec![create(a_task(80, Some(WORKER))), create(a_task(81, Some(WORKER)))],
+        vec![
+            create(test_task(80, Some(WORKER))),
+            create(test_task(81, Some(WORKER))),
+        ],
         &["access KIND_SECRET secret-6 KIND_NODE node-2 service web"],
     );
 }
 
 #[test]
-fn ordinary_changes_make_none() {
+fn unaudited_changes_produce_no_record() {
     let worker = |edit: fn(&mut Node)| {
-        let mut node = a_node(WORKER, Role::Worker);
+        let mut node = test_node(WORKER, Role::Worker);
         edit(&mut node);
         vec![replace(node)]
     };
     for (what, steps) in [
-        ("an unplaced task", vec![create(a_task(80, None))]),
+        ("an unplaced task", vec![create(test_task(80, None))]),
         ("more replicas", {
-            let mut service = a_service(&[SECRET]);
+            let mut service = test_service(&[SECRET]);
             service.versions[0].spec.as_mut().expect("has one").replicas = 9;
             vec![replace(service)]
         }),
-        ("a secret is used no more", vec![replace(a_service(&[]))]),
-        ("status", worker(|it| it.status = NodeStatus::Down.into())),
+        ("a secret is no longer used", vec![replace(test_service(&[]))]),
+        ("status", worker(|node| node.status = NodeStatus::Down.into())),
         (
             "availability",
-            worker(|it| it.availability = Availability::Drain.into()),
+            worker(|node| node.availability = Availability::Drain.into()),
         ),
-        ("a worker's address", worker(|it| it.address = "10.0.0.2".into())),
         (
-            "what a node says of itself",
-            worker(|it| {
-                it.description = Some(NodeDescription::default());
-                it.trusts = vec![vec![1; 32]];
-                it.issuer = vec![1; 32];
-                it.clock_ahead_ms = 5;
-                it.clock_measured_at = 6;
+            "a worker's address",
+            worker(|node| node.address = "10.0.0.2".into()),
+        ),
+        (
+            "a node's self-reported fields",
+            worker(|node| {
+                node.description = Some(NodeDescription::default());
+                node.trusts = vec![vec![1; 32]];
+                node.issuer = vec![1; 32];
+                node.clock_ahead_ms = 5;
+                node.clock_measured_at = 6;
             }),
         ),
         ("nothing", worker(|_| {})),
-        ("an absent object goes", vec![delete(Kind::Secret, 99)]),
+        ("a missing object is deleted", vec![delete(Kind::Secret, 99)]),
     ] {
-        assert_eq!(made(&mut given(), steps), Vec::<String>::new(), "{what}");
+        assert_eq!(
+            audit_lines(&mut initial_state(), steps),
+            Vec::<String>::new(),
+            "{what}"
+        );
     }
-    let mut state = given();
-    must(&mut state, vec![create(a_task(80, Some(WORKER)))]);
+    let mut state = initial_state();
+    apply_ok(&mut state, vec![create(test_task(80, Some(WORKER)))]);
     let status = TaskStatus {
         state: TaskState::Running.into(),
         ..Default::default()
@@ -538,12 +565,16 @@ fn ordinary_changes_make_none() {
         node_id: id(WORKER),
         status: Some(status),
     });
-    assert_eq!(made(&mut state, vec![report]), Vec::<String>::new(), "a report");
+    assert_eq!(
+        audit_lines(&mut state, vec![report]),
+        Vec::<String>::new(),
+        "a report"
+    );
 }
 
 #[test]
-fn each_step_of_a_rotation_makes_its_record() {
-    let mut state = given();
+fn root_rotation_steps_produce_one_record_each() {
+    let mut state = initial_state();
     let rotation = |phase: RotationPhase, cross: &[u8]| {
         Some(Rotation {
             phase: phase.into(),
@@ -553,34 +584,34 @@ fn each_step_of_a_rotation_makes_its_record() {
         })
     };
     let mut step = |edit: &dyn Fn(&mut Cluster)| {
-        let mut cluster = a_cluster();
+        let mut cluster = test_cluster();
         edit(&mut cluster);
-        made(&mut state, vec![replace(cluster)])
+        audit_lines(&mut state, vec![replace(cluster)])
     };
     let one = |detail: &str| vec![format!("rotate KIND_CLUSTER {detail}")];
     assert_eq!(
-        step(&|it| it.rotation = rotation(RotationPhase::Bundle, b"x")),
+        step(&|cluster| cluster.rotation = rotation(RotationPhase::Bundle, b"x")),
         one("begun")
     );
     assert_eq!(
-        step(&|it| it.rotation = rotation(RotationPhase::Issue, b"x")),
+        step(&|cluster| cluster.rotation = rotation(RotationPhase::Issue, b"x")),
         one("the new root signs")
     );
-    let ended = |it: &mut Cluster| {
-        it.root_certificate = b"new".to_vec();
-        it.root_key = Some(Sealed::default());
+    let ended = |cluster: &mut Cluster| {
+        cluster.root_certificate = b"new".to_vec();
+        cluster.root_key = Some(Sealed::default());
     };
     assert_eq!(
-        step(&|it| {
-            ended(it);
-            it.former = vec![FormerRoot::default()];
+        step(&|cluster| {
+            ended(cluster);
+            cluster.previous_roots = vec![PreviousRoot::default()];
         }),
         one("ended: the old root is dropped, and its key")
     );
     assert_eq!(step(&ended), one("a former root is forgotten"));
-    let again = |it: &mut Cluster| {
-        ended(it);
-        it.rotation = rotation(RotationPhase::Bundle, b"");
+    let again = |cluster: &mut Cluster| {
+        ended(cluster);
+        cluster.rotation = rotation(RotationPhase::Bundle, b"");
     };
     assert_eq!(step(&again), one("begun, as compromised"));
     assert_eq!(step(&ended), one("cancelled"));
@@ -589,9 +620,9 @@ fn each_step_of_a_rotation_makes_its_record() {
             url: url.to_owned(),
             ..Default::default()
         });
-        move |it: &mut Cluster| {
-            it.root_certificate = b"outside".to_vec();
-            it.external_signer.clone_from(&signer);
+        move |cluster: &mut Cluster| {
+            cluster.root_certificate = b"outside".to_vec();
+            cluster.external_signer.clone_from(&signer);
         }
     };
     assert_eq!(
@@ -605,11 +636,14 @@ fn each_step_of_a_rotation_makes_its_record() {
 }
 
 #[test]
-fn a_record_says_who_when_and_by_which_request_and_nothing_secret() {
-    let mut state = given();
+fn record_has_actor_time_and_request_but_no_secrets() {
+    let mut state = initial_state();
     let index = state.index() + 1;
     let before = state.audit().head().sequence;
-    assert_eq!(apply(&mut state, 77, 5 * HOUR, vec![create(a_secret(61))]), None);
+    assert_eq!(
+        apply(&mut state, 77, 5 * HOUR, vec![create(test_secret(61))]),
+        None
+    );
     let record = state.audit().since(before).next().expect("one");
     assert_eq!(
         (
@@ -618,33 +652,36 @@ fn a_record_says_who_when_and_by_which_request_and_nothing_secret() {
             record.actor.as_str(),
             record.actor_name.as_str()
         ),
-        (index, 5 * HOUR, actor(BOSS).as_str(), "node-1")
+        (index, 5 * HOUR, actor(MANAGER).as_str(), "node-1")
     );
     assert_eq!((record.request_id.clone(), record.count), (vec![77; 16], 1));
-    // The ciphertexts and hashes of these tests.
+    // 0xC5 fills the ciphertexts and hashes in these tests.
     for record in state.audit().records() {
         assert!(
-            !record.encode_to_vec().windows(8).any(|it| it == [0xC5; 8]),
+            !record
+                .encode_to_vec()
+                .windows(8)
+                .any(|window| window == [0xC5; 8]),
             "{record:?}"
         );
     }
 }
 
 #[test]
-fn what_is_refused_or_tried_again_makes_no_record() {
-    let mut state = given();
+fn rejected_and_retried_transactions_produce_no_record() {
+    let mut state = initial_state();
     let head = state.audit().head();
     let name_taken = Secret {
         id: id(62),
-        ..a_secret(SECRET)
+        ..test_secret(SECRET)
     };
-    let steps = vec![create(a_secret(61)), create(name_taken)];
+    let steps = vec![create(test_secret(61)), create(name_taken)];
     assert_eq!(
         apply(&mut state, 70, 1_000, steps),
         Some(RejectionCode::NameTaken)
     );
     assert_eq!(state.audit().head(), head);
-    let steps = vec![create(a_secret(61))];
+    let steps = vec![create(test_secret(61))];
     assert_eq!(apply(&mut state, 71, 1_000, steps.clone()), None);
     let head = state.audit().head();
     assert_eq!(apply(&mut state, 71, 2_000, steps), None, "a retry");
@@ -656,14 +693,14 @@ fn note(action: Action, count: u64) -> Step {
         action: action.into(),
         actor: "anonymous".into(),
         address: "10.0.0.9".into(),
-        detail: "x".repeat(2 * limits::AUDIT_TEXT_CHARS),
+        detail: "x".repeat(2 * limits::MAX_AUDIT_TEXT_CHARS),
         count,
     })
 }
 
 #[test]
-fn a_note_is_written_once_cut_and_only_of_what_leaves_no_object() {
-    let mut state = given();
+fn notes_are_deduplicated_truncated_and_validated() {
+    let mut state = initial_state();
     let before = state.audit().head().sequence;
     assert_eq!(apply(&mut state, 70, 1_000, vec![note(Action::Refuse, 3)]), None);
     assert_eq!(
@@ -671,17 +708,17 @@ fn a_note_is_written_once_cut_and_only_of_what_leaves_no_object() {
         None,
         "a retry"
     );
-    let made: Vec<_> = state.audit().since(before).cloned().collect();
-    assert_eq!(made.len(), 1);
+    let records: Vec<_> = state.audit().since(before).cloned().collect();
+    assert_eq!(records.len(), 1);
     assert_eq!(
         (
-            made[0].actor.as_str(),
-            made[0].count,
-            made[0].related_name.as_str()
+            records[0].actor.as_str(),
+            records[0].count,
+            records[0].related_name.as_str()
         ),
         ("anonymous", 3, "node-1")
     );
-    assert_eq!(made[0].detail.len(), limits::AUDIT_TEXT_CHARS);
+    assert_eq!(records[0].detail.len(), limits::MAX_AUDIT_TEXT_CHARS);
     for (action, count) in [
         (Action::Join, 1),
         (Action::KeyRing, 1),
@@ -689,25 +726,25 @@ fn a_note_is_written_once_cut_and_only_of_what_leaves_no_object() {
         (Action::Unspecified, 1),
         (Action::Refuse, 0),
     ] {
-        let refused = apply(&mut state, 71, 1_000, vec![note(action, count)]);
-        assert_eq!(refused, Some(RejectionCode::Invalid), "{action:?} {count}");
+        let rejection = apply(&mut state, 71, 1_000, vec![note(action, count)]);
+        assert_eq!(rejection, Some(RejectionCode::Invalid), "{action:?} {count}");
     }
 }
 
 #[test]
-fn an_access_is_said_again_only_after_a_while() {
-    let mut state = given();
+fn repeated_access_is_recorded_only_after_interval() {
+    let mut state = initial_state();
     let mut n = 100;
     let mut place = |at: i64| {
         n += 1;
         let before = state.audit().head().sequence;
-        let steps = vec![create(a_task(n, Some(WORKER)))];
+        let steps = vec![create(test_task(n, Some(WORKER)))];
         assert_eq!(apply(&mut state, n, at, steps), None);
         state.audit().since(before).count()
     };
     assert_eq!((place(0), place(1), place(HOUR - 1)), (1, 0, 0));
     assert_eq!((place(HOUR), place(HOUR + 1)), (1, 0));
-    // A clock that was ahead and was set right hides nothing until its time comes.
+    // A clock that ran ahead and was corrected does not suppress records.
     assert_eq!(
         (place(1_000 * HOUR), place(2 * HOUR), place(2 * HOUR + 1)),
         (1, 1, 0)

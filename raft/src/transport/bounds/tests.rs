@@ -29,7 +29,7 @@ fn head(last: Option<LogId>, membership: Option<LogId>) -> SnapshotMeta {
 }
 
 #[test]
-fn what_members_say_passes_whatever_the_clock_says() {
+fn valid_messages_pass_at_any_clock_time() {
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     for wall_ms in [0, NOW_MS, u64::MAX] {
@@ -41,87 +41,104 @@ fn what_members_say_passes_whatever_the_clock_says() {
             append(leads, last, &[log_id(6, 901), log_id(7, 902)]),
         ];
         for append in appended {
-            assert_eq!(bounds.append(2, &append), Ok(()), "{append:?}");
+            assert_eq!(bounds.check_append(2, &append), Ok(()), "{append:?}");
         }
-        assert_eq!(bounds.vote(2, &VoteRequest::new(asks, last)), Ok(()));
         assert_eq!(
-            bounds.snapshot(2, &leads, &head(last, Some(log_id(1, 3)))),
+            bounds.check_vote_request(2, &VoteRequest::new(asks, last)),
             Ok(())
         );
         assert_eq!(
-            bounds.transfer(2, &TransferLeaderRequest::new(leads, 1, last)),
+            bounds.check_snapshot(2, &leads, &head(last, Some(log_id(1, 3)))),
+            Ok(())
+        );
+        assert_eq!(
+            bounds.check_transfer(2, &TransferLeaderRequest::new(leads, 1, last)),
             Ok(())
         );
         for other in [Vote::new(9, 3), Vote::new_committed(3, 2), asks] {
-            assert_eq!(bounds.voted(&VoteResponse::new(other, last, false)), Ok(()));
+            assert_eq!(
+                bounds.check_vote_response(&VoteResponse::new(other, last, false)),
+                Ok(())
+            );
         }
     }
 }
 
 #[test]
-fn what_no_member_says_is_refused() {
+fn implausible_messages_are_rejected() {
     let bounds = Bounds::at(NOW_MS);
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
-    let far = Err(Refused::Term {
+    let far = Err(InvalidMessageError::Term {
         term: u64::MAX,
         most: bounds.term,
     });
-    let long = Err(Refused::Entry {
+    let long = Err(InvalidMessageError::Entry {
         index: u64::MAX,
         most: bounds.index,
     });
-    let contradiction = Err(Refused::Contradiction);
-    for (vote, last, refused) in [
+    let contradiction = Err(InvalidMessageError::Contradiction);
+    for (vote, last, expected) in [
         (Vote::new(u64::MAX, 2), None, far),
-        (Vote::new(7, 3), None, Err(Refused::OtherLeader)),
+        (Vote::new(7, 3), None, Err(InvalidMessageError::OtherLeader)),
         (leads, None, contradiction),
         (asks, Some(log_id(8, 1)), contradiction),
         (asks, Some(log_id(1, u64::MAX)), long),
     ] {
         let request = VoteRequest::new(vote, last);
-        assert_eq!(bounds.vote(2, &request), refused, "{request}");
+        assert_eq!(bounds.check_vote_request(2, &request), expected, "{request}");
     }
-    for (vote, previous, entries, refused) in [
+    for (vote, previous, entries, expected) in [
         (Vote::new_committed(u64::MAX, 2), None, &[][..], far),
-        (Vote::new_committed(7, 3), None, &[], Err(Refused::OtherLeader)),
+        (
+            Vote::new_committed(7, 3),
+            None,
+            &[],
+            Err(InvalidMessageError::OtherLeader),
+        ),
         (asks, None, &[], contradiction),
         (leads, Some(log_id(1, u64::MAX)), &[], long),
         (leads, last, &[log_id(5, 901)], contradiction),
         (leads, last, &[log_id(8, 901)], contradiction),
-        (leads, last, &[log_id(6, 902)], Err(Refused::Gap)),
-        (leads, None, &[log_id(6, 1)], Err(Refused::Gap)),
-        (leads, None, &[log_id(6, 0), log_id(6, 0)], Err(Refused::Gap)),
+        (leads, last, &[log_id(6, 902)], Err(InvalidMessageError::Gap)),
+        (leads, None, &[log_id(6, 1)], Err(InvalidMessageError::Gap)),
+        (
+            leads,
+            None,
+            &[log_id(6, 0), log_id(6, 0)],
+            Err(InvalidMessageError::Gap),
+        ),
     ] {
         let append = append(vote, previous, entries);
-        assert_eq!(bounds.append(2, &append), refused, "{append:?}");
+        assert_eq!(bounds.check_append(2, &append), expected, "{append:?}");
     }
     let committed = AppendEntriesRequest {
         leader_commit: Some(log_id(7, u64::MAX)),
         ..append(leads, None, &[])
     };
-    assert_eq!(bounds.append(2, &committed), long);
-    for (vote, last, membership, refused) in [
+    assert_eq!(bounds.check_append(2, &committed), long);
+    for (vote, last, membership, expected) in [
         (leads, Some(log_id(8, 1)), None, contradiction),
         (leads, last, Some(log_id(6, 901)), contradiction),
         (leads, Some(log_id(1, u64::MAX)), None, long),
         (asks, last, None, contradiction),
     ] {
         let head = head(last, membership);
-        assert_eq!(bounds.snapshot(2, &vote, &head), refused, "{head:?}");
+        assert_eq!(bounds.check_snapshot(2, &vote, &head), expected, "{head:?}");
     }
-    for (counts, last, refused) in [
+    for (counts, last, expected) in [
         (Vote::new(u64::MAX, 3), None, far),
         (Vote::new(8, 3), Some(log_id(1, u64::MAX)), long),
     ] {
-        let answer = VoteResponse::new(counts, last, false);
-        assert_eq!(bounds.voted(&answer), refused, "{answer}");
+        let response = VoteResponse::new(counts, last, false);
+        assert_eq!(bounds.check_vote_response(&response), expected, "{response}");
     }
 }
 
-/// However often a member takes the others to the highest term, the next election has one, and who was away follows.
+/// However often a member pushes the others to the term limit, the next election has a valid term that absent
+/// members also accept.
 #[test]
-fn there_is_always_a_next_term_and_a_next_entry() {
+fn bounds_always_allow_next_term_and_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
         let highest = Bounds::at(now_ms);
@@ -132,7 +149,7 @@ fn there_is_always_a_next_term_and_a_next_entry() {
             Some(log_id(highest.term, highest.index)),
             &[log_id(highest.term + 1, highest.index + 1)],
         );
-        assert_eq!(next.append(2, &elected), Ok(()));
+        assert_eq!(next.check_append(2, &elected), Ok(()));
     }
     let last = Bounds::at(u64::MAX);
     assert!(last.term < u64::MAX / 1_000 && last.index < u64::MAX / 1_000);

@@ -1,76 +1,80 @@
 use super::*;
 use crate::file_system::SimFileSystem;
-use crate::log_store::tests::stands;
+use crate::log_store::tests::log_state_with;
 
 const SECRET: [u8; 32] = [3; 32];
 
-fn key(id: u64) -> MarkKey {
-    MarkKey::new(&SECRET, &[5; 16], 1, id)
+fn key(id: u64) -> WatermarkKey {
+    WatermarkKey::new(&SECRET, &[5; 16], 1, id)
 }
 
-fn witness(id: u64) -> Witness {
-    Witness(Arc::new(Inner {
+fn new_detector(id: u64) -> RollbackDetector {
+    RollbackDetector(Arc::new(Inner {
         key: Some(key(id)),
         ..Inner::default()
     }))
 }
 
-/// A mark that nobody signed.
-fn mark(member: u64, vote_term: u64, last: (u64, u64)) -> StoreMark {
-    StoreMark {
+/// Returns a watermark without tags.
+fn mark(member: u64, vote_term: u64, last: (u64, u64)) -> Watermark {
+    Watermark {
         member,
         vote_term,
         last_term: last.0,
         last_index: last.1,
-        ..StoreMark::default()
+        ..Watermark::default()
     }
 }
 
-fn unsigned(mark: StoreMark) -> StoreMark {
-    StoreMark {
+fn unsigned(mark: Watermark) -> Watermark {
+    Watermark {
         vote_tag: 0,
         last_tag: 0,
         ..mark
     }
 }
 
-/// A member whose store goes so far.
-fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (Witness, Durable) {
-    let (witness, durable) = (witness(id), Durable::default());
-    durable.set(&stands(vote_term, last));
-    witness.opened(id, durable.clone());
+/// Returns a member whose store has this vote term and last entry.
+fn member(id: u64, vote_term: u64, last: (u64, u64)) -> (RollbackDetector, DurableWatermark) {
+    let (witness, durable) = (new_detector(id), DurableWatermark::default());
+    durable.set(&log_state_with(vote_term, last));
+    witness.register_store(id, durable.clone());
     (witness, durable)
 }
 
-fn message(from: u64, to: u64, witness: &Witness) -> RaftMessage {
+fn message(from: u64, to: u64, witness: &RollbackDetector) -> RaftMessage {
     let mut message = RaftMessage {
         from,
         to,
         ..RaftMessage::default()
     };
-    witness.tell(&mut message);
+    witness.attach_watermarks(&mut message);
     message
 }
 
-/// What it says to somebody whom it does not know.
-fn known(witness: &Witness) -> Vec<StoreMark> {
+/// Returns the watermarks that the detector sends to an unknown member.
+fn known(witness: &RollbackDetector) -> Vec<Watermark> {
     message(1, 999, witness).known.into_iter().map(unsigned).collect()
 }
 
 #[test]
-fn a_member_put_back_finds_out_from_whoever_heard_of_it_even_by_others() {
+fn rollback_is_detected_from_direct_and_relayed_watermarks() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
-    leader.heard(&message(2, 1, &follower)).expect("as it is");
-    other.heard(&message(1, 3, &leader)).expect("as it is");
+    leader
+        .check_watermarks(&message(2, 1, &follower))
+        .expect("no rollback");
+    other
+        .check_watermarks(&message(1, 3, &leader))
+        .expect("no rollback");
     for (store, vote, last) in [
         ("the same", 5, (5, 900)),
-        ("one that went on", 6, (6, 10)),
+        ("a store that advanced", 6, (6, 10)),
         ("one with a shorter log of a later term", 5, (6, 10)),
     ] {
         let (again, _) = member(2, vote, last);
-        again.heard(&message(1, 2, &leader)).expect(store);
+        again.check_watermarks(&message(1, 2, &leader)).expect(store);
     }
     for (store, vote, last) in [
         ("an older entry", 5, (5, 899)),
@@ -80,39 +84,41 @@ fn a_member_put_back_finds_out_from_whoever_heard_of_it_even_by_others() {
     ] {
         for by in [(1, &leader), (3, &other)] {
             let (again, _) = member(2, vote, last);
-            let found = again.heard(&message(by.0, 2, by.1)).expect_err(store);
+            let found = again.check_watermarks(&message(by.0, 2, by.1)).expect_err(store);
             assert_eq!((found.by, unsigned(found.own)), (by.0, mark(2, vote, last)));
-            // From then on it takes nothing, also of who remembers nothing.
-            again.heard(&message(9, 2, &Witness::default())).expect_err(store);
+            // From now on it rejects all messages, even from a member without watermarks.
+            again
+                .check_watermarks(&message(9, 2, &RollbackDetector::default()))
+                .expect_err(store);
         }
     }
 }
 
-/// Whoever says it, and whatever it was signed with: one manager that lies would else have all others begin anew.
+/// Otherwise one malicious manager could force all others to discard their stores.
 #[test]
-fn what_a_member_never_said_of_its_store_does_not_count() {
+fn forged_watermarks_are_ignored() {
     let (victim, _) = member(2, 5, (5, 900));
     let ahead = mark(2, 9, (9, 1_000));
     let (earlier, later) = (key(2), mark(2, 5, (5, 901)));
     let others_key = key(3);
-    let another_store = MarkKey::new(&SECRET, &[6; 16], 1, 2);
-    let another_epoch = MarkKey::new(&SECRET, &[5; 16], 2, 2);
+    let another_store = WatermarkKey::new(&SECRET, &[6; 16], 1, 2);
+    let another_epoch = WatermarkKey::new(&SECRET, &[5; 16], 2, 2);
     let invented = [
         ahead,
-        StoreMark {
-            vote_tag: others_key.vote(&ahead),
-            last_tag: others_key.last(&ahead),
+        Watermark {
+            vote_tag: others_key.sign_vote(&ahead),
+            last_tag: others_key.sign_last_entry(&ahead),
             ..ahead
         },
-        StoreMark {
-            vote_tag: another_store.vote(&ahead),
-            last_tag: another_epoch.last(&ahead),
+        Watermark {
+            vote_tag: another_store.sign_vote(&ahead),
+            last_tag: another_epoch.sign_last_entry(&ahead),
             ..ahead
         },
-        // Signed once, for something else.
-        StoreMark {
-            vote_tag: earlier.last(&later),
-            last_tag: earlier.vote(&later),
+        // Valid tags, but for other values.
+        Watermark {
+            vote_tag: earlier.sign_last_entry(&later),
+            last_tag: earlier.sign_vote(&later),
             ..ahead
         },
     ];
@@ -123,15 +129,17 @@ fn what_a_member_never_said_of_its_store_does_not_count() {
             known: vec![mark],
             ..RaftMessage::default()
         };
-        victim.heard(&message).expect("it never said that");
+        victim
+            .check_watermarks(&message)
+            .expect("the watermark is forged");
     }
     for mark in [
-        StoreMark {
-            vote_tag: earlier.vote(&ahead),
+        Watermark {
+            vote_tag: earlier.sign_vote(&ahead),
             ..ahead
         },
-        StoreMark {
-            last_tag: earlier.last(&ahead),
+        Watermark {
+            last_tag: earlier.sign_last_entry(&ahead),
             ..ahead
         },
     ] {
@@ -142,18 +150,24 @@ fn what_a_member_never_said_of_its_store_does_not_count() {
             known: vec![mark],
             ..RaftMessage::default()
         };
-        victim.heard(&message).expect_err("either part is enough");
+        victim
+            .check_watermarks(&message)
+            .expect_err("either part is enough");
     }
 }
 
 #[test]
-fn an_invention_takes_nobodys_word_away() {
+fn forged_watermark_does_not_displace_genuine_ones() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 900));
     let (other, _) = member(3, 5, (5, 900));
-    leader.heard(&message(2, 1, &follower)).expect("as it is");
-    other.heard(&message(1, 3, &leader)).expect("as it is");
-    for told in [&leader, &other] {
+    leader
+        .check_watermarks(&message(2, 1, &follower))
+        .expect("no rollback");
+    other
+        .check_watermarks(&message(1, 3, &leader))
+        .expect("no rollback");
+    for receiver in [&leader, &other] {
         let lie = RaftMessage {
             from: 4,
             held: Some(mark(4, 1, (1, 1))),
@@ -163,90 +177,101 @@ fn an_invention_takes_nobodys_word_away() {
             ],
             ..RaftMessage::default()
         };
-        told.heard(&lie).expect("nothing of its own");
+        receiver
+            .check_watermarks(&lie)
+            .expect("no valid watermark of the receiver");
     }
     let held = BTreeMap::from([(1, 900), (2, 900), (3, 900), (4, 1)]);
     assert_eq!(other.last_entries(Some(1)), held);
     for by in [(1, &leader), (3, &other)] {
         let (again, _) = member(2, 5, (5, 100));
         again
-            .heard(&message(by.0, 2, by.1))
-            .expect_err("it is still reminded");
+            .check_watermarks(&message(by.0, 2, by.1))
+            .expect_err("the rollback is still detected");
     }
 }
 
 #[test]
-fn a_follower_knows_how_far_each_store_goes() {
+fn follower_knows_last_index_of_each_member() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, _) = member(2, 5, (5, 890));
     let (other, _) = member(3, 5, (5, 700));
-    leader.heard(&message(2, 1, &follower)).expect("as it is");
-    other.heard(&message(1, 3, &leader)).expect("as it is");
+    leader
+        .check_watermarks(&message(2, 1, &follower))
+        .expect("no rollback");
+    other
+        .check_watermarks(&message(1, 3, &leader))
+        .expect("no rollback");
     let held = BTreeMap::from([(1, 900), (2, 890), (3, 700)]);
     assert_eq!(other.last_entries(Some(1)), held);
 }
 
 #[test]
-fn a_log_that_gets_shorter_for_a_moment_is_no_older_store() {
+fn log_truncation_is_not_a_rollback() {
     let (leader, _) = member(1, 5, (5, 900));
     let (follower, durable) = member(2, 5, (3, 1_000));
-    leader.heard(&message(2, 1, &follower)).expect("as it is");
-    durable.set(&stands(5, (2, 980))); // what an old leader sent is cut
+    leader
+        .check_watermarks(&message(2, 1, &follower))
+        .expect("no rollback");
+    durable.set(&log_state_with(5, (2, 980))); // an old leader's entries are truncated
     follower
-        .heard(&message(1, 2, &leader))
-        .expect("it had that in this life");
+        .check_watermarks(&message(1, 2, &leader))
+        .expect("the store reached this watermark since startup");
     let held = message(2, 1, &follower).held.map(unsigned);
     assert_eq!(held, Some(mark(2, 5, (3, 1_000))));
 }
 
 #[test]
-fn what_is_remembered_outlives_the_program_and_a_damaged_file_is_begun_anew() {
+fn watermarks_survive_restart_and_corrupt_file_is_reset() {
     let fs = SimFileSystem::new();
     let path = Path::new("/data/members");
-    fs.create_directory(Path::new("/data")).expect("a folder");
-    let open = || Witness::open(&fs, path, key(1)).expect("a file");
+    fs.create_directory(Path::new("/data"))
+        .expect("the directory is created");
+    let open = || RollbackDetector::open(&fs, path, key(1)).expect("a file");
     let first = open();
     first
-        .heard(&message(2, 1, &member(2, 5, (5, 7)).0))
-        .expect("as it is");
-    first.keep().expect("written");
+        .check_watermarks(&message(2, 1, &member(2, 5, (5, 7)).0))
+        .expect("no rollback");
+    first.persist().expect("written");
     drop(first);
     assert_eq!(known(&open()), [mark(2, 5, (5, 7))]);
     let (again, _) = member(2, 5, (5, 6));
     again
-        .heard(&message(1, 2, &open()))
-        .expect_err("signatures are kept, too");
+        .check_watermarks(&message(1, 2, &open()))
+        .expect_err("tags are persisted too");
     let file = fs.open(path, OpenMode::Write).expect("there");
     file.write_all_at(&[0xff; 3], 9).expect("written");
     assert_eq!(known(&open()), []);
 }
 
 #[test]
-fn only_so_many_members_are_remembered_and_the_newest_stay() {
-    let witness = witness(1_000);
+fn tracked_members_are_bounded_and_newest_are_kept() {
+    let witness = new_detector(1_000);
     for id in 1..=200 {
         let (other, _) = member(id, u64::MAX, (u64::MAX, u64::MAX));
         let mut message = message(id, 1_000, &other);
         let invented = (10_000..10_100).map(|other| mark(other, u64::MAX, (u64::MAX, u64::MAX)));
         message.known = invented.collect();
-        witness.heard(&message).expect("as it is");
+        witness.check_watermarks(&message).expect("no rollback");
     }
     let known = known(&witness);
     assert_eq!(
         (known.len(), known[0].member),
-        (MEMBERS, 200 - MEMBERS as u64 + 1)
+        (MAX_TRACKED_MEMBERS, 200 - MAX_TRACKED_MEMBERS as u64 + 1)
     );
-    let bytes = encode(&witness.memory().said);
+    let bytes = encode(&witness.memory().reported);
     assert!(bytes.len() <= FILE_BYTES, "all fit into the file");
 }
 
 #[test]
-fn a_member_that_takes_part_is_remembered_however_many_come_and_go() {
-    let witness = witness(1_000);
+fn active_member_is_never_evicted() {
+    let witness = new_detector(1_000);
     for id in 2..=200 {
         for (who, entry) in [(1, id), (id, id - 1)] {
             let (other, _) = member(who, 1, (1, entry));
-            witness.heard(&message(who, 1_000, &other)).expect("as it is");
+            witness
+                .check_watermarks(&message(who, 1_000, &other))
+                .expect("no rollback");
         }
     }
     let known = known(&witness);

@@ -1,7 +1,8 @@
-//! Half an hour of writes at nine tenths of what the cluster can do: whether consensus stands it without losing its leader.
+//! A soak test: half an hour of writes at 90% of the maximum rate, which must not cause a leader change.
 //!
-//! openraft#2116 (a purge of the log overtakes what is still to be applied, and consensus panics) was found by such a load, with
-//! a snapshot every 50,000 entries; managers make one every 5,000. It is no line of the table: it would make that an hour longer.
+//! Such a load, with a snapshot every 50,000 entries, found openraft#2116 (a log purge overtakes unapplied
+//! entries, and consensus panics). Managers take a snapshot every 5,000 entries. The test is not in the
+//! default table because it takes too long.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,18 +15,18 @@ use tokio::time::{Instant, sleep_until};
 
 use super::write::{CONNECTIONS, VALUE_BYTES, connect};
 use super::{Bench, write};
-use crate::load::{Load, Send1, round};
+use crate::load::{Load, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::client::{create, new_id, secret};
-use bulkhead_lab::{Lab, status};
+use bulkhead_lab::{TestCluster, status};
 
-/// So many clients; enough for the most that the cluster can do.
+/// Enough clients to saturate the cluster.
 const CLIENTS: u32 = 64;
-/// So many secrets are there at once: each one more is followed by the removal of the oldest.
+/// The number of secrets that exist at a time. Beyond it, the oldest is removed.
 const SECRETS: usize = 1_000;
-/// Of the ceiling, in percent.
-const SHARE: u32 = 90;
+/// The load, as a percentage of the maximum rate.
+const LOAD_PERCENT: u32 = 90;
 
 /// Creates secrets and removes them, so that the state keeps its size.
 #[derive(Clone)]
@@ -46,7 +47,7 @@ impl Turnover {
     }
 }
 
-impl Send1 for Turnover {
+impl RequestSender for Turnover {
     type Request = Request;
 
     fn next(&self) -> anyhow::Result<Request> {
@@ -76,21 +77,22 @@ impl Send1 for Turnover {
     }
 }
 
-/// What came of one client's part.
+/// The results of one client.
 #[derive(Default)]
-struct Part {
+struct ClientResult {
     latencies: Vec<Duration>,
     failed: usize,
 }
 
-/// One client that sends at a fixed pace, or as fast as it gets answers where that is slower. What is refused is sent no more.
-async fn pace(
+/// Sends requests at a fixed rate, or as fast as responses arrive if that is slower. Failed requests are not
+/// retried.
+async fn run_paced_client(
     mut sender: Turnover,
     period: Duration,
     first: Duration,
     until: Instant,
-) -> anyhow::Result<Part> {
-    let mut part = Part::default();
+) -> anyhow::Result<ClientResult> {
+    let mut part = ClientResult::default();
     let mut due = Instant::now() + first;
     while due < until {
         sleep_until(due).await;
@@ -107,7 +109,7 @@ async fn pace(
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let length = Duration::from_secs(bench.times(30 * 60, 30) as u64);
     bench.lab = None;
-    let (lab, _) = Lab::up(&bench.place(), 3, 0).await?;
+    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
     let leader = lab.leader().await?;
     let names = Arc::default();
     let senders: Vec<Turnover> = (connect(&lab, leader).await?.into_iter())
@@ -121,53 +123,50 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         connections: CONNECTIONS,
         requests: bench.times(60_000, 6_000),
     };
-    round(&senders, load).await?; // warm
+    round(&senders, load).await?; // warm-up
     let ceiling = round(&senders, load).await?.per_second();
     let before = term(&lab, leader).await?;
     let pids = pids(&lab)?;
 
-    let rate = ceiling * f64::from(SHARE) / 100.0;
+    let rate = ceiling * f64::from(LOAD_PERCENT) / 100.0;
     let period = Duration::from_secs_f64(f64::from(CLIENTS) / rate);
     let begun = Instant::now();
     let until = begun + length;
     let mut clients = JoinSet::new();
     for at in 0..CLIENTS {
         let first = period * at / CLIENTS;
-        clients.spawn(pace(
+        clients.spawn(run_paced_client(
             senders[at as usize % CONNECTIONS].clone(),
             period,
             first,
             until,
         ));
     }
-    let mut whole = Part::default();
+    let mut whole = ClientResult::default();
     while let Some(part) = clients.join_next().await {
         let part = part??;
         whole.latencies.extend(part.latencies);
         whole.failed += part.failed;
     }
     let took = begun.elapsed();
-    ensure!(
-        self::pids(&lab)? == pids,
-        "a manager ended, and was started again"
-    );
+    ensure!(self::pids(&lab)? == pids, "a manager exited and was restarted");
     let changes = term(&lab, lab.leader().await?).await? - before;
     let summary = Summary::of_times(&whole.latencies).context("no write")?;
     let per_second = whole.latencies.len() as f64 / took.as_secs_f64();
     Ok(vec![
         Row {
             what: format!(
-                "{} min of writes of 1 KiB and removals at {SHARE} % of {}: {}",
+                "{} min of writes of 1 KiB and removals at {LOAD_PERCENT} % of {}: {}",
                 took.as_secs() / 60,
-                Unit::PerSecond.show(ceiling),
-                Unit::PerSecond.show(per_second)
+                Unit::PerSecond.format(ceiling),
+                Unit::PerSecond.format(per_second)
             ),
-            goal: "no leader change, none refused",
+            goal: "no leader change, no failed write",
             reached: Some(changes == 0 && whole.failed == 0),
             against: format!(
                 "{changes} leader changes, {} failed, max {}",
                 whole.failed,
-                Unit::Millis.show(summary.max)
+                Unit::Millis.format(summary.max)
             ),
             figures: serde_json::json!({
                 "ceiling_per_second": ceiling, "per_second": per_second, "milliseconds": summary,
@@ -175,15 +174,15 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             }),
             ..Row::default()
         }
-        .figures(&summary, Unit::Millis),
+        .with_summary(&summary, Unit::Millis),
     ])
 }
 
-async fn term(lab: &Lab, manager: usize) -> anyhow::Result<u64> {
+async fn term(lab: &TestCluster, manager: usize) -> anyhow::Result<u64> {
     let mut control = lab.operator()?.control(&lab.managers[manager].address)?;
     Ok(status(&mut control).await?.term)
 }
 
-fn pids(lab: &Lab) -> anyhow::Result<Vec<u32>> {
+fn pids(lab: &TestCluster) -> anyhow::Result<Vec<u32>> {
     lab.managers.iter().map(|manager| manager.pid()).collect()
 }

@@ -1,4 +1,4 @@
-//! Many workers get many tasks.
+//! Scheduling many tasks on many workers.
 
 use anyhow::Context as _;
 use tokio::time::Instant;
@@ -7,23 +7,27 @@ use super::Bench;
 use super::work::{IMAGE, Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 
-/// More than any machine has; their sessions and reports are real, their tasks are not.
+/// The number of simulated workers. Their sessions and reports are real, but their tasks are not.
 const FLEET: usize = 1_000;
-const EACH: usize = 30;
+const TASKS_PER_WORKER: usize = 30;
 
-/// From the request for a service until all of its tasks are reported running by simulated workers.
+/// Measures the time from service creation until simulated workers report all tasks as running.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (count, runs) = (bench.times(FLEET, 30), bench.times(5, 1));
     bench.lab = None;
-    let (lab, _) = Lab::up(&bench.place(), 3, 0).await?;
-    let each: Vec<Vec<String>> = lab.managers.iter().map(|it| vec![it.address.clone()]).collect();
+    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let each: Vec<Vec<String>> = lab
+        .managers
+        .iter()
+        .map(|manager| vec![manager.address.clone()])
+        .collect();
     let fleet = super::fleet(&lab, &each, count).await?;
     lab.pack_probe(IMAGE).await?;
     let leader = lab.leader().await?;
     let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
-    let tasks = fleet.len() * EACH;
+    let tasks = fleet.len() * TASKS_PER_WORKER;
     let mut times = Vec::new();
     for _ in 0..runs {
         let mut watch = Watch::begin(&mut control).await?;
@@ -31,7 +35,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         control
             .create_service(service("many", u32::try_from(tasks)?, None)?)
             .await?;
-        watch.running(tasks, |_| true).await?;
+        watch.wait_for_running(tasks, |_| true).await?;
         times.push(start.elapsed().as_secs_f64());
         remove(&mut control, "many").await?;
     }
@@ -43,5 +47,5 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         figures: serde_json::json!({ "seconds": summary }),
         ..Row::default()
     };
-    Ok(vec![row.figures(&summary, Unit::Seconds)])
+    Ok(vec![row.with_summary(&summary, Unit::Seconds)])
 }

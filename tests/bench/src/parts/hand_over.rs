@@ -1,4 +1,4 @@
-//! The leader is asked to stop while operators write.
+//! Graceful shutdown of the leader under a write load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +14,18 @@ use super::Bench;
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 use bulkhead_lab::client::{Control, create, secret};
 
 /// Writes per second, in an open loop.
 const RATE: u64 = 1_000;
-/// Writers, each at its share of the rate.
+/// The number of writers, which share the rate equally.
 const WRITERS: u64 = 20;
-/// Under way before the leader is asked, and after.
-const AROUND: Duration = Duration::from_millis(400);
-const TRY: Duration = Duration::from_secs(5);
+/// How long the writers run before and after the shutdown.
+const MARGIN: Duration = Duration::from_millis(400);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest time without an acknowledged write around the stop, of writes at the other managers.
+/// Measures the longest gap between acknowledged writes at the other managers during the shutdown.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(100, 3);
     let lab = bench.lab().await?;
@@ -37,20 +37,20 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(vec![
         Row {
             what: format!(
-                "the leader stops as asked, at {RATE} writes/s: longest gap between acknowledged writes"
+                "graceful leader shutdown at {RATE} writes/s: longest gap between acknowledged writes"
             ),
             goal: "p99 ≤ 100 ms",
             reached: Some(summary.p99 <= 100.0),
             figures: serde_json::json!({ "milliseconds": summary }),
             ..Row::default()
         }
-        .figures(&summary, Unit::Millis),
+        .with_summary(&summary, Unit::Millis),
     ])
 }
 
-async fn hand_over(lab: &mut Lab) -> anyhow::Result<Duration> {
+async fn hand_over(lab: &mut TestCluster) -> anyhow::Result<Duration> {
     let leader = lab.leader().await?;
-    let others = outage::others(lab, leader).await?;
+    let others = outage::connect_to_others(lab, leader).await?;
     let over = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|at| {
@@ -58,9 +58,9 @@ async fn hand_over(lab: &mut Lab) -> anyhow::Result<Duration> {
             tokio::spawn(write(control, over.clone()))
         })
         .collect();
-    sleep(AROUND).await;
+    sleep(MARGIN).await;
     lab.managers[leader].stop().await?;
-    sleep(AROUND).await;
+    sleep(MARGIN).await;
     over.store(true, Ordering::Relaxed);
     let mut acknowledged = Vec::new();
     for writer in writers {
@@ -68,11 +68,11 @@ async fn hand_over(lab: &mut Lab) -> anyhow::Result<Duration> {
     }
     acknowledged.sort_unstable();
     let gap = acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max();
-    outage::revive(lab, Role::Manager, leader).await?;
-    gap.context("two writes at least")
+    outage::restart_node(lab, Role::Manager, leader).await?;
+    gap.context("fewer than two writes were acknowledged")
 }
 
-/// When each of its writes was acknowledged.
+/// Writes at a fixed rate, and returns the time of each acknowledgment.
 async fn write(mut control: Control, over: Arc<AtomicBool>) -> anyhow::Result<Vec<Instant>> {
     let mut pace = interval(Duration::from_micros(1_000_000 * WRITERS / RATE));
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -80,13 +80,15 @@ async fn write(mut control: Control, over: Arc<AtomicBool>) -> anyhow::Result<Ve
     while !over.load(Ordering::Relaxed) {
         pace.tick().await;
         let write = secret(vec![0xA5; 1_024])?;
-        let end = Instant::now() + TRY;
-        // As a client would: what was put off is sent again, and is the same write.
-        while let Some(why) = refusal(timeout(TRY, create(&mut control, write.clone())).await) {
+        let end = Instant::now() + WRITE_TIMEOUT;
+        // Retry the same request after a failure, as a real client would.
+        while let Some(why) =
+            failure_reason(timeout(WRITE_TIMEOUT, create(&mut control, write.clone())).await)
+        {
             anyhow::ensure!(
                 Instant::now() < end,
                 "a write was not acknowledged within {} s: {why}",
-                TRY.as_secs()
+                WRITE_TIMEOUT.as_secs()
             );
             sleep(Duration::from_millis(5)).await;
         }
@@ -95,9 +97,9 @@ async fn write(mut control: Control, over: Arc<AtomicBool>) -> anyhow::Result<Ve
     Ok(acknowledged)
 }
 
-/// Why a write was not acknowledged; nothing: it was.
-fn refusal<T>(answer: Result<Result<T, Status>, Elapsed>) -> Option<String> {
-    match answer {
+/// Returns the reason why a write failed, or `None` if it was acknowledged.
+fn failure_reason<T>(result: Result<Result<T, Status>, Elapsed>) -> Option<String> {
+    match result {
         Ok(Ok(_)) => None,
         Ok(Err(status)) => Some(format!("{:?}: {}", status.code(), status.message())),
         Err(elapsed) => Some(elapsed.to_string()),

@@ -1,4 +1,4 @@
-//! Memory of programs that rest.
+//! Memory usage of idle daemons.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{cpu_of, memory};
 
-const REST: Duration = Duration::from_secs(60);
-const QUICK_REST: Duration = Duration::from_secs(5);
+const IDLE_TIME: Duration = Duration::from_secs(60);
+const QUICK_IDLE_TIME: Duration = Duration::from_secs(5);
 const MIB: f64 = (1 << 20) as f64;
 
-/// One kind of program.
+/// One kind of daemon.
 #[derive(Debug, Default)]
 struct Kind {
     name: &'static str,
@@ -25,10 +25,14 @@ struct Kind {
     bound: Option<f64>,
 }
 
-/// Of each program after a minute in which nobody asked for anything. A new cluster: memory that a load needed says
-/// something about the load.
+/// Measures each daemon after an idle minute. Uses a new cluster, so that earlier loads do not affect the
+/// result.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
-    let rest = if bench.options.quick { QUICK_REST } else { REST };
+    let rest = if bench.options.quick {
+        QUICK_IDLE_TIME
+    } else {
+        IDLE_TIME
+    };
     bench.lab = None;
     let lab = bench.lab().await?;
     let mut managers = Vec::new();
@@ -86,13 +90,13 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
                 swarmkit: kind.swarmkit,
                 goal: kind.goal,
                 reached: kind.bound.map(|bound| resident.max <= bound),
-                against: format!("PSS {}", Unit::Mebibytes.show(proportional.p50)),
+                against: format!("PSS {}", Unit::Mebibytes.format(proportional.p50)),
                 figures: serde_json::json!({
                     "rss_mib": resident, "pss_mib": proportional, "cpu_percent_of_a_core": percent,
                 }),
                 ..Row::default()
             }
-            .figures(&resident, Unit::Mebibytes),
+            .with_summary(&resident, Unit::Mebibytes),
         );
     }
     Ok(rows)

@@ -1,4 +1,5 @@
-//! An image of 200 MiB in ten layers: from the archive to its program running, on one worker and on ten, beside `docker load`.
+//! The time from an archive (200 MiB, ten layers) to a running task, on one worker and on ten, compared with
+//! `docker load`.
 
 use std::fs::File;
 use std::io;
@@ -16,26 +17,26 @@ use super::work::{Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::peak_memory;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 
 const LAYERS: usize = 10;
 const FILES: usize = 200;
 const FILE_BYTES: usize = 100 << 10;
 const WORKERS: u8 = 10;
 
-/// Each round has an image of its own, so that nothing of it is anywhere yet.
+/// Each round uses a new image, so that no layer is cached.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     bench.end().await;
     let rounds = bench.times(5, 1);
     let (mut ours, mut docker, mut peak) = (Vec::new(), Vec::new(), 0);
-    let lab = Lab::up(&bench.place(), 1, 1).await?.0;
+    let lab = TestCluster::up(&bench.place(), 1, 1).await?.0;
     for round in 0..rounds {
         let archive = lab.path().join("image.tar");
         let name = format!("bench:{round}");
         write(
             &archive,
             &name,
-            &lab.place().program("bulkhead-probe")?,
+            &lab.config().binary("bulkhead-probe")?,
             round as u64,
         )?;
         ours.push(run(&lab, &archive, &name, 1).await?.as_secs_f64());
@@ -50,12 +51,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     }
     drop(lab);
 
-    let lab = Lab::up(&bench.place(), 1, WORKERS).await?.0;
+    let lab = TestCluster::up(&bench.place(), 1, WORKERS).await?.0;
     let archive = lab.path().join("image.tar");
     write(
         &archive,
         "bench:all",
-        &lab.place().program("bulkhead-probe")?,
+        &lab.config().binary("bulkhead-probe")?,
         1_000,
     )?;
     let all = run(&lab, &archive, "bench:all", WORKERS.into()).await?;
@@ -75,10 +76,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     };
     let mebibytes = peak as f64 / f64::from(1 << 20);
     Ok(vec![
-        one.figures(&ours, Unit::Seconds),
+        one.with_summary(&ours, Unit::Seconds),
         Row {
-            what: "… most resident memory of a manager, launcher or worker meanwhile".into(),
-            median: Unit::Mebibytes.show(mebibytes),
+            what: "… peak resident memory of a manager, launcher or worker meanwhile".into(),
+            median: Unit::Mebibytes.format(mebibytes),
             n: "1".into(),
             goal: "≤ 64 MiB",
             reached: Some(mebibytes <= 64.0),
@@ -86,15 +87,15 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         },
         Row {
             what: format!("… the same on {WORKERS} workers of this machine"),
-            median: Unit::Seconds.show(all.as_secs_f64()),
+            median: Unit::Seconds.format(all.as_secs_f64()),
             n: "1".into(),
             ..Row::default()
         },
     ])
 }
 
-/// Loads the image, and waits until it runs so many times. The tasks of one service are spread over the workers.
-async fn run(lab: &Lab, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
+/// Loads the image and waits until `replicas` tasks are running. The scheduler spreads them over the workers.
+async fn run(lab: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
     let mut control = lab.operator()?.control(&lab.managers[0].address)?;
     let mut watch = Watch::begin(&mut control).await?;
     let start = Instant::now();
@@ -105,13 +106,14 @@ async fn run(lab: &Lab, archive: &Path, name: &str, replicas: u32) -> anyhow::Re
         spec.image_name = name.to_owned();
     }
     control.create_service(request).await?;
-    watch.running(replicas as usize, |_| true).await?;
+    watch.wait_for_running(replicas as usize, |_| true).await?;
     let took = start.elapsed();
     remove(&mut control, "image").await?;
     Ok(took)
 }
 
-/// How long Docker takes to load the same archive, which it unpacks with that. Nothing where there is no Docker.
+/// Returns the time that Docker takes to load and unpack the same archive, or `None` if Docker is
+/// unavailable.
 async fn docker_load(archive: &Path, name: &str) -> Option<Duration> {
     let docker = async |line: &[&str]| {
         let mut command = Command::new("docker");
@@ -125,7 +127,8 @@ async fn docker_load(archive: &Path, name: &str) -> Option<Duration> {
     loaded.then_some(took)
 }
 
-/// An archive as `docker save` writes it. The files are different ones for each seed, and hardly smaller when compressed.
+/// Writes an archive in the format of `docker save`. The files depend on the seed and are nearly
+/// incompressible.
 fn write(path: &Path, name: &str, probe: &Path, seed: u64) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(File::create(path)?);
     let (mut layers, mut digests) = (Vec::new(), Vec::new());
@@ -166,7 +169,7 @@ fn append<W: io::Write>(archive: &mut tar::Builder<W>, path: &str, content: &[u8
     archive.append_data(&mut header, path, content)
 }
 
-/// Numbers without a pattern (xorshift64).
+/// Returns the next pseudorandom number (xorshift64).
 fn next(state: &mut u64) -> u64 {
     *state ^= *state << 13;
     *state ^= *state >> 7;

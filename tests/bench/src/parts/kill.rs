@@ -1,4 +1,4 @@
-//! The leader is killed under an operator who writes.
+//! Write recovery after the leader is killed.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use super::Bench;
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 use bulkhead_lab::client::{create, secret};
 
-/// One try of the write; a manager answers far sooner, even to say that nobody leads.
-const TRY: Duration = Duration::from_secs(5);
-/// Between tries, so that a refusal at once is no storm.
-const PAUSE: Duration = Duration::from_millis(5);
-const LIMIT: Duration = Duration::from_secs(30);
+/// The timeout of one attempt. A manager responds much sooner, even when there is no leader.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between attempts, which prevents a retry storm.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// From `kill -9` of the leader to the acknowledgement of a write that is sent, after it, to the two others in turn.
-/// The connections stand before.
+/// Measures the time from `kill -9` of the leader until a new write is acknowledged. The write goes to the
+/// other two managers in turn, over established connections.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(50, 3);
     let lab = bench.lab().await?;
@@ -36,34 +36,37 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             swarmkit: "15.4 s",
             goal: "p50 ≤ 250 ms, p99 ≤ 600 ms",
             reached: Some(summary.p50 <= 250.0 && summary.p99 <= 600.0),
-            against: format!("max {}", Unit::Millis.show(summary.max)),
+            against: format!("max {}", Unit::Millis.format(summary.max)),
             figures: serde_json::json!({ "milliseconds": summary, "each": all }),
             ..Row::default()
         }
-        .figures(&summary, Unit::Millis),
+        .with_summary(&summary, Unit::Millis),
     ])
 }
 
-async fn kill_leader(lab: &mut Lab) -> anyhow::Result<Duration> {
+async fn kill_leader(lab: &mut TestCluster) -> anyhow::Result<Duration> {
     let leader = lab.leader().await?;
-    let mut others = outage::others(lab, leader).await?;
+    let mut others = outage::connect_to_others(lab, leader).await?;
     let write = secret(vec![0xA5; 1_024])?;
     let start = Instant::now();
     lab.managers[leader].kill()?;
     let mut last = None;
     let took = 'acknowledged: loop {
         for control in &mut others {
-            match timeout(TRY, create(control, write.clone())).await {
+            match timeout(ATTEMPT_TIMEOUT, create(control, write.clone())).await {
                 Ok(Ok(_)) => break 'acknowledged start.elapsed(),
                 Ok(Err(status)) => last = Some(status),
                 Err(_) => {}
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
-        if start.elapsed() > LIMIT {
-            bail!("no write was acknowledged within {} s: {last:?}", LIMIT.as_secs());
+        if start.elapsed() > RECOVERY_TIMEOUT {
+            bail!(
+                "no write was acknowledged within {} s: {last:?}",
+                RECOVERY_TIMEOUT.as_secs()
+            );
         }
     };
-    outage::revive(lab, Role::Manager, leader).await?;
+    outage::restart_node(lab, Role::Manager, leader).await?;
     Ok(took)
 }

@@ -1,5 +1,5 @@
-//! The parts of the table. Each measures one thing on a cluster of its own or on the one that the parts before it left
-//! up, and answers with rows; one that fails becomes a row that says so, and the others go on.
+//! The individual benchmarks. Each runs on its own cluster or reuses the previous one, and returns table
+//! rows. A failed benchmark becomes an error row, and the others still run.
 
 mod calls;
 mod connections;
@@ -24,94 +24,99 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_simulated::{Simulated, join_all};
+use bulkhead_simulated::{SimulatedWorker, join_all};
 use clap::ValueEnum;
 use tokio::time::timeout;
 
 use crate::report::{Report, Row};
-use crate::system::Others;
-use bulkhead_lab::{Lab, Network, Place};
+use crate::system::BackgroundLoad;
+use bulkhead_lab::{Network, TestCluster, TestClusterConfig};
 
-/// Simulated workers have their sessions within this time.
-const SESSIONS: Duration = Duration::from_secs(120);
+/// The time allowed for a simulated worker to open its session.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A part of the table, in its order.
+/// A benchmark. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Part {
-    /// Cluster of 3 + 2, from the first program's start to ready
+    /// Startup of a cluster with 3 managers and 2 workers
     Up,
-    /// Memory after a minute of rest
+    /// Memory after an idle minute
     Idle,
     /// 100 tasks on one node
     Tasks,
-    /// Calls between services, on one node and between two
+    /// Traffic between services, on one node and across two
     Calls,
-    /// An image of 200 MiB, beside Docker
+    /// Loading a 200 MiB image, compared with Docker
     Image,
-    /// A worker is lost
+    /// Recovery from the loss of a worker
     Worker,
-    /// The leader is killed
+    /// Recovery after the leader is killed
     Kill,
-    /// The leader is asked to stop
+    /// Graceful shutdown of the leader
     HandOver,
-    /// A node is removed
+    /// Node removal
     Remove,
-    /// The root rolls
+    /// Root rotation
     Rotate,
-    /// Placements at 10 to 5,000 nodes, in the leader alone
+    /// Scheduler decisions for 10 to 5,000 nodes, without a cluster
     Decide,
     /// 1,000 simulated workers get 30 tasks each
     Growth,
-    /// 1,000 workers renew, and the root rolls under them
+    /// Certificate renewal and root rotation with 1,000 workers
     Renew,
-    /// The leader is killed with 1,000 workers at it
+    /// Reconnection of 1,000 workers after the leader is killed
     Reconnect,
-    /// Durable replicated writes, beside etcd
+    /// Durable replicated writes, compared with etcd
     Write,
     /// The log store alone
     Log,
-    /// One task's start
+    /// Startup of one task
     Start,
-    /// Half an hour of writes at nine tenths of the most; only where it is asked for
+    /// Half an hour of writes at 90% of the maximum rate; runs only if requested
     Endure,
 }
 
 impl Part {
-    /// The parts of the table.
-    pub(crate) fn of_the_table() -> Vec<Self> {
+    /// Returns the benchmarks that run by default.
+    pub(crate) fn defaults() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
         all.filter(|part| *part != Self::Endure).collect()
     }
 }
 
-/// So many simulated workers, each with a session; they begin at the first manager of one of the lists in turn.
-async fn fleet(lab: &Lab, lists: &[Vec<String>], count: usize) -> anyhow::Result<Vec<Simulated>> {
-    let ticket = lab.ticket("worker", count).await?;
+/// Starts `count` simulated workers and waits for their sessions. The workers use the manager lists in turn,
+/// and connect to the first entry.
+async fn fleet(
+    lab: &TestCluster,
+    lists: &[Vec<String>],
+    count: usize,
+) -> anyhow::Result<Vec<SimulatedWorker>> {
+    let join_token = lab.join_token("worker", count).await?;
     let names = (1..=count).map(|number| format!("fleet-{number}"));
-    let mut fleet = join_all(&ticket, lists, names).await?;
+    let mut fleet = join_all(&join_token, lists, names).await?;
     for node in &mut fleet {
-        timeout(SESSIONS, node.until(true))
+        timeout(SESSION_TIMEOUT, node.wait_for_connection_state(true))
             .await
             .context("no session")??;
     }
     Ok(fleet)
 }
 
-/// What the command line says.
+/// The command-line options.
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) programs: PathBuf,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
     pub(crate) etcd: Option<PathBuf>,
     pub(crate) quick: bool,
 }
 
-/// A run: its options, and the cluster that is up.
+/// A benchmark run: its options and the current cluster.
 #[derive(Debug)]
 pub(crate) struct Bench {
     options: Options,
-    lab: Option<Lab>,
+    lab: Option<TestCluster>,
 }
 
 impl Bench {
@@ -119,16 +124,16 @@ impl Bench {
         Self { options, lab: None }
     }
 
-    pub(crate) fn folder(&self) -> &Path {
-        &self.options.folder
+    pub(crate) fn directory(&self) -> &Path {
+        &self.options.directory
     }
 
-    /// Measures one part; whether that worked.
+    /// Runs one benchmark. Returns whether it succeeded.
     pub(crate) async fn measure(&mut self, part: Part, report: &mut Report) -> bool {
         let name = part.to_possible_value();
         let name = name.as_ref().map_or("", |value| value.get_name());
         eprintln!("bulkhead-bench: measuring: {name}");
-        let others = Others::watch();
+        let others = BackgroundLoad::start();
         let rows = match part {
             Part::Up => Box::pin(up::measure(self)).await,
             Part::Idle => Box::pin(idle::measure(self)).await,
@@ -161,39 +166,39 @@ impl Bench {
             Err(error) => {
                 eprintln!("bulkhead-bench: {name}: {error:#}");
                 report.add(Row::failed(name, &format!("{error:#}")));
-                self.lab = None; // in whatever state it is: the next part starts a new one
+                self.lab = None; // the cluster's state is unknown, so the next benchmark starts a new one
                 false
             }
         }
     }
 
-    /// Ends the cluster that is up, if one is.
+    /// Stops the current cluster, if any.
     pub(crate) async fn end(&mut self) {
         self.lab = None;
     }
 
-    fn place(&self) -> Place {
-        Place {
-            programs: self.options.programs.clone(),
-            below: self.options.folder.clone(),
+    fn place(&self) -> TestClusterConfig {
+        TestClusterConfig {
+            bin_dir: self.options.programs.clone(),
+            parent_dir: self.options.directory.clone(),
             prefix: "bulkhead-bench.",
             network: Network::Loopback(self.options.subnet.clone()),
             disk: None,
         }
     }
 
-    /// So many repetitions, or few when it is only to be seen that all works.
+    /// Returns `quick` in quick mode, and `full` otherwise.
     fn times(&self, full: usize, quick: usize) -> usize {
         if self.options.quick { quick } else { full }
     }
 
-    /// Three managers and two workers: those of before, or new ones.
-    async fn lab(&mut self) -> anyhow::Result<&mut Lab> {
+    /// Returns the current cluster, or starts one with three managers and two workers.
+    async fn lab(&mut self) -> anyhow::Result<&mut TestCluster> {
         if self.lab.is_none() {
-            self.lab = Some(Lab::up(&self.place(), 3, 2).await?.0);
+            self.lab = Some(TestCluster::up(&self.place(), 3, 2).await?.0);
         }
         self.lab
             .as_mut()
-            .ok_or_else(|| anyhow::anyhow!("it was just made"))
+            .ok_or_else(|| anyhow::anyhow!("the cluster was just created"))
     }
 }

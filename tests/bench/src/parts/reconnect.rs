@@ -1,16 +1,16 @@
-//! The leader is killed with a large fleet at it.
+//! Reconnection of a large fleet after the leader is killed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 use bulkhead_lab::client::Control;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Kind, NodeStatus, Role, WatchRequest, WatchResponse, event::Change, object::Object as Any,
 };
-use bulkhead_simulated::Simulated;
+use bulkhead_simulated::SimulatedWorker;
 use futures::future::try_join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -22,49 +22,55 @@ use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 
-/// Each of them at the leader, which is the worst that can be: a worker chooses its manager by chance.
+/// The number of workers. All connect to the leader, which is the worst case: a real worker picks a random
+/// manager.
 const FLEET: usize = 1_000;
-const LIMIT: Duration = Duration::from_secs(120);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// From `kill -9` of the leader until every worker has a session with another manager; whether one of them was called down.
+/// Measures the time from `kill -9` of the leader until every worker has a session with another manager, and
+/// counts the workers marked down.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
     bench.lab = None;
-    let (mut lab, _) = Lab::up(&bench.place(), 3, 0).await?;
+    let (mut lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
     let leader = lab.leader().await?;
-    let mut fleet = gather(&lab, leader, count).await?;
-    let mut control = outage::others(&lab, leader).await?.swap_remove(0);
+    let mut fleet = fleet_at_leader(&lab, leader, count).await?;
+    let mut control = outage::connect_to_others(&lab, leader).await?.swap_remove(0);
     let (all_back, downs) = watch_downs(&mut control).await?;
-    let before: Vec<usize> = fleet.iter().map(Simulated::begun).collect();
+    let before: Vec<usize> = fleet.iter().map(SimulatedWorker::session_count).collect();
     let start = Instant::now();
     lab.managers[leader].kill()?;
     let back = fleet.iter_mut().zip(before).map(|(node, begun)| async move {
-        node.until_after(begun).await?;
+        node.wait_for_new_session(begun).await?;
         Ok::<_, anyhow::Error>(start.elapsed())
     });
-    let times = timeout(LIMIT, try_join_all(back))
+    let times = timeout(RECONNECT_TIMEOUT, try_join_all(back))
         .await
-        .context("not all came back")??;
-    sleep(Timeouts::SHORTEST.node * 2).await; // who was not heard in time is called down by then
+        .context("not all workers reconnected")??;
+    sleep(Timeouts::SHORTEST.node * 2).await; // by then, any worker that missed its heartbeats is marked down
     drop(all_back);
     let downs = downs.await??;
     let summary = Summary::of_times(&times).context("at least one")?;
     let figures = serde_json::json!({ "milliseconds": summary, "called_down": downs });
     Ok(vec![
         Row {
-            what: format!("kill -9 of the leader, which {count} workers are at → a session elsewhere, {downs} called down; each"),
-            goal: "the last ≤ 5 s, none called down",
+            what: format!("kill -9 of the leader with {count} workers connected → new session, {downs} marked down; each"),
+            goal: "the last ≤ 5 s, none marked down",
             reached: Some(summary.max <= 5_000.0 && downs == 0),
-            against: format!("max {}", Unit::Millis.show(summary.max)),
+            against: format!("max {}", Unit::Millis.format(summary.max)),
             figures,
             ..Row::default()
         }
-        .figures(&summary, Unit::Millis),
+        .with_summary(&summary, Unit::Millis),
     ])
 }
 
-/// Workers whose sessions stand with the leader.
-async fn gather(lab: &Lab, leader: usize, count: usize) -> anyhow::Result<Vec<Simulated>> {
+/// Starts workers whose sessions are with the leader.
+async fn fleet_at_leader(
+    lab: &TestCluster,
+    leader: usize,
+    count: usize,
+) -> anyhow::Result<Vec<SimulatedWorker>> {
     let address = |at: usize| lab.managers[at].address.clone();
     let others: Vec<usize> = (0..lab.managers.len()).filter(|at| *at != leader).collect();
     let lists = [[others[0], others[1]], [others[1], others[0]]];
@@ -72,7 +78,7 @@ async fn gather(lab: &Lab, leader: usize, count: usize) -> anyhow::Result<Vec<Si
     super::fleet(lab, &lists, count).await
 }
 
-/// Counts the workers that are called down, until the sender is dropped.
+/// Counts the workers that are marked down, until the sender is dropped.
 async fn watch_downs(
     control: &mut Control,
 ) -> anyhow::Result<(oneshot::Sender<()>, JoinHandle<anyhow::Result<usize>>)> {
@@ -81,7 +87,7 @@ async fn watch_downs(
         ..WatchRequest::default()
     };
     let mut stream = control.watch(request).await?.into_inner();
-    stream.message().await?.context("the watch ended")?; // says from where: now it stands
+    stream.message().await?.context("the watch ended")?; // the first message confirms that the watch is established
     let (end, mut ended) = oneshot::channel();
     let counting = tokio::spawn(async move {
         let mut downs = BTreeSet::new();

@@ -1,11 +1,11 @@
-//! A node is removed: from the commit on nobody serves it.
+//! The time until no manager serves a removed node.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{FetchBlobRequest, Kind, RemoveRequest};
-use bulkhead_simulated::Simulated;
+use bulkhead_simulated::SimulatedWorker;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
@@ -15,16 +15,21 @@ use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::client::new_id;
 
-/// A manager that still serves the node is asked again after this.
-const PAUSE: Duration = Duration::from_millis(1);
-const LIMIT: Duration = Duration::from_secs(10);
+/// How often a manager that still serves the node is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// From `node rm`'s answer until every manager refuses the node's key on a connection that stands, and its stream is closed.
+/// Measures the time from the response to `node rm` until every manager denies the node's key on an
+/// established connection and the node's stream is closed.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(200, 5);
     let lab = bench.lab().await?;
-    let addresses: Vec<String> = lab.managers.iter().map(|it| it.address.clone()).collect();
-    let each: Vec<Vec<String>> = addresses.iter().map(|it| vec![it.clone()]).collect();
+    let addresses: Vec<String> = lab
+        .managers
+        .iter()
+        .map(|manager| manager.address.clone())
+        .collect();
+    let each: Vec<Vec<String>> = addresses.iter().map(|address| vec![address.clone()]).collect();
     let nodes = super::fleet(lab, &each, count).await?;
     let leader = lab.leader().await?;
     let mut control = lab.operator()?.control(&addresses[leader])?;
@@ -33,10 +38,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         let mut probes = Vec::new();
         for address in &addresses {
             let mut probe = DispatcherClient::new(node.channel(address)?);
-            // It answers that there is no such blob for this node: the key is served.
+            // "No such blob" means that the key is still accepted.
             anyhow::ensure!(
-                !refused(&mut probe).await,
-                "{} is refused before its removal",
+                !is_denied(&mut probe).await,
+                "{} is denied before its removal",
                 node.name
             );
             probes.push(probe);
@@ -51,34 +56,36 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         control.remove_object(request).await?;
         let start = Instant::now();
         let refusals = probes.iter_mut().map(|probe| async {
-            while !refused(probe).await {
-                sleep(PAUSE).await;
+            while !is_denied(probe).await {
+                sleep(POLL_INTERVAL).await;
             }
             Ok::<_, anyhow::Error>(())
         });
         let both = async { tokio::try_join!(try_join_all(refusals), closed(&mut node)).map(drop) };
-        timeout(LIMIT, both).await.context("it is still served")??;
+        timeout(REVOCATION_TIMEOUT, both)
+            .await
+            .context("the removed node is still served")??;
         times.push(start.elapsed());
     }
     let summary = Summary::of_times(&times).context("at least one run")?;
     Ok(vec![
         Row {
-            what: "`node rm` → refused by every manager, and its stream closed".into(),
-            swarmkit: "up to a certificate's life",
+            what: "`node rm` → denied by every manager, and its stream closed".into(),
+            swarmkit: "up to a certificate's lifetime",
             goal: "p99 ≤ 1 s",
             reached: Some(summary.p99 <= 1_000.0),
             figures: serde_json::json!({ "milliseconds": summary }),
             ..Row::default()
         }
-        .figures(&summary, Unit::Millis),
+        .with_summary(&summary, Unit::Millis),
     ])
 }
 
-async fn closed(node: &mut Simulated) -> anyhow::Result<()> {
-    node.until(false).await
+async fn closed(node: &mut SimulatedWorker) -> anyhow::Result<()> {
+    node.wait_for_connection_state(false).await
 }
 
-async fn refused(probe: &mut DispatcherClient<tonic::transport::Channel>) -> bool {
+async fn is_denied(probe: &mut DispatcherClient<tonic::transport::Channel>) -> bool {
     let request = FetchBlobRequest {
         digest: vec![0; 32],
         ..Default::default()
@@ -89,7 +96,7 @@ async fn refused(probe: &mut DispatcherClient<tonic::transport::Channel>) -> boo
     }
 }
 
-/// Whether the key itself is refused, and not what it asked for.
+/// Returns whether the key itself was rejected, and not just the request.
 fn unknown_key(status: &tonic::Status) -> bool {
     let code = status.metadata().get(bulkhead_proto::CODE_KEY);
     code.is_some_and(|code| code.as_bytes() == bulkhead_proto::Code::UnknownCaller.as_str().as_bytes())

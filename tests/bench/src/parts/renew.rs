@@ -1,4 +1,4 @@
-//! Many certificates at once.
+//! Concurrent certificate renewals.
 
 use std::time::Duration;
 
@@ -10,36 +10,40 @@ use tonic::transport::Channel;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::Lab;
-use bulkhead_simulated::{Simulated, renew};
+use bulkhead_lab::TestCluster;
+use bulkhead_simulated::{SimulatedWorker, renew};
 
-/// More workers than any of the cluster's own; their joins take most of the time.
+/// The number of simulated workers. Joining them takes most of the benchmark's time.
 const FLEET: usize = 1_000;
 
-/// Every worker of a large fleet renews at once over connections that stand; then the root rolls under it, with one in a
-/// hundred dead.
+/// Renews all workers' certificates concurrently over established connections. Then rotates the root with 1%
+/// of the workers dead.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
     bench.lab = None;
-    let (lab, _) = Lab::up(&bench.place(), 3, 0).await?;
-    let each: Vec<Vec<String>> = lab.managers.iter().map(|it| vec![it.address.clone()]).collect();
+    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let each: Vec<Vec<String>> = lab
+        .managers
+        .iter()
+        .map(|manager| vec![manager.address.clone()])
+        .collect();
     let mut fleet = super::fleet(&lab, &each, count).await?;
     let renewals = renewals(&fleet).await?;
     let rotation = rotation(&lab, &mut fleet).await?;
     Ok(vec![renewals, rotation])
 }
 
-async fn renewals(fleet: &[Simulated]) -> anyhow::Result<Row> {
-    let mut ways: Vec<(&Simulated, Channel)> = Vec::new();
+async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
+    let mut channels: Vec<(&SimulatedWorker, Channel)> = Vec::new();
     for node in fleet {
-        let way = node.channel(node.manager())?;
-        renew(&node.identity, &way).await?; // so that the connection stands
-        ways.push((node, way));
+        let channel = node.channel(node.manager())?;
+        renew(&node.identity, &channel).await?; // establishes the connection
+        channels.push((node, channel));
     }
     let start = Instant::now();
-    let all = ways.iter().map(|(node, way)| async {
+    let all = channels.iter().map(|(node, channel)| async {
         let start = Instant::now();
-        let put_off = renew(&node.identity, way).await?;
+        let put_off = renew(&node.identity, channel).await?;
         Ok::<_, anyhow::Error>((start.elapsed(), put_off))
     });
     let (times, put_off): (Vec<Duration>, Vec<usize>) = try_join_all(all).await?.into_iter().unzip();
@@ -48,7 +52,7 @@ async fn renewals(fleet: &[Simulated]) -> anyhow::Result<Row> {
     let summary = Summary::of_times(&times).context("at least one")?;
     Ok(Row {
         what: format!(
-            "{} workers renew at once: certificates/s {rate:.0}, {put_off} put off; each",
+            "{} workers renew concurrently: certificates/s {rate:.0}, {put_off} retries; each",
             fleet.len()
         ),
         goal: "≥ 5,000/s",
@@ -56,13 +60,13 @@ async fn renewals(fleet: &[Simulated]) -> anyhow::Result<Row> {
         figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": put_off }),
         ..Row::default()
     }
-    .figures(&summary, Unit::Millis))
+    .with_summary(&summary, Unit::Millis))
 }
 
-async fn rotation(lab: &Lab, fleet: &mut [Simulated]) -> anyhow::Result<Row> {
+async fn rotation(lab: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyhow::Result<Row> {
     let dead = (fleet.len() / 100).max(1);
     for node in &mut fleet[..dead] {
-        node.die();
+        node.crash();
     }
     let start = Instant::now();
     lab.bulkhead(&[
@@ -81,11 +85,11 @@ async fn rotation(lab: &Lab, fleet: &mut [Simulated]) -> anyhow::Result<Row> {
             "root rotation, 3 managers and {} simulated workers, {dead} of them dead",
             fleet.len()
         ),
-        swarmkit: "never ends with a dead node",
+        swarmkit: "never completes with a dead node",
         goal: "≤ 3 s",
         reached: Some(summary.p50 <= 3.0),
         figures: serde_json::json!({ "seconds": summary }),
         ..Row::default()
     }
-    .figures(&summary, Unit::Seconds))
+    .with_summary(&summary, Unit::Seconds))
 }

@@ -1,4 +1,4 @@
-//! The root of a live cluster rolls.
+//! Root rotation in a running cluster.
 
 use anyhow::Context as _;
 use tokio::time::Instant;
@@ -6,14 +6,14 @@ use tokio::time::Instant;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::Lab;
+use bulkhead_lab::TestCluster;
 
-/// From the command to its end, which is seen at the next look (each 0.2 s) after the old root was dropped. The cluster is
-/// one of its own: the operator's key of the other parts would be one of the old root.
+/// Measures the duration of the command, which polls every 0.2 s until the previous root is removed. Uses its
+/// own cluster, because the rotation would invalidate the operator certificate that the other benchmarks use.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(10, 2);
     bench.lab = None;
-    let (lab, _) = Lab::up(&bench.place(), 3, 5).await?;
+    let (lab, _) = TestCluster::up(&bench.place(), 3, 5).await?;
     let mut times = Vec::new();
     for _ in 0..count {
         let start = Instant::now();
@@ -24,13 +24,13 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let summary = Summary::of(times).context("at least one run")?;
     Ok(vec![
         Row {
-            what: "root rotation, 3 managers and 5 workers: command → old root gone".into(),
+            what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),
             swarmkit: "3.06 s",
             goal: "≤ 1.5 s",
             reached: Some(summary.p50 <= 1.5),
             figures: serde_json::json!({ "seconds": summary }),
             ..Row::default()
         }
-        .figures(&summary, Unit::Seconds),
+        .with_summary(&summary, Unit::Seconds),
     ])
 }

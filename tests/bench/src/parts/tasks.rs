@@ -11,7 +11,7 @@ use super::work::{IMAGE, Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{cpu_of, cpu_of_tree};
-use bulkhead_lab::{Lab, nodes};
+use bulkhead_lab::{TestCluster, nodes};
 
 const TASKS: u32 = 100;
 
@@ -21,8 +21,8 @@ struct Run {
     managers_cpu: Duration,
 }
 
-/// The image is on the node already, unpacked by a first service of one task. The constraint of the service names the
-/// node; three managers commit.
+/// A first service with one task unpacks the image on the node beforehand. A constraint pins the service to
+/// that node, and three managers commit.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(5, 1);
     let lab = bench.lab().await?;
@@ -46,7 +46,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         ..Row::default()
     };
     let each = Row {
-        what: "… processor time per task: launcher, worker, supervisor, start of the task".into(),
+        what: "… CPU time per task: launcher, worker, supervisor, start of the task".into(),
         swarmkit: "0.133 s (machine)",
         goal: "≤ 0.015 s",
         reached: Some(cpu.p50 <= 0.015),
@@ -57,10 +57,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         figures: serde_json::json!({ "node_seconds": cpu, "managers_seconds": managers }),
         ..Row::default()
     };
-    Ok(vec![all.figures(&took, Unit::Seconds), each])
+    Ok(vec![all.with_summary(&took, Unit::Seconds), each])
 }
 
-async fn run(lab: &Lab, replicas: u32) -> anyhow::Result<Run> {
+async fn run(lab: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
     let leader = lab.leader().await?;
     let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
     let worker = &lab.workers[0];
@@ -68,7 +68,7 @@ async fn run(lab: &Lab, replicas: u32) -> anyhow::Result<Run> {
     let node = found
         .iter()
         .find(|node| node.name == worker.name)
-        .with_context(|| format!("the cluster does not know {}", worker.name))?;
+        .with_context(|| format!("node {} is not in the cluster", worker.name))?;
     let node = NodeId::try_from(node.id.as_slice())?.to_string();
     let request = service("many", replicas, Some(node))?;
     let mut managers = Vec::new();
@@ -80,7 +80,7 @@ async fn run(lab: &Lab, replicas: u32) -> anyhow::Result<Run> {
     let (worker_before, managers_before) = (cpu_of_tree(launcher), cpu_of(&managers));
     let start = Instant::now();
     control.create_service(request).await?;
-    watch.running(replicas as usize, |_| true).await?;
+    watch.wait_for_running(replicas as usize, |_| true).await?;
     let took = start.elapsed();
     let run = Run {
         took,

@@ -1,4 +1,4 @@
-//! What has a benchmark of its own, beside the code that it measures: run here, and its figures put into the table.
+//! Runs the benchmarks that live in other crates, and adds their results to the table.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -24,9 +24,9 @@ struct Times {
     p99_ms: f64,
 }
 
-/// The log store against a plain preallocated file, on the measured disk.
+/// Compares the log store with a plain preallocated file on the measured disk.
 pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
-    let folder = bench.folder().to_string_lossy().into_owned();
+    let directory = bench.directory().to_string_lossy().into_owned();
     let line = [
         "run",
         "-q",
@@ -37,21 +37,21 @@ pub(super) async fn log_store(bench: &Bench) -> anyhow::Result<Vec<Row>> {
         "log_bench",
         "--",
         "--json",
-        &folder,
+        &directory,
     ];
     let (log, figures): (Log, _) = cargo(&line).await?;
     let ratio = log.plain_file.p50_ms / log.log_store.p50_ms;
     Ok(vec![Row {
-        what: "log store alone, 64 × 1 KiB per batch, sealed".into(),
-        median: Unit::Millis.show(log.log_store.p50_ms),
-        p99: Unit::Millis.show(log.log_store.p99_ms),
+        what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
+        median: Unit::Millis.format(log.log_store.p50_ms),
+        p99: Unit::Millis.format(log.log_store.p99_ms),
         n: log.n.to_string(),
         goal: "≥ 0.8 of a preallocated file",
         reached: Some(ratio >= 0.8),
         against: format!(
             "{ratio:.2} of {} (p99 {})",
-            Unit::Millis.show(log.plain_file.p50_ms),
-            Unit::Millis.show(log.plain_file.p99_ms)
+            Unit::Millis.format(log.plain_file.p50_ms),
+            Unit::Millis.format(log.plain_file.p99_ms)
         ),
         figures,
         ..Row::default()
@@ -67,25 +67,28 @@ struct Start {
     network_adds_ms: f64,
 }
 
-/// One task, from the request to the launcher to the program's execution.
+/// Measures the time from a start request to the launcher until the task's `exec`.
 pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
-    anyhow::ensure!(nix::unistd::geteuid().is_root(), "a sandbox needs root");
+    anyhow::ensure!(
+        nix::unistd::geteuid().is_root(),
+        "the sandbox benchmark requires root"
+    );
     let line = ["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
     let (start, figures): (Start, _) = cargo(&line).await?;
     let network = Row {
-        what: "what a network for calls adds to that".into(),
-        median: Unit::Millis.show(start.network_adds_ms),
+        what: "additional time for the service network".into(),
+        median: Unit::Millis.format(start.network_adds_ms),
         n: start.n.to_string(),
         goal: "≤ 0.5 ms",
         reached: Some(start.network_adds_ms <= 0.5),
         ..Row::default()
     };
     let start = Row {
-        what: "one task: request to the launcher → its program executed".into(),
-        median: Unit::Millis.show(start.p50_ms),
-        p99: Unit::Millis.show(start.p99_ms),
+        what: "one task: request to the launcher → application started".into(),
+        median: Unit::Millis.format(start.p50_ms),
+        p99: Unit::Millis.format(start.p99_ms),
         n: start.n.to_string(),
-        cpu: Unit::Millis.show(start.cpu_ms_per_task),
+        cpu: Unit::Millis.format(start.cpu_ms_per_task),
         swarmkit: "",
         goal: "p50 ≤ 5 ms",
         reached: Some(start.p50_ms <= 5.0),
@@ -97,7 +100,7 @@ pub(super) async fn task_start() -> anyhow::Result<Vec<Row>> {
 }
 
 #[derive(Deserialize)]
-struct Decided {
+struct SchedulerResults {
     sizes: Vec<Size>,
 }
 
@@ -113,16 +116,16 @@ struct Size {
     fits_nowhere_ms: f64,
 }
 
-/// What the leader's decisions cost, from a small cluster to a large one.
+/// Measures the cost of scheduling decisions for small to large clusters.
 pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
     let line = ["bench", "-q", "-p", "bulkhead-manager", "--bench", "decide"];
-    let (decided, figures): (Decided, _) = cargo(&line).await?;
+    let (decided, figures): (SchedulerResults, _) = cargo(&line).await?;
     let mut rows: Vec<Row> = decided
         .sizes
         .iter()
         .map(|size| Row {
-            what: format!("deciding where 20,000 tasks run: {} nodes", size.nodes),
-            median: Unit::PerSecond.show(size.placements_per_s),
+            what: format!("scheduling 20,000 tasks: {} nodes", size.nodes),
+            median: Unit::PerSecond.format(size.placements_per_s),
             n: "1".into(),
             goal: "≥ 200,000/s",
             reached: Some(size.placements_per_s >= 200_000.0),
@@ -132,14 +135,14 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
     let largest = decided.sizes.last().context("no size was measured")?;
     let row = |what: &str, millis: f64, goal: &'static str, most: f64| Row {
         what: format!("… at {} nodes: {what}", largest.nodes),
-        median: Unit::Millis.show(millis),
+        median: Unit::Millis.format(millis),
         n: "1".into(),
         goal,
         reached: Some(millis <= most),
         ..Row::default()
     };
     let one_more = Row {
-        p99: Unit::Millis.show(largest.one_more_p99_ms),
+        p99: Unit::Millis.format(largest.one_more_p99_ms),
         n: "200".into(),
         reached: Some(largest.one_more_p99_ms <= 1.0),
         ..row("one more task", largest.one_more_p50_ms, "p99 ≤ 1 ms", 1.0)
@@ -153,7 +156,7 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
         ),
         one_more,
         row(
-            "a node is lost with its tasks → others planned and applied",
+            "node lost → replacement tasks planned and applied",
             largest.lost_node_ms,
             "≤ 20 ms",
             20.0,
@@ -167,7 +170,7 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
         Row {
             figures,
             ..row(
-                "10,000 tasks that fit nowhere, with reasons",
+                "10,000 unschedulable tasks, with reasons",
                 largest.fits_nowhere_ms,
                 "≤ 300 ms",
                 300.0,
@@ -177,7 +180,7 @@ pub(super) async fn decide() -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Runs a benchmark through cargo, in release; its one line of JSON, read and whole.
+/// Runs a benchmark through cargo. Returns its line of JSON output, both typed and raw.
 async fn cargo<T: DeserializeOwned>(line: &[&str]) -> anyhow::Result<(T, serde_json::Value)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut command = Command::new("cargo");
@@ -195,6 +198,6 @@ async fn cargo<T: DeserializeOwned>(line: &[&str]) -> anyhow::Result<(T, serde_j
         .lines()
         .rev()
         .find(|line| line.starts_with('{'))
-        .context("it printed no figures")?;
+        .context("the benchmark printed no JSON")?;
     Ok((serde_json::from_str(json)?, serde_json::from_str(json)?))
 }

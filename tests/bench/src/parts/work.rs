@@ -1,4 +1,4 @@
-//! Services for the parts that need tasks, and the view of them that an operator has.
+//! Helpers that create, watch and remove services for the benchmarks.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use bulkhead_proto::wire::{
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
-use bulkhead_lab::client::{Control, new_id, until};
+use bulkhead_lab::client::{Control, new_id, poll_until};
 
-/// Tasks come and go far sooner.
-const WAIT: Duration = Duration::from_secs(60);
+/// Far longer than tasks take to start or stop.
+const TASK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The image of the probe.
 pub(super) const IMAGE: &str = "bench:1";
 
-/// A service of the probe, on one node or anywhere.
+/// Builds a request for a service that runs the probe, optionally pinned to a node.
 pub(super) fn service(
     name: &str,
     replicas: u32,
@@ -47,17 +47,17 @@ pub(super) fn service(
     })
 }
 
-/// Every task of a service that managers want to run.
+/// Returns the tasks of a service whose desired state is running.
 pub(super) async fn tasks(control: &mut Control, service: &str) -> anyhow::Result<Vec<Task>> {
     let request = ListRequest {
         service: service.to_owned(),
         ..ListRequest::of(Kind::Task)
     };
     let listed = control.list_objects(request).await?.into_inner().objects;
-    Ok(listed.iter().filter_map(|it| it.of().cloned()).collect())
+    Ok(listed.iter().filter_map(|item| item.of().cloned()).collect())
 }
 
-/// Removes a service and waits until neither it nor a task of it is left.
+/// Removes a service and waits until it and its tasks are gone.
 pub(super) async fn remove(control: &mut Control, service: &str) -> anyhow::Result<()> {
     let request = RemoveRequest {
         request_id: new_id()?,
@@ -71,8 +71,8 @@ pub(super) async fn remove(control: &mut Control, service: &str) -> anyhow::Resu
         all: true,
         ..ListRequest::of(Kind::Task)
     };
-    until("the service and its tasks are gone", WAIT, async || {
-        // While it is there this lists its tasks; without it there is nothing to list.
+    poll_until("the service and its tasks are gone", TASK_TIMEOUT, async || {
+        // The listing fails with NotFound once the service is gone.
         control
             .list_objects(request.clone())
             .await
@@ -81,12 +81,12 @@ pub(super) async fn remove(control: &mut Control, service: &str) -> anyhow::Resu
     .await
 }
 
-/// The changes of tasks as they are committed.
+/// A stream of committed task changes.
 #[derive(Debug)]
 pub(super) struct Watch(Streaming<WatchResponse>);
 
 impl Watch {
-    /// From now on.
+    /// Starts watching from the current state.
     pub(super) async fn begin(control: &mut Control) -> anyhow::Result<Self> {
         let request = WatchRequest {
             after: 0,
@@ -94,25 +94,25 @@ impl Watch {
             oldest: false,
         };
         let mut stream = control.watch(request).await?.into_inner();
-        stream.message().await?.context("the watch ended")?; // says from where: now it stands
+        stream.message().await?.context("the watch ended")?; // the first message confirms that the watch is established
         Ok(Self(stream))
     }
 
-    /// Waits until so many different tasks for which `counts` holds were seen to run.
-    pub(super) async fn running(
+    /// Waits until `count` distinct tasks that satisfy `counts` have been seen running.
+    pub(super) async fn wait_for_running(
         &mut self,
         count: usize,
         counts: impl Fn(&Task) -> bool,
     ) -> anyhow::Result<()> {
-        let end = Instant::now() + WAIT;
+        let end = Instant::now() + TASK_TIMEOUT;
         let mut running = std::collections::BTreeSet::new();
         while running.len() < count {
             let message = match timeout_at(end, self.0.message()).await {
                 Ok(message) => message?.context("the watch ended")?,
                 Err(_) => bail!(
-                    "{} of {count} tasks run after {} s",
+                    "{} of {count} tasks are running after {} s",
                     running.len(),
-                    WAIT.as_secs()
+                    TASK_TIMEOUT.as_secs()
                 ),
             };
             for event in message.events {
@@ -131,7 +131,7 @@ impl Watch {
     }
 }
 
-/// Whether it runs, and is meant to.
+/// Returns whether both the observed and the desired state of a task are running.
 pub(super) fn is_running(task: &Task) -> bool {
     let state = task.status.as_ref().map(|status| status.state());
     state == Some(TaskState::Running) && task.desired() == DesiredState::Running

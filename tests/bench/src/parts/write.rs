@@ -1,4 +1,5 @@
-//! Durable replicated writes of 1 KiB, ours and etcd's in turn, and one write against what the machine allows.
+//! Durable replicated 1 KiB writes, alternating between Bulkhead and etcd, and single-write latency compared
+//! with the machine's lower bound.
 
 use std::time::Duration;
 
@@ -8,23 +9,23 @@ use serde::Serialize;
 
 use super::Bench;
 use crate::etcd::{self, Etcd};
-use crate::floor::{flushes_of_three, tls_round_trips};
-use crate::load::{Load, Send1, round};
+use crate::floor::{concurrent_flushes, tls_round_trips};
+use crate::load::{Load, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use crate::system::{Others, cpu_of};
+use crate::system::{BackgroundLoad, cpu_of};
 use bulkhead_lab::client::{Control, create, secret};
-use bulkhead_lab::{Lab, status};
+use bulkhead_lab::{TestCluster, status};
 
 pub(super) const VALUE_BYTES: usize = 1_024;
 pub(super) const CONNECTIONS: usize = 16;
 
-/// Ours is a secret of 1 KiB: sealed, proposed, on the disks of a majority, applied, answered, each call authorised, all
-/// of it over mutual TLS. No other write does more for its bytes.
+/// Writes 1 KiB secrets. Each write is authorized, encrypted, committed on a majority and applied, all over
+/// mTLS. No other kind of write does more work per byte.
 #[derive(Clone)]
 pub(super) struct Secrets(pub(super) Control);
 
-impl Send1 for Secrets {
+impl RequestSender for Secrets {
     type Request = CreateSecretRequest;
 
     fn next(&self) -> anyhow::Result<CreateSecretRequest> {
@@ -36,9 +37,9 @@ impl Send1 for Secrets {
     }
 }
 
-/// What the rounds of one load on one system come to.
+/// The accumulated results of one load on one system.
 #[derive(Debug, Default)]
-struct Measured {
+struct Measurements {
     rates: Vec<f64>,
     latencies: Vec<Duration>,
     servers_cpu: Duration,
@@ -56,15 +57,15 @@ struct Figures {
     retries: usize,
 }
 
-impl Measured {
-    async fn round<S: Send1>(
+impl Measurements {
+    async fn round<S: RequestSender>(
         &mut self,
         connections: &[S],
         load: Load,
         servers: &[u32],
     ) -> anyhow::Result<()> {
         let own = [std::process::id()];
-        let others = Others::watch();
+        let others = BackgroundLoad::start();
         let before = (cpu_of(servers), cpu_of(&own));
         let done = round(connections, load).await?;
         self.servers_cpu += cpu_of(servers).saturating_sub(before.0);
@@ -91,12 +92,12 @@ impl Measured {
 impl Figures {
     fn rate(&self) -> String {
         let rate = &self.per_second;
-        let latency = Unit::Millis.show(self.latency_ms.p50);
+        let latency = Unit::Millis.format(self.latency_ms.p50);
         format!(
             "{} ({}–{}), {latency}",
-            Unit::PerSecond.show(rate.p50),
-            Unit::PerSecond.show(rate.min),
-            Unit::PerSecond.show(rate.max)
+            Unit::PerSecond.format(rate.p50),
+            Unit::PerSecond.format(rate.min),
+            Unit::PerSecond.format(rate.max)
         )
     }
 
@@ -106,13 +107,13 @@ impl Figures {
             self.servers_cpu_ms_per_write, self.client_cpu_ms_per_write
         );
         if self.retries > 0 {
-            text.push_str(&format!("; {} sent again", self.retries));
+            text.push_str(&format!("; {} retries", self.retries));
         }
         text
     }
 }
 
-/// The peer, or why there is none.
+/// The etcd cluster to compare with, or the reason why it is unavailable.
 struct Peer {
     etcd: Result<(Etcd, Vec<etcd::Client>), String>,
 }
@@ -122,8 +123,8 @@ impl Peer {
         let started = async {
             let program = etcd::find(bench.options.etcd.as_deref())?;
             let subnet = next_network(&bench.options.subnet)?;
-            let etcd = Etcd::start(&program, &bench.options.folder, &subnet).await?;
-            let clients = etcd.to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
+            let etcd = Etcd::start(&program, &bench.options.directory, &subnet).await?;
+            let clients = etcd.connect_to_leader(CONNECTIONS, &[0xA5; VALUE_BYTES]).await?;
             Ok::<_, anyhow::Error>((etcd, clients))
         };
         Self {
@@ -141,10 +142,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let share = bench.times(1, 10);
     let peer = Peer::start(bench).await;
     let floor_count = bench.times(2_000, 200);
-    let folder = bench.options.folder.clone();
-    // Without workers nothing but writes goes on; with them, their signs of life would be noise.
+    let directory = bench.options.directory.clone();
+    // Use no workers, because their heartbeats would add noise.
     bench.lab = None;
-    let (lab, _) = Lab::up(&bench.place(), 3, 0).await?;
+    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
     let mut leader = lab.leader().await?;
     let mut connections = connect(&lab, leader).await?;
     let mut servers = Vec::new();
@@ -168,8 +169,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     if let Ok((_, clients)) = &peer.etcd {
         round(clients, warm).await?;
     }
-    let mut ours: [Measured; 4] = Default::default();
-    let mut theirs: [Measured; 4] = Default::default();
+    let mut ours: [Measurements; 4] = Default::default();
+    let mut theirs: [Measurements; 4] = Default::default();
     let (mut trips, mut flushes) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         for (at, load) in loads.into_iter().enumerate() {
@@ -183,7 +184,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             }
         }
         trips.extend(tls_round_trips(floor_count).await?);
-        flushes.extend(flushes_of_three(&folder, floor_count / 2)?);
+        flushes.extend(concurrent_flushes(&directory, floor_count / 2)?);
     }
     let mut rows = Vec::new();
     for (at, load) in loads.into_iter().enumerate().skip(1) {
@@ -193,15 +194,15 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The network after this one.
+/// Returns the subnet after `subnet`.
 fn next_network(subnet: &str) -> anyhow::Result<String> {
     let (start, last) = subnet.rsplit_once('.').context("--subnet is not A.B.C")?;
     let last: u8 = last.parse().context("--subnet is not A.B.C")?;
     Ok(format!("{start}.{}", last.wrapping_add(1)))
 }
 
-/// To the leader, each made.
-pub(super) async fn connect(lab: &Lab, leader: usize) -> anyhow::Result<Vec<Secrets>> {
+/// Opens the connections to the leader.
+pub(super) async fn connect(lab: &TestCluster, leader: usize) -> anyhow::Result<Vec<Secrets>> {
     let leader = &lab.managers[leader].address;
     let mut connections = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
@@ -212,7 +213,7 @@ pub(super) async fn connect(lab: &Lab, leader: usize) -> anyhow::Result<Vec<Secr
     Ok(connections)
 }
 
-fn throughput(load: Load, ours: &Measured, theirs: &Measured, peer: &Peer) -> anyhow::Result<Row> {
+fn throughput(load: Load, ours: &Measurements, theirs: &Measurements, peer: &Peer) -> anyhow::Result<Row> {
     let figures = ours.figures()?;
     let mut row = Row {
         what: format!(
@@ -222,12 +223,13 @@ fn throughput(load: Load, ours: &Measured, theirs: &Measured, peer: &Peer) -> an
             load.connections
         ),
         median: figures.rate(),
-        p99: Unit::Millis.show(figures.latency_ms.p99),
+        p99: Unit::Millis.format(figures.latency_ms.p99),
         n: format!("{} × {}", figures.per_second.n, load.requests),
         cpu: figures.cpu(),
         swarmkit: if load.clients == 16 { "301/s" } else { "" },
         goal: "≥ 2 × etcd",
-        others_percent: Summary::of(ours.others.iter().chain(&theirs.others).copied()).map(|it| it.p50),
+        others_percent: Summary::of(ours.others.iter().chain(&theirs.others).copied())
+            .map(|summary| summary.p50),
         ..Row::default()
     };
     match &peer.etcd {
@@ -238,7 +240,7 @@ fn throughput(load: Load, ours: &Measured, theirs: &Measured, peer: &Peer) -> an
                 "{}: {}, p99 {}; {}",
                 peer.version(),
                 other.rate(),
-                Unit::Millis.show(other.latency_ms.p99),
+                Unit::Millis.format(other.latency_ms.p99),
                 other.cpu()
             );
             row.reached = Some(ratio >= 2.0);
@@ -255,13 +257,13 @@ fn throughput(load: Load, ours: &Measured, theirs: &Measured, peer: &Peer) -> an
 }
 
 fn one_client(
-    ours: &Measured,
-    theirs: &Measured,
+    ours: &Measurements,
+    theirs: &Measurements,
     peer: &Peer,
     (trips, flushes): (&[Duration], &[Duration]),
 ) -> anyhow::Result<[Row; 2]> {
     let figures = ours.figures()?;
-    let others = Summary::of(ours.others.iter().chain(&theirs.others).copied()).map(|it| it.p50);
+    let others = Summary::of(ours.others.iter().chain(&theirs.others).copied()).map(|summary| summary.p50);
     let mut row = Row {
         what: "… one client: a write's latency".into(),
         cpu: figures.cpu(),
@@ -270,7 +272,7 @@ fn one_client(
         others_percent: others,
         ..Row::default()
     }
-    .figures(&figures.latency_ms, Unit::Millis);
+    .with_summary(&figures.latency_ms, Unit::Millis);
     match &peer.etcd {
         Ok(_) => {
             let other = theirs.figures()?;
@@ -278,8 +280,8 @@ fn one_client(
             row.etcd = format!(
                 "{}: {}, p99 {}; {}",
                 peer.version(),
-                Unit::Millis.show(other.latency_ms.p50),
-                Unit::Millis.show(other.latency_ms.p99),
+                Unit::Millis.format(other.latency_ms.p50),
+                Unit::Millis.format(other.latency_ms.p99),
                 other.cpu()
             );
             row.reached = Some(ratio <= 0.75);
@@ -299,14 +301,14 @@ fn one_client(
         median: format!(
             "{:.1} × {}",
             figures.latency_ms.p50 / floor,
-            Unit::Millis.show(floor)
+            Unit::Millis.format(floor)
         ),
         n: format!("{}, {}", trip.n, flush.n),
         against: format!(
             "round trip {}, fdatasync {} (p99 {})",
-            Unit::Millis.show(trip.p50),
-            Unit::Millis.show(flush.p50),
-            Unit::Millis.show(flush.p99)
+            Unit::Millis.format(trip.p50),
+            Unit::Millis.format(flush.p50),
+            Unit::Millis.format(flush.p99)
         ),
         goal: "reported",
         others_percent: others,
@@ -323,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peers_network_is_another_one() {
+    fn next_network_increments_last_octet() {
         assert_eq!(next_network("127.83.0").expect("a network"), "127.83.1");
         assert_eq!(next_network("127.83.255").expect("a network"), "127.83.0");
         assert!(next_network("127").is_err() && next_network("127.83.x").is_err());

@@ -1,9 +1,9 @@
-//! Ids that can be neither a path nor an option, whoever sends them.
+//! Validated ids that cannot be interpreted as a path or a command-line option.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Texts of one form, which are checked wherever they come from.
+/// Declares string newtypes that are validated on construction and deserialization.
 macro_rules! ids {
     ($($(#[$about:meta])* $name:ident: $is_valid:expr;)*) => {$(
         $(#[$about])*
@@ -12,18 +12,18 @@ macro_rules! ids {
         pub struct $name(String);
 
         impl $name {
-            /// The id as text.
+            /// Returns the id as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
         }
 
         impl TryFrom<String> for $name {
-            type Error = InvalidId;
-            fn try_from(text: String) -> Result<Self, InvalidId> {
+            type Error = InvalidIdError;
+            fn try_from(text: String) -> Result<Self, InvalidIdError> {
                 match $is_valid(&text) {
                     true => Ok($name(text)),
-                    false => Err(InvalidId),
+                    false => Err(InvalidIdError),
                 }
             }
         }
@@ -45,8 +45,8 @@ ids! {
     DiffId: is_digest;
 }
 
-/// 1 to 64 of `a-z A-Z 0-9 - _`, starting with a letter or digit. It names folders and control groups, so it
-/// can be neither a path nor an option.
+/// Checks for 1 to 64 of `a-z A-Z 0-9 - _`, starting with a letter or digit. Ids name directories and
+/// cgroups, so they must not look like a path or an option.
 fn is_plain(text: &str) -> bool {
     let valid = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -60,16 +60,16 @@ fn is_digest(text: &str) -> bool {
 }
 
 impl DiffId {
-    /// The 64 hex digits.
+    /// Returns the 64 hex digits.
     pub fn hex(&self) -> &str {
         &self.0["sha256:".len()..]
     }
 }
 
-/// A text that is not a valid id.
+/// The string is not a valid id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a valid id")]
-pub struct InvalidId;
+pub struct InvalidIdError;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! Drops capabilities permanently.
 
-use super::user::Identity;
+use super::user::ResolvedUser;
 use rustix::io::Errno;
 use rustix::thread::{
     CapabilitiesSecureBits, CapabilitySet, CapabilitySets, clear_ambient_capability_set,
@@ -10,8 +10,9 @@ use rustix::thread::{
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::io;
 
-/// What user 0 has in the sandbox "baseline", over what belongs to the task's own user namespace: Docker's 14 without those that make
-/// devices, open raw sockets, write the host's audit log or give files and programs capabilities.
+/// The capabilities of root in the "baseline" sandbox, which apply only within the task's user namespace.
+/// They are Docker's 14 without those that create devices, open raw sockets, write the host's audit log, or
+/// set file and process capabilities.
 pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -22,36 +23,42 @@ pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::NET_BIND_SERVICE)
     .union(CapabilitySet::SYS_CHROOT);
 
-/// Nobody raises ambient capabilities any more (CVE-2022-24769).
-const NOTHING_AMBIENT: CapabilitiesSecureBits =
+/// Securebits that permanently forbid raising ambient capabilities (CVE-2022-24769).
+const NO_AMBIENT_CAPS: CapabilitiesSecureBits =
     CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE.union(CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE_LOCKED);
-/// User 0 is nobody special from here on, and setuid keeps nothing.
+/// Securebits that permanently remove the special treatment of uid 0, and keep no capabilities across
+/// `setuid`.
 const NO_ROOT: CapabilitiesSecureBits = CapabilitiesSecureBits::NO_ROOT
     .union(CapabilitiesSecureBits::NO_ROOT_LOCKED)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP_LOCKED)
     .union(CapabilitiesSecureBits::KEEP_CAPS_LOCKED);
 
-/// Becomes the user of a task. In the sandbox "baseline" user 0 has `roots`, and every other nothing. In the sandbox "restricted", where
-/// there are none, not even user 0 gains a capability by executing a program.
+/// Switches to a task's user. In the "baseline" sandbox, root keeps `root_capabilities` and other users keep
+/// none. In the "restricted" sandbox, where `root_capabilities` is `None`, not even root gains a capability
+/// through `execve`.
 ///
-/// `setpriv`, which start scripts use, asks to keep capabilities while it changes its user: in the first one it may, and executes the program
-/// without them.
-pub(super) fn become_tasks_user(who: &Identity, roots: Option<CapabilitySet>) -> io::Result<()> {
-    set_capabilities_secure_bits(match roots {
-        Some(_) => NOTHING_AMBIENT,
-        None => NOTHING_AMBIENT | NO_ROOT,
+/// `setpriv`, which entrypoint scripts use, asks to keep capabilities while it changes user. The baseline
+/// sandbox allows that, and the binary that it then executes has none.
+pub(super) fn become_task_user(
+    user: &ResolvedUser,
+    root_capabilities: Option<CapabilitySet>,
+) -> io::Result<()> {
+    set_capabilities_secure_bits(match root_capabilities {
+        Some(_) => NO_AMBIENT_CAPS,
+        None => NO_AMBIENT_CAPS | NO_ROOT,
     })?;
-    let roots = roots.unwrap_or(CapabilitySet::empty());
-    empty_bounding_set(roots)?;
-    change_ids(who.uid, who.gid, &who.groups)?;
-    keep(match who.uid {
-        0 => roots,
+    let root_capabilities = root_capabilities.unwrap_or(CapabilitySet::empty());
+    empty_bounding_set(root_capabilities)?;
+    change_ids(user.uid, user.gid, &user.groups)?;
+    drop_all_except(match user.uid {
+        0 => root_capabilities,
         _ => CapabilitySet::empty(),
     })
 }
 
-/// Becomes the user and group `id` with none of the launcher's capabilities but these, where it has them.
+/// Switches to the user and group `id`, and drops all capabilities except those in `keep` that the launcher
+/// has.
 pub(crate) fn become_user(id: u32, keep: CapabilitySet) -> io::Result<()> {
     let keep = rustix::thread::capabilities(None)?.permitted & keep;
     set_keep_capabilities(true)?;
@@ -70,9 +77,9 @@ pub(crate) fn become_user(id: u32, keep: CapabilitySet) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Gives up every capability of this process in its user namespace but these, also for what it executes. As the owner of a task's user
-/// namespace, user 0 still rules over that task.
-pub(crate) fn keep(capabilities: CapabilitySet) -> io::Result<()> {
+/// Drops all capabilities in the current user namespace except these, including across `execve`. As the owner
+/// of a task's user namespace, root still has full control of that task.
+pub(crate) fn drop_all_except(capabilities: CapabilitySet) -> io::Result<()> {
     clear_ambient_capability_set()?;
     let sets = CapabilitySets {
         effective: capabilities,
@@ -91,14 +98,14 @@ fn change_ids(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     Ok(set_thread_res_uid(uid, uid, uid)?)
 }
 
-/// Without CAP_SETPCAP, as in a container, the bounding set cannot shrink; no_new_privs then
-/// keeps any of it from being gained.
+/// Drops all capabilities except `keep` from the bounding set. Without CAP_SETPCAP, as in a container, the
+/// set cannot shrink, and no_new_privs prevents gaining its capabilities instead.
 fn empty_bounding_set(keep: CapabilitySet) -> io::Result<()> {
     let each = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
     for capability in each.filter(|one| !keep.contains(*one)) {
         match remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
-            Err(Errno::INVAL | Errno::PERM) => return Ok(()), // past the last that this kernel has, or not allowed
+            Err(Errno::INVAL | Errno::PERM) => return Ok(()), // past this kernel's last capability, or not permitted
             Err(error) => return Err(error.into()),
         }
     }

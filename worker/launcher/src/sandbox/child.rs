@@ -1,58 +1,61 @@
-//! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can: id maps, control groups, the network.
+//! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can:
+//! id maps, cgroups and the network.
 
-use super::Step;
+use super::StepContext;
 use super::process::Process;
 use super::sys;
 use crate::clock;
-use crate::message::{Refusal, RefusalCode};
+use crate::message::{LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::convert::Infallible;
 use std::io::{self, PipeReader, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-/// Copies this process into new `namespaces`. Once `prepare` is done with it, the copy does `work`, which ends in another program or with the
-/// process, or gives the reason why it does not run. That is told over the descriptor that `work` is given; to close it says that all is well.
+/// Forks a child into new `namespaces`. After the parent has run `prepare`, the child runs `work`, which
+/// either calls `execve`, exits, or returns an error. The error is sent to the parent over the descriptor
+/// that `work` receives. Closing that descriptor signals success.
 ///
-/// `within` this time, where somebody else might stop the copy.
+/// Set `timeout` if another process could stop the child.
 pub(crate) fn start<T>(
     namespaces: libc::c_int,
-    within: Option<Duration>,
-    prepare: impl FnOnce(&Process) -> Result<T, Refusal>,
-    work: impl FnOnce(BorrowedFd<'_>) -> Result<Infallible, Refusal>,
-) -> Result<(Process, T), Refusal> {
-    let (mut go_end, mut go) = io::pipe().step("make pipes")?;
-    let (report, mut report_end) = io::pipe().step("make pipes")?;
-    let Some(process) = sys::fork(namespaces).step("make its namespaces")? else {
+    timeout: Option<Duration>,
+    prepare: impl FnOnce(&Process) -> Result<T, LauncherError>,
+    work: impl FnOnce(BorrowedFd<'_>) -> Result<Infallible, LauncherError>,
+) -> Result<(Process, T), LauncherError> {
+    let (mut go_end, mut go) = io::pipe().step("create pipes")?;
+    let (report, mut report_end) = io::pipe().step("create pipes")?;
+    let Some(process) = sys::fork(namespaces).step("create namespaces")? else {
         drop((go, report));
-        // Without a parent there is nothing to wait for.
+        // The read fails if the parent has exited.
         if go_end.read_exact(&mut [0]).is_ok() {
-            let Err(refusal) = work(report_end.as_fd());
-            let text = serde_json::to_vec(&refusal).unwrap_or_default();
-            let _ = report_end.write_all(&text); // the parent is gone, and with it the reason to tell
+            let Err(error) = work(report_end.as_fd());
+            let text = serde_json::to_vec(&error).unwrap_or_default();
+            let _ = report_end.write_all(&text); // fails only if the parent has exited
         }
         sys::exit_now(127)
     };
     drop((go_end, report_end));
-    let begun = prepare(&process).and_then(|prepared| {
+    let started = prepare(&process).and_then(|prepared| {
         go.write_all(&[1]).step("let the new process start")?;
-        hear(report, within).map(|()| prepared)
+        wait_for_report(report, timeout).map(|()| prepared)
     });
-    if begun.is_err() {
+    if started.is_err() {
         process.signal(Signal::KILL);
-        let _ = process.reap(); // the refusal says more than this could
+        let _ = process.reap(); // the start error is more informative
     }
-    Ok((process, begun?))
+    Ok((process, started?))
 }
 
-/// Hears whether a process that was let go does what it should.
-fn hear(mut report: PipeReader, within: Option<Duration>) -> Result<(), Refusal> {
-    let until = within.map(|it| clock::monotonic() + it);
+/// Waits until the child reports success or an error.
+fn wait_for_report(mut report: PipeReader, timeout: Option<Duration>) -> Result<(), LauncherError> {
+    let until = timeout.map(|duration| clock::monotonic() + duration);
     let (mut failure, mut part) = (Vec::new(), [0; 4_096]);
     loop {
-        if !clock::readable(&report, until).step("read the new process's report")? {
-            let late = "the process did not start in time: the task lacks processor time, or stopped it";
-            return Err(Refusal::new(RefusalCode::StartFailed, late));
+        if !clock::wait_readable(&report, until).step("read the new process's report")? {
+            let message =
+                "the process did not start in time: the task is short of CPU or has stopped the process";
+            return Err(LauncherError::new(LauncherErrorCode::StartFailed, message));
         }
         match report.read(&mut part).step("read the new process's report")? {
             0 => break,
@@ -62,7 +65,7 @@ fn hear(mut report: PipeReader, within: Option<Duration>) -> Result<(), Refusal>
     if failure.is_empty() {
         return Ok(());
     }
-    let unclear = || Refusal::new(RefusalCode::StartFailed, "setting up the sandbox failed");
+    let unclear = || LauncherError::new(LauncherErrorCode::StartFailed, "setting up the sandbox failed");
     Err(serde_json::from_slice(&failure).unwrap_or_else(|_| unclear()))
 }
 
@@ -71,9 +74,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_that_somebody_stops_is_not_waited_for_for_ever() {
+    fn waiting_for_stopped_child_times_out() {
         let (report, _held) = io::pipe().expect("a pipe");
-        let refusal = hear(report, Some(Duration::from_millis(1))).expect_err("nothing comes");
-        assert_eq!(refusal.code, RefusalCode::StartFailed);
+        let error = wait_for_report(report, Some(Duration::from_millis(1))).expect_err("no report arrives");
+        assert_eq!(error.code, LauncherErrorCode::StartFailed);
     }
 }

@@ -1,15 +1,16 @@
-//! Drops privileges step by step, in the process that is forked from the supervisor and then executes the
-//! image's program.
+//! Drops privileges step by step in the process that is forked from the supervisor and then executes the
+//! image's command.
 //!
-//! Everything here runs in the task's first process, already in its namespaces. Each step needs
-//! what a later one takes away; what fails is told to the supervisor, and nothing runs.
+//! Everything here runs in the task's first process, already inside its namespaces. The order matters: each
+//! step needs a privilege that a later step drops. A failure is reported to the supervisor, and the command
+//! does not run.
 
-use super::landlock::{self, Reach};
-use super::mounts::Stage;
-use super::seccomp::Filters;
-use super::user::{Identity, MAX_ACCOUNTS_BYTES, User};
-use super::{Step, capabilities, options, sys, unfit};
-use crate::message::{Copy, Refusal, RefusalCode, Sandbox, TaskSpec};
+use super::landlock::{self, IpcScope};
+use super::mounts::StagedMounts;
+use super::seccomp::SeccompFilters;
+use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, User};
+use super::{StepContext, capabilities, options, sys, unfit};
+use crate::message::{CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::SigSet;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
@@ -25,118 +26,127 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::fchown;
 
-/// Where programs are looked for when the environment has no `PATH`.
+/// The search path for executables if the environment has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Goes through all steps, with what was made before this process existed: its mounts, the filters of its system calls, and the writing ends of
-/// its output and error streams. Returns only the reason why the program does not run, which is told over `report`.
+/// Confines the current process and executes the task's command. The mounts, the seccomp filters and the
+/// write ends of stdout and stderr were prepared before the fork. Returns only on failure, with the error to
+/// send over `report`.
 pub(crate) fn run_task(
     spec: &TaskSpec,
-    stage: &Stage,
-    filters: &Filters,
+    stage: &StagedMounts,
+    filters: &SeccompFilters,
     [output, error]: [BorrowedFd<'_>; 2],
     report: BorrowedFd<'_>,
-) -> Result<Infallible, Refusal> {
-    // 1. Root of the task's user namespace and nobody outside; invisible to its other processes.
+) -> Result<Infallible, LauncherError> {
+    // 1. Become root in the task's user namespace, unprivileged on the host, and non-dumpable.
     become_namespace_root()?;
-    unshare(CloneFlags::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
+    unshare(CloneFlags::CLONE_NEWCGROUP).step("create a cgroup namespace")?;
     nix::unistd::sethostname(&spec.hostname).step("set the host name")?;
 
-    // 2. The task's own root; the settings of its namespaces while procfs is writable.
+    // 2. Assemble the root file system, and set namespaced sysctls while procfs is writable.
     stage.assemble(|proc| {
-        // Low ports without a capability; no further user namespaces, whatever a filter lets through.
+        // Allow privileged ports without a capability. Forbid nested user namespaces, even if a seccomp
+        // filter allows them.
         if !spec.host_network {
-            set(proc, "sys/net/ipv4/ip_unprivileged_port_start", "0").step("open low ports")?;
+            write_sysctl(proc, "sys/net/ipv4/ip_unprivileged_port_start", "0")
+                .step("allow privileged ports")?;
         }
         if spec.network.is_some() {
-            // Its programs would run out of ports by calling often: connections that ended keep theirs for a minute.
-            set(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0").step("turn off TIME_WAIT in its network")?;
+            // A task that opens many connections would run out of ports, because closed connections hold
+            // theirs for a minute.
+            write_sysctl(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0")
+                .step("disable TIME_WAIT in the task's network namespace")?;
         }
         for (name, value) in &spec.options.sysctls {
             let file = format!("sys/{}", name.replace('.', "/"));
-            set(proc, &file, value).map_err(|error| {
-                let message = format!("the kernel does not take this value for {name} here: {error}");
-                Refusal::invalid(message)
+            write_sysctl(proc, &file, value).map_err(|error| {
+                let message = format!("the kernel rejected the value for sysctl {name}: {error}");
+                LauncherError::invalid(message)
             })?;
         }
-        set(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")
+        write_sysctl(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")
     })?;
 
-    // 3. Its user, and what belongs to it.
-    let who = resolve_user(&spec.user)?;
-    stage.hand_over(spec, &who)?;
+    // 3. Resolve the task's user and give it its files.
+    let user = resolve_user(&spec.user)?;
+    stage.apply_ownership(spec, &user)?;
     let null = openat(CWD, "/dev/null", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
-    let null = ManuallyDrop::new(null.step("open /dev/null")?); // closed with all others
-    let program = Program {
+    let null = ManuallyDrop::new(null.step("open /dev/null")?); // closed later with all other descriptors
+    let program = SandboxedCommand {
         spec,
         filters,
         streams: [null.as_fd(), output, error],
         terminal: false,
         copy: None,
-        reach: Reach::Own,
+        scope: IpcScope::Descendants,
         report,
     };
-    program.run(&who)
+    program.run(&user)
 }
 
-/// A program in a sandbox that is complete: the task's own, or one beside it.
+/// A command to execute in a finished sandbox: the task's main process or an exec command.
 #[derive(Debug)]
-pub(crate) struct Program<'a> {
-    /// What to run, and as whom.
+pub(crate) struct SandboxedCommand<'a> {
+    /// The command line, environment and user.
     pub spec: &'a TaskSpec,
-    /// Its system calls.
-    pub filters: &'a Filters,
-    /// Its input, output and error streams.
+    /// The seccomp filters.
+    pub filters: &'a SeccompFilters,
+    /// The descriptors for stdin, stdout and stderr.
     pub streams: [BorrowedFd<'a>; 3],
-    /// Whether these are one terminal, which becomes its own.
+    /// Whether the streams are one terminal, which becomes the controlling terminal.
     pub terminal: bool,
-    /// What is done in place of executing it.
-    pub copy: Option<&'a Copy>,
-    /// Whom it may reach.
-    pub reach: Reach,
-    /// Where a failure is told; closes by itself when the program is executed.
+    /// A copy operation to run instead of executing the command.
+    pub copy: Option<&'a CopyOperation>,
+    /// The Landlock scope for signals and abstract sockets.
+    pub scope: IpcScope,
+    /// The pipe for reporting a failure. It is closed on `execve`.
     pub report: BorrowedFd<'a>,
 }
 
-impl Program<'_> {
-    /// Goes through the last steps, which are every program's. Returns only the reason why it does not run.
-    pub(crate) fn run(self, who: &Identity) -> Result<Infallible, Refusal> {
+impl SandboxedCommand<'_> {
+    /// Runs the final steps, which are common to all commands, and executes the command. Returns only on
+    /// failure.
+    pub(crate) fn run(self, user: &ResolvedUser) -> Result<Infallible, LauncherError> {
         let spec = self.spec;
-        let is_beside = self.reach != Reach::Own;
-        // The input is the image's /dev/null, or as much the program's as the others.
-        for stream in &self.streams[usize::from(!is_beside)..] {
-            fchown(stream, Some(who.uid), Some(who.gid)).step("give its streams to the user")?;
+        let is_exec = self.scope != IpcScope::Descendants;
+        // The main process reads from the shared /dev/null, whose owner must not change. An exec command owns
+        // all three streams.
+        for stream in &self.streams[usize::from(!is_exec)..] {
+            fchown(stream, Some(user.uid), Some(user.gid))
+                .step("change the owner of the standard streams")?;
         }
-        enter(&spec.workdir)?;
-        let candidates = candidates(spec)?;
+        enter_workdir(&spec.workdir)?;
+        let candidates = executable_candidates(spec)?;
 
-        // 4. A session, limits and standard streams of its own.
+        // 4. Set up a new session, resource limits and the standard streams.
         rustix::process::umask(Mode::from_raw_mode(0o022));
         rustix::process::setsid().step("start a session")?;
-        let _ = sys::new_session_keyring(); // without keyrings in the kernel there is none to leave
+        let _ = sys::new_session_keyring(); // fails if the kernel has no keyrings
         options::set_limits(&spec.options).step("set resource limits")?;
         if self.terminal {
-            rustix::process::ioctl_tiocsctty(self.streams[0]).step("take its terminal")?;
+            rustix::process::ioctl_tiocsctty(self.streams[0]).step("set the controlling terminal")?;
         }
-        connect(self.streams)?;
-        sys::default_signals();
+        redirect_stdio(self.streams)?;
+        sys::reset_signal_handlers();
         SigSet::empty().thread_set_mask().step("unblock signals")?;
 
-        // 5. No privilege over anything but itself, for ever. The parent's death is asked for after the last change of ids,
-        // which would clear it.
-        let writable = writable(spec);
+        // 5. Drop privileges permanently. Set the parent-death signal after the last id change, which would
+        //    clear it.
+        let writable = writable_paths(spec);
         let argv = c_strings(spec.argv.iter().cloned())?;
-        let env = c_strings(environment(spec, &who.home))?;
-        let roots = (spec.sandbox == Sandbox::Baseline).then(|| options::capabilities(&spec.options));
-        capabilities::become_tasks_user(who, roots).step("give up privileges")?;
+        let env = c_strings(environment(spec, &user.home))?;
+        let root_capabilities =
+            (spec.sandbox == Sandbox::Baseline).then(|| options::capabilities(&spec.options));
+        capabilities::become_task_user(user, root_capabilities).step("drop privileges")?;
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-            .step("tie it to its supervisor")?;
-        landlock::restrict(&writable, self.reach).step("restrict files")?;
+            .step("set the parent-death signal")?;
+        landlock::restrict(&writable, self.scope).step("apply the Landlock rules")?;
         sys::close_all_but(self.report).step("close descriptors")?;
-        self.filters.load().step("filter system calls")?;
+        self.filters.load().step("load the seccomp filters")?;
 
-        if spec.options.init && !is_beside {
-            sys::stay_as_init(self.report).step("start the program under process 1")?;
+        if spec.options.init && !is_exec {
+            sys::fork_under_init(self.report).step("start the init process")?;
         }
 
         if let Some(copy) = self.copy {
@@ -144,145 +154,150 @@ impl Program<'_> {
             sys::exit_now(crate::archive::copy(copy));
         }
 
-        // 6. The image's program.
-        let mut refused = nix::errno::Errno::ENOENT;
+        // 6. Execute the image's command.
+        let mut last_error = nix::errno::Errno::ENOENT;
         for path in &candidates {
             let Err(error) = nix::unistd::execve(path, &argv, &env);
             if error != nix::errno::Errno::ENOENT && error != nix::errno::Errno::ENOTDIR {
-                refused = error;
+                last_error = error;
             }
         }
-        Err(not_executed(refused, spec, &candidates))
+        Err(exec_error(last_error, spec, &candidates))
     }
 }
 
-/// Where the task may write, as far as its mounts let it.
-fn writable(spec: &TaskSpec) -> Vec<&str> {
-    let volumes = spec.volumes.iter().filter(|it| !it.read_only);
-    let host = spec.folders().filter(|it| !it.read_only);
-    let mut places = vec!["/tmp", "/dev/shm"];
-    places.extend(spec.tmpfs.iter().map(|it| it.path.as_str()));
-    places.extend(volumes.map(|it| it.path.as_str()));
-    places.extend(host.map(|it| it.path.as_str()));
-    places.extend(spec.writable.then_some("/"));
-    places
+/// Returns the paths that the task may write to, as far as its mounts allow.
+fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
+    let volumes = spec.volumes.iter().filter(|mount| !mount.read_only);
+    let host = spec.bind_mounts().filter(|mount| !mount.read_only);
+    let mut paths = vec!["/tmp", "/dev/shm"];
+    paths.extend(spec.tmpfs.iter().map(|mount| mount.path.as_str()));
+    paths.extend(volumes.map(|mount| mount.path.as_str()));
+    paths.extend(host.map(|mount| mount.path.as_str()));
+    paths.extend(spec.writable.then_some("/"));
+    paths
 }
 
-/// Why the kernel did not execute any of the candidates.
-fn not_executed(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> Refusal {
+/// Builds the error that explains why none of the candidates could be executed.
+fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> LauncherError {
     let error = io::Error::from(error);
     let program = &spec.argv[0];
-    let reason = candidates.iter().find_map(|path| unfit::reason(path));
+    let reason = candidates.iter().find_map(|path| unfit::diagnose(path));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
-    let message = format!("could not execute the program: {error} ({program:?}){reason}");
-    Refusal::new(RefusalCode::NotExecutable, message)
+    let message = format!("could not execute the command: {error} ({program:?}){reason}");
+    LauncherError::new(LauncherErrorCode::NotExecutable, message)
 }
 
-/// In a new user namespace a process has every capability there, but its ids still are those of the
-/// host, which have no meaning inside.
-pub(crate) fn become_namespace_root() -> Result<(), Refusal> {
+/// Switches all ids to root of the user namespace. A process in a new user namespace has every capability
+/// there, but still has its host ids, which are unmapped inside.
+pub(crate) fn become_namespace_root() -> Result<(), LauncherError> {
     act_as_namespace_root().step("become root of the namespace")?;
     set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("become root of the namespace")
 }
 
-/// The same, but it can become who it was again (its saved user id).
+/// Like [`become_namespace_root`], but keeps the saved user id, so that the process can switch back.
 pub(crate) fn act_as_namespace_root() -> io::Result<()> {
     set_thread_groups(&[])?;
     set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT)?;
-    let [root, as_it_is] = [0, u32::MAX].map(nix::unistd::Uid::from_raw);
-    nix::unistd::setresuid(root, root, as_it_is)?;
+    let [root, unchanged] = [0, u32::MAX].map(nix::unistd::Uid::from_raw);
+    nix::unistd::setresuid(root, root, unchanged)?;
     rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
     Ok(())
 }
 
-/// Makes these the standard streams.
-pub(crate) fn connect([input, output, error]: [BorrowedFd<'_>; 3]) -> Result<(), Refusal> {
+/// Duplicates these descriptors onto stdin, stdout and stderr.
+pub(crate) fn redirect_stdio([input, output, error]: [BorrowedFd<'_>; 3]) -> Result<(), LauncherError> {
     nix::unistd::dup2_stdin(input).step("connect standard input")?;
     nix::unistd::dup2_stdout(output).step("connect standard output")?;
     nix::unistd::dup2_stderr(error).step("connect standard error")
 }
 
-fn set(proc: BorrowedFd<'_>, setting: &str, value: &str) -> io::Result<()> {
+fn write_sysctl(proc: BorrowedFd<'_>, setting: &str, value: &str) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(proc, setting, flags, Mode::empty())?;
     rustix::io::write(&file, value.as_bytes())?;
     Ok(())
 }
 
-/// Whom the image knows by a user's name or number.
-pub(crate) fn resolve_user(text: &str) -> Result<Identity, Refusal> {
+/// Resolves a user name or id with the image's account files.
+pub(crate) fn resolve_user(text: &str) -> Result<ResolvedUser, LauncherError> {
     User::parse(text)?.resolve(&read_accounts("etc/passwd")?, &read_accounts("etc/group")?)
 }
 
-/// What image and service say, and what every runtime tells a program besides, as start scripts expect it.
+/// Returns the spec's environment, plus the defaults that container runtimes set and entrypoint scripts
+/// expect.
 fn environment(spec: &TaskSpec, home: &str) -> Vec<String> {
     let mut all = vec![
         ("PATH", DEFAULT_PATH),
         ("HOSTNAME", &spec.hostname),
         ("HOME", home),
     ];
-    all.retain(|(name, _)| !spec.env.iter().any(|(said, _)| said == name));
+    all.retain(|(name, _)| !spec.env.iter().any(|(specified, _)| specified == name));
     all.extend(spec.env.iter().map(|(name, value)| (&name[..], &value[..])));
     let texts = all.iter().map(|(name, value)| format!("{name}={value}"));
     texts.collect()
 }
 
-/// What a file of the image's accounts says; where there is none, no name is known, which the caller says.
-fn read_accounts(path: &str) -> Result<String, Refusal> {
-    let text = beginning(path, MAX_ACCOUNTS_BYTES).step("read the image's accounts")?;
+/// Reads an account file of the image. A missing file reads as empty, and the caller then reports the unknown
+/// name.
+fn read_accounts(path: &str) -> Result<String, LauncherError> {
+    let text = read_prefix(path, MAX_ACCOUNTS_BYTES).step("read the image's accounts")?;
     Ok(String::from_utf8_lossy(&text.unwrap_or_default()).into_owned())
 }
 
-/// Opens a place in the image: a link is followed within the root only.
+/// Opens a path in the image. Symlinks are resolved within the root.
 fn open_in_root(path: impl Arg, flags: OFlags) -> Result<OwnedFd, Errno> {
     let root = openat(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     openat2(&root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
-/// Reads the beginning of a file of the image that may be anything, if it is one: a pipe or device is not waited for.
-pub(super) fn beginning(path: impl Arg, most: u64) -> io::Result<Option<Vec<u8>>> {
+/// Reads at most `max_bytes` from an untrusted path in the image. Returns `None` unless it is a regular file,
+/// and never blocks on a pipe or device.
+pub(super) fn read_prefix(path: impl Arg, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
     let Ok(file) = open_in_root(path, OFlags::RDONLY | OFlags::NONBLOCK) else {
         return Ok(None);
     };
     let file = File::from(file);
-    if !file.metadata().is_ok_and(|facts| facts.is_file()) {
+    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
         return Ok(None);
     }
     let mut text = Vec::new();
-    file.take(most).read_to_end(&mut text)?;
+    file.take(max_bytes).read_to_end(&mut text)?;
     Ok(Some(text))
 }
 
-/// Enters the working folder, which must lie below the root by its real path: a folder reached
-/// through a descriptor of procfs could lie outside (CVE-2024-21626).
-fn enter(workdir: &str) -> Result<(), Refusal> {
+/// Enters the working directory, whose real path must be under the root. A directory reached through a procfs
+/// descriptor could be outside it (CVE-2024-21626).
+fn enter_workdir(workdir: &str) -> Result<(), LauncherError> {
     let path = if workdir.is_empty() { "/" } else { workdir };
-    let step = "enter the working folder";
-    let folder = open_in_root(path, OFlags::PATH | OFlags::DIRECTORY);
-    let folder = folder.step_as(RefusalCode::Invalid, step)?;
-    rustix::process::fchdir(&folder).step(step)?;
+    let step = "enter the working directory";
+    let directory = open_in_root(path, OFlags::PATH | OFlags::DIRECTORY);
+    let directory = directory.step_as(LauncherErrorCode::Invalid, step)?;
+    rustix::process::fchdir(&directory).step(step)?;
     let real = rustix::process::getcwd(Vec::new()).step(step)?;
     if real.to_bytes().starts_with(b"/") && !real.to_bytes().starts_with(b"/proc") {
         return Ok(());
     }
-    Err(Refusal::invalid("the working folder is not in the image"))
+    Err(LauncherError::invalid(
+        "the working directory is outside the image",
+    ))
 }
 
-/// The paths to try, in order.
-fn candidates(spec: &TaskSpec) -> Result<Vec<CString>, Refusal> {
+/// Returns the executable paths to try, in order.
+fn executable_candidates(spec: &TaskSpec) -> Result<Vec<CString>, LauncherError> {
     let program = spec.argv.first().map_or("", String::as_str);
     if program.contains('/') {
         return c_strings([program.to_owned()]);
     }
     let path = spec.env.iter().find(|(name, _)| name == "PATH");
     let path = path.map_or(DEFAULT_PATH, |(_, value)| value);
-    let folders = path.split(':').filter(|folder| folder.starts_with('/'));
-    c_strings(folders.map(|folder| format!("{folder}/{program}")))
+    let directories = path.split(':').filter(|directory| directory.starts_with('/'));
+    c_strings(directories.map(|directory| format!("{directory}/{program}")))
 }
 
-fn c_strings(strings: impl IntoIterator<Item = String>) -> Result<Vec<CString>, Refusal> {
-    let nul = |_| Refusal::invalid("a zero byte in an argument or variable");
+fn c_strings(strings: impl IntoIterator<Item = String>) -> Result<Vec<CString>, LauncherError> {
+    let nul = |_| LauncherError::invalid("an argument or environment variable contains a NUL byte");
     let texts = strings.into_iter();
     texts.map(|text| CString::new(text).map_err(nul)).collect()
 }

@@ -1,7 +1,8 @@
 //! Restricts a task's file access with Landlock, as a second barrier that does not depend on the mounts.
 //!
-//! Read and execute everywhere, write only where the task has writable memory; signals and
-//! abstract sockets stay inside. A kernel without (all of) it gives what it has: the mounts hold alone.
+//! A task may read and execute everywhere, and write only to its writable mounts. Signals and abstract
+//! sockets are scoped to the task. Enforcement is best effort: on a kernel that lacks some or all of
+//! Landlock, the mounts alone apply.
 
 use landlock::{
     ABI, Access, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr,
@@ -9,44 +10,46 @@ use landlock::{
 };
 use std::io;
 
-/// The newest version that this knows.
-const KNOWN: ABI = ABI::V6;
+/// The newest Landlock ABI that this code supports.
+const TARGET_ABI: ABI = ABI::V6;
 
-/// Whom a program may signal, and whose abstract sockets it may connect to.
+/// The processes that a command may signal, and whose abstract sockets it may connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
-    /// Only what it started.
-    Own,
-    /// All that is in its task: to have the task's own program read its configuration again is what people do beside it. The namespaces hold alone.
+pub(crate) enum IpcScope {
+    /// Only its own descendants.
+    Descendants,
+    /// Every process in its task, because exec is commonly used to make the main process reload its
+    /// configuration. Only the namespaces limit it.
     Task,
-    /// The same where the task has the network of its host, whose abstract sockets are anybody's.
+    /// Like `Task` for signals, but abstract sockets stay restricted, because the task shares them with the
+    /// host.
     TaskInHostNetwork,
 }
 
-/// Restricts this thread, as seen from the task's root. `writable` are folders.
-pub(crate) fn restrict(writable: &[&str], reach: Reach) -> io::Result<()> {
-    enforce(writable, reach).map_err(io::Error::other)
+/// Restricts the current thread. `writable` holds directories as seen from the task's root.
+pub(crate) fn restrict(writable: &[&str], ipc_scope: IpcScope) -> io::Result<()> {
+    enforce(writable, ipc_scope).map_err(io::Error::other)
 }
 
-fn enforce(writable: &[&str], reach: Reach) -> Result<(), RulesetError> {
-    let everything = AccessFs::from_all(KNOWN);
-    let look = AccessFs::Execute | AccessFs::ReadFile | AccessFs::ReadDir;
+fn enforce(writable: &[&str], ipc_scope: IpcScope) -> Result<(), RulesetError> {
+    let everything = AccessFs::from_all(TARGET_ABI);
+    let read_access = AccessFs::Execute | AccessFs::ReadFile | AccessFs::ReadDir;
     let devices = AccessFs::WriteFile | AccessFs::IoctlDev;
     let rules = Ruleset::default()
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(everything)?;
-    let rules = match reach {
-        Reach::Own => rules.scope(Scope::AbstractUnixSocket | Scope::Signal)?,
-        Reach::TaskInHostNetwork => rules.scope(Scope::AbstractUnixSocket)?,
-        Reach::Task => rules,
+    let rules = match ipc_scope {
+        IpcScope::Descendants => rules.scope(Scope::AbstractUnixSocket | Scope::Signal)?,
+        IpcScope::TaskInHostNetwork => rules.scope(Scope::AbstractUnixSocket)?,
+        IpcScope::Task => rules,
     };
     let mut rules = rules.create()?;
-    let places = [("/", look), ("/dev", look | devices)];
+    let base_rules = [("/", read_access), ("/dev", read_access | devices)];
     let writable = writable.iter().map(|path| (*path, everything));
-    for (path, access) in places.into_iter().chain(writable) {
-        // A declared place always exists; should it not, then nothing can be written there either.
-        if let Ok(folder) = PathFd::new(path) {
-            rules = rules.add_rule(PathBeneath::new(folder, access))?;
+    for (path, access) in base_rules.into_iter().chain(writable) {
+        // A declared path always exists. If it does not, nothing can be written there anyway.
+        if let Ok(directory) = PathFd::new(path) {
+            rules = rules.add_rule(PathBeneath::new(directory, access))?;
         }
     }
     rules.restrict_self()?;

@@ -1,8 +1,7 @@
-//! What a task may see and do, built from kernel features one by one.
+//! The task sandbox, built from individual kernel features.
 //!
-//! [`mounts`] and [`namespaces`] are used by the supervisor before there is a task; [`confine`] is
-//! the sequence that the task's own process goes through, privileges only shrinking,
-//! until it executes the image's program.
+//! The supervisor uses [`mounts`] and [`namespaces`] before the task's process exists. [`confine`] is the
+//! sequence in which that process drops its privileges until it executes the image's command.
 
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;
@@ -19,22 +18,23 @@ pub(crate) mod sys;
 mod unfit;
 pub(crate) mod user;
 
-use crate::message::{Refusal, RefusalCode};
+use crate::message::{LauncherError, LauncherErrorCode};
 use std::io;
 
-/// Turns the error of a system call into a refusal that says "could not STEP". The words of a step name no host path.
-pub(crate) trait Step<T>: Sized {
-    /// The same result, its error wrapped with what was being done.
-    fn step_as(self, code: RefusalCode, step: &str) -> Result<T, Refusal>;
+/// Converts the error of a system call to a launcher error with the message "could not STEP". A step's
+/// description must not contain a host path.
+pub(crate) trait StepContext<T>: Sized {
+    /// Wraps the error with `code` and a description of the failed step.
+    fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError>;
 
-    /// The same, for a step of a start.
-    fn step(self, step: &str) -> Result<T, Refusal> {
-        self.step_as(RefusalCode::StartFailed, step)
+    /// Wraps the error as a failed step of a task start.
+    fn step(self, step: &str) -> Result<T, LauncherError> {
+        self.step_as(LauncherErrorCode::StartFailed, step)
     }
 }
 
-impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
-    fn step_as(self, code: RefusalCode, step: &str) -> Result<T, Refusal> {
-        self.map_err(|error| Refusal::new(code, format!("could not {step}: {}", error.into())))
+impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
+    fn step_as(self, code: LauncherErrorCode, step: &str) -> Result<T, LauncherError> {
+        self.map_err(|error| LauncherError::new(code, format!("could not {step}: {}", error.into())))
     }
 }

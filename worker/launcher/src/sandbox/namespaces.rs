@@ -1,12 +1,12 @@
 //! User namespaces and the id ranges mapped into them.
 //!
-//! Both maps are written from outside, by the parent: a process that writes its own may map
-//! one id only.
+//! The parent writes the uid and gid maps from outside, because a process that writes its own can map only
+//! one id.
 
 use super::process::Process;
-use super::{Step, child, sys};
-use crate::id_range::{IDS, IMAGE_RANGE, IdRange};
-use crate::message::{Refusal, TaskSpec};
+use super::{StepContext, child, sys};
+use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
+use crate::message::{LauncherError, TaskSpec};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -22,21 +22,22 @@ pub(crate) const TASK_NAMESPACES: libc::c_int = libc::CLONE_NEWUSER
     | libc::CLONE_NEWIPC
     | libc::CLONE_NEWUTS;
 
-/// Those of one task: it may be in the network of its host.
-pub(crate) fn of(spec: &TaskSpec) -> libc::c_int {
+/// Returns the clone flags for a task. A task on the host network gets no network namespace.
+pub(crate) fn clone_flags(spec: &TaskSpec) -> libc::c_int {
     match spec.host_network {
         true => TASK_NAMESPACES & !libc::CLONE_NEWNET,
         false => TASK_NAMESPACES,
     }
 }
 
-/// Who owns nothing, as every distribution numbers it.
+/// The id of the user `nobody` in every distribution.
 pub(crate) const NOBODY: u32 = 65_534;
 
-/// Gives a waiting child the ids of a range: its user and group 0 are the first of them.
-pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), Refusal> {
-    let line = format!("0 {} {IDS}", range.base());
-    write_maps(process, [&line, &line]).step("map its ids")
+/// Maps an id range into the user namespace of a waiting child. Its uid and gid 0 map to the first id of the
+/// range.
+pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), LauncherError> {
+    let line = format!("0 {} {IDS_PER_TASK}", range.base());
+    write_maps(process, [&line, &line]).step("write the id maps")
 }
 
 fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
@@ -44,29 +45,31 @@ fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
     fs::write(format!("/proc/{}/gid_map", process.pid), groups)
 }
 
-/// A user namespace whose only use is to say how a layer's ids appear in a task: an id of the image range
-/// as the same id of the task's range. The process that made it is gone when this returns. `None` where the task has the image range itself.
-pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, Refusal> {
-    let line = format!("{} {} {IDS}", IMAGE_RANGE.base(), range.base());
-    let mapping = || mapping([&line, &line], "map the ids of layers");
+/// Returns a user namespace for id-mapping layers: each id of the image range appears as the same id of the
+/// task's range. The helper process has exited when this returns. Returns `None` if the task uses the image
+/// range itself.
+pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherError> {
+    let line = format!("{} {} {IDS_PER_TASK}", IMAGE_RANGE.base(), range.base());
+    let mapping = || create_mapping([&line, &line], "create the id mapping for layers");
     (range != IMAGE_RANGE).then(mapping).transpose()
 }
 
-/// The same for files of the host that belong to this user and group, which stay theirs: whose task's range begins at `base` has them there with
-/// the ids that they have on the host. What the task's root makes belongs to nobody outside. Ids of root are none inside.
-pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, Refusal> {
-    // The group of what root owns is one of the system's, like that of its passwords.
+/// Returns a user namespace for id-mapping a bind mount. Files of the user and group `owner` have the same
+/// ids in the task, whose range starts at `base`, as on the host. Files that the task's root creates belong
+/// to `nobody` on the host. The host's root is not mapped.
+pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, LauncherError> {
+    // The group of a root-owned path is a system group, such as `shadow`, and is not mapped either.
     let is_system = owner[0] == 0;
     let lines = owner.map(|id| {
-        let is_somebody = (1..NOBODY).contains(&id) && !is_system;
-        let own = is_somebody.then(|| format!("{id} {} 1\n", base + id));
+        let is_regular_id = (1..NOBODY).contains(&id) && !is_system;
+        let own = is_regular_id.then(|| format!("{id} {} 1\n", base + id));
         format!("{}{NOBODY} {base} 1", own.unwrap_or_default())
     });
-    mapping([&lines[0], &lines[1]], "map the ids of a folder of the host")
+    create_mapping([&lines[0], &lines[1]], "create the id mapping for a bind mount")
 }
 
-/// A user namespace without a process, with these maps of users and groups.
-fn mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, Refusal> {
+/// Creates a user namespace that has these uid and gid maps and no process.
+fn create_mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, LauncherError> {
     let prepare = |process: &Process| {
         write_maps(process, maps).step(step)?;
         open(process, "user").step(step)

@@ -1,15 +1,16 @@
-//! The capabilities, resource limits and sysctls that a task may ask for, by their usual names. No task gets one that is not listed here.
+//! The capabilities, resource limits and sysctls that a task may request, by their standard names. Anything
+//! not listed here is rejected.
 
 use super::capabilities::BASELINE;
-use crate::message::{Options, Refusal};
+use crate::message::{LauncherError, Options};
 use crate::spec::is_name;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
 
-/// Capabilities that mean something over what is the task's own, in the sandbox "baseline". Others are for devices, the host's clock
-/// or log, or are in vain without set-user-id programs.
-const CAPABILITIES: CapabilitySet = BASELINE.union(CapabilitySet::NET_RAW);
+/// The capabilities that a task may have in the "baseline" sandbox. The others apply to devices or to the
+/// host's clock or log, or are useless without setuid binaries.
+const ALLOWED_CAPABILITIES: CapabilitySet = BASELINE.union(CapabilitySet::NET_RAW);
 
 const RESOURCES: [(&str, Resource); 15] = [
     ("as", Resource::As),
@@ -29,16 +30,17 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::Stack),
 ];
 
-/// What a program may have unless it is said: no core dumps; open files as container engines have them, since databases and web servers
-/// refuse to start with few, and their memory is the task's; of memory that cannot be swapped hardly any.
-const USUAL_LIMITS: [(Resource, u64); 3] = [
+/// The default resource limits. Core dumps are disabled. The open file limit matches other container engines,
+/// because databases and web servers fail to start with a low one, and the memory is charged to the task.
+/// Very little memory may be locked.
+const DEFAULT_LIMITS: [(Resource, u64); 3] = [
     (Resource::Core, 0),
     (Resource::Nofile, 1 << 20),
     (Resource::Memlock, 64 << 10),
 ];
 
-/// Settings of namespaces that each task has for itself: beginnings, or whole names.
-const SYSCTLS: [&str; 10] = [
+/// The namespaced sysctls that a task may set, as prefixes or full names.
+const ALLOWED_SYSCTLS: [&str; 10] = [
     "net.",
     "fs.mqueue.",
     "kernel.msgmax",
@@ -53,73 +55,85 @@ const SYSCTLS: [&str; 10] = [
 const MAX_SYSCTLS: usize = 64;
 const MAX_VALUE_BYTES: usize = 256;
 
-/// Checks what is asked for. The first mistake is told.
-pub(crate) fn validate(options: &Options) -> Result<(), Refusal> {
-    let refuse = |message: String| Err(Refusal::invalid(message));
-    let is_known = |name: &str| CapabilitySet::from_name(name).is_some_and(|it| CAPABILITIES.contains(it));
-    if let Some(name) = options.capabilities_added.iter().find(|it| !is_known(it)) {
-        let known: Vec<&str> = CAPABILITIES.iter_names().map(|(name, _)| name).collect();
+/// Validates the requested options and returns the first error.
+pub(crate) fn validate(options: &Options) -> Result<(), LauncherError> {
+    let reject = |message: String| Err(LauncherError::invalid(message));
+    let is_known = |name: &str| {
+        CapabilitySet::from_name(name).is_some_and(|capability| ALLOWED_CAPABILITIES.contains(capability))
+    };
+    if let Some(name) = options.capabilities_added.iter().find(|added| !is_known(added)) {
+        let known: Vec<&str> = ALLOWED_CAPABILITIES.iter_names().map(|(name, _)| name).collect();
         let known = known.join(", ");
-        return refuse(format!("no task gets the capability '{name}'; there are {known}"));
+        return reject(format!(
+            "capability '{name}' is not allowed; the allowed capabilities are {known}"
+        ));
     }
     let is_known = |name: &str| RESOURCES.iter().any(|(known, _)| *known == name);
-    if let Some(limit) = options.ulimits.iter().find(|it| !is_known(&it.name)) {
+    if let Some(limit) = options.ulimits.iter().find(|ulimit| !is_known(&ulimit.name)) {
         let (name, known) = (&limit.name, RESOURCES.map(|(name, _)| name).join(", "));
-        return refuse(format!("there is no resource limit '{name}'; there are {known}"));
+        return reject(format!(
+            "unknown resource limit '{name}'; the known limits are {known}"
+        ));
     }
-    if options.ulimits.iter().any(|it| it.soft > it.hard) {
-        return refuse("the soft value of a resource limit is above its hard value".into());
+    if options.ulimits.iter().any(|ulimit| ulimit.soft > ulimit.hard) {
+        return reject("the soft value of a resource limit exceeds its hard value".into());
     }
     if options.sysctls.len() > MAX_SYSCTLS {
-        return refuse(format!("more than {MAX_SYSCTLS} settings of the kernel"));
+        return reject(format!("too many sysctls (the limit is {MAX_SYSCTLS})"));
     }
     for (name, value) in &options.sysctls {
-        let is_own = |it: &&str| name == it || it.ends_with('.') && name.starts_with(it);
-        if !SYSCTLS.iter().any(is_own) || !name.split('.').all(|part| is_name(part, usize::MAX)) {
-            return refuse(format!(
-                "'{name}' is not a setting of the kernel that a task has for itself: those begin with net., fs.mqueue., kernel.msg, kernel.sem or kernel.shm"
+        let is_own = |allowed: &&str| name == allowed || allowed.ends_with('.') && name.starts_with(allowed);
+        if !ALLOWED_SYSCTLS.iter().any(is_own) || !name.split('.').all(|part| is_name(part, usize::MAX)) {
+            return reject(format!(
+                "'{name}' is not a namespaced sysctl: the name must start with net., fs.mqueue., \
+                 kernel.msg, kernel.sem or kernel.shm"
             ));
         }
         if value.len() > MAX_VALUE_BYTES || value.contains(['\0', '\n']) {
-            return refuse(format!("the value of '{name}' is too long, or of several lines"));
+            return reject(format!(
+                "the value of sysctl '{name}' is too long, or contains a newline or NUL byte"
+            ));
         }
     }
     Ok(())
 }
 
-/// The capabilities of user 0 in the sandbox "baseline": what is added counts more than what is dropped.
+/// Returns the capabilities of root in the "baseline" sandbox. Added capabilities take precedence over
+/// dropped ones.
 pub(super) fn capabilities(options: &Options) -> CapabilitySet {
     let named = |names: &[String]| -> CapabilitySet {
         let names = names.iter();
         names.filter_map(|name| CapabilitySet::from_name(name)).collect()
     };
-    let dropped = match options.capabilities_dropped.iter().any(|it| it == "ALL") {
+    let dropped = match options.capabilities_dropped.iter().any(|name| name == "ALL") {
         true => BASELINE,
         false => named(&options.capabilities_dropped),
     };
-    BASELINE.difference(dropped) | named(&options.capabilities_added) & CAPABILITIES
+    BASELINE.difference(dropped) | named(&options.capabilities_added) & ALLOWED_CAPABILITIES
 }
 
-/// Sets the usual limits, or those that were asked for. Only ever up to what this process may have: more needs a privilege that
-/// not every root has.
+/// Sets the requested resource limits, or else the defaults. Each is capped at this process's hard limit,
+/// because raising that needs a privilege that root may lack.
 pub(super) fn set_limits(options: &Options) -> io::Result<()> {
     for (name, resource) in RESOURCES {
-        let asked = options.ulimits.iter().rfind(|it| it.name == name);
-        let usual = USUAL_LIMITS.iter().find(|(usual, _)| *usual == resource);
-        match (asked, usual) {
+        let requested = options.ulimits.iter().rfind(|ulimit| ulimit.name == name);
+        let default_limit = DEFAULT_LIMITS
+            .iter()
+            .find(|(default_limit, _)| *default_limit == resource);
+        match (requested, default_limit) {
             (Some(limit), _) => set_limit(resource, limit.soft, limit.hard)?,
-            (None, Some((_, most))) => set_limit(resource, *most, *most)?,
+            (None, Some((_, max))) => set_limit(resource, *max, *max)?,
             (None, None) => {}
         }
     }
     Ok(())
 }
 
-/// Sets a limit, or the highest that this process may have. The largest number is none.
+/// Sets a resource limit, capped at this process's hard limit. `u64::MAX` means unlimited.
 pub(crate) fn set_limit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
-    let most = getrlimit(resource).maximum.unwrap_or(u64::MAX);
-    let hard = most.min(hard);
-    let number = |it: u64| (it < u64::MAX).then_some(it);
+    let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
+    let hard = max.min(hard);
+    let number = |value: u64| (value < u64::MAX).then_some(value);
     let limit = Rlimit {
         current: number(soft.min(hard)),
         maximum: number(hard),
@@ -133,7 +147,7 @@ mod tests {
     use crate::message::Ulimit;
 
     #[test]
-    fn only_what_is_the_tasks_own_can_be_asked_for() {
+    fn only_allowed_sysctls_capabilities_and_ulimits_are_accepted() {
         let sysctl = |name: &str| Options {
             sysctls: vec![(name.into(), "1".into())],
             ..Options::default()

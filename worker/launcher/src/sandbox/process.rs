@@ -1,4 +1,4 @@
-//! A process that is held by a handle (a pidfd). Its number may be reused by another process; a handle cannot.
+//! A process that is referenced by a pidfd, which unlike a pid cannot be reused by another process.
 
 use crate::clock;
 use crate::message::ExitCause;
@@ -9,38 +9,38 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// A process, and the handle by which it is signalled and awaited.
+/// A process and the pidfd through which it is signaled and awaited.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// Its number, for files named by it.
+    /// The pid, for paths under `/proc` and in cgroups.
     pub pid: u32,
-    /// Its handle, which becomes readable when it ends.
-    pub handle: OwnedFd,
+    /// The pidfd, which becomes readable when the process exits.
+    pub pidfd: OwnedFd,
 }
 
 impl Process {
-    /// The process that has this number now.
+    /// Opens the process that currently has this pid.
     pub(crate) fn open(pid: u32) -> io::Result<Process> {
         let number = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let handle = pidfd_open(number.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
-        Ok(Process { pid, handle })
+        Ok(Process { pid, pidfd: handle })
     }
 
-    /// Sends it a signal, unless it is gone already.
+    /// Sends a signal, unless the process has already exited.
     pub(crate) fn signal(&self, signal: Signal) {
-        let _ = pidfd_send_signal(&self.handle, signal); // gone already is as good
+        let _ = pidfd_send_signal(&self.pidfd, signal); // fails if the process has already exited
     }
 
-    /// Whether it ends within this time.
-    pub(crate) fn ends_within(&self, time: Duration) -> io::Result<bool> {
-        clock::readable(&self.handle, Some(clock::monotonic() + time))
+    /// Waits up to `time` for the process to exit, and returns whether it did.
+    pub(crate) fn exits_within(&self, time: Duration) -> io::Result<bool> {
+        clock::wait_readable(&self.pidfd, Some(clock::monotonic() + time))
     }
 
-    /// Waits for the end of a child, and tells how it ended.
+    /// Waits for a child to exit, and returns its exit status.
     pub(crate) fn reap(&self) -> io::Result<ExitCause> {
-        let status = waitid(WaitId::PidFd(self.handle.as_fd()), WaitIdOptions::EXITED)?;
-        let code = status.and_then(|it| it.exit_status()).map(ExitCause::Code);
-        let signal = status.and_then(|it| it.terminating_signal());
+        let status = waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED)?;
+        let code = status.and_then(|info| info.exit_status()).map(ExitCause::Code);
+        let signal = status.and_then(|info| info.terminating_signal());
         Ok(code.or(signal.map(ExitCause::Signal)).unwrap_or(ExitCause::Lost))
     }
 }

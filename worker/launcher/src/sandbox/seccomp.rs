@@ -1,16 +1,15 @@
-//! Which system calls a task may make.
+//! The seccomp filters that restrict a task's system calls.
 //!
-//! Two filters; the kernel takes the stricter answer. The *list* allows calls by name: everything
-//! else that the library knows fails with EPERM, and what is newer than both fails with
-//! ENOSYS, so that a C library falls back instead of giving up. Other ABIs of the same
-//! processor are killed. The *arguments* filter is a few instructions of our own, because the
-//! library's comparisons are on 64 bits where the kernel reads 32: `TIOCSTI | 1 << 32` is
-//! TIOCSTI.
+//! There are two filters, and the kernel applies the stricter result. The *list* filter allows system calls
+//! by name. Any other call that libseccomp knows fails with EPERM, and a newer one fails with ENOSYS, so that
+//! the C library falls back instead of giving up. A call through another ABI of the same CPU kills the
+//! process. The *arguments* filter is hand-assembled, because libseccomp compares 64 bits where the kernel
+//! reads 32: `TIOCSTI | 1 << 32` is TIOCSTI.
 //!
-//! Compiling takes milliseconds, so it happens once, in the launcher; supervisors inherit the result.
+//! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
-use super::{Step, sys};
-use crate::message::Refusal;
+use super::{StepContext, sys};
+use crate::message::LauncherError;
 use libseccomp::{ScmpAction, ScmpArch, ScmpFilterContext, ScmpSyscall};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
@@ -18,7 +17,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
-/// Files and folders: the sandbox's mounts, ids and Landlock decide which.
+/// Files and directories. The sandbox's mounts, ids and Landlock rules decide which ones are accessible.
 const FILES: &str = "access chdir chmod chown chroot close close_range copy_file_range creat dup dup2 dup3 faccessat
     faccessat2 fadvise64 fallocate fchdir fchmod fchmodat fchown fchownat fcntl fdatasync fgetxattr flistxattr
     flock fremovexattr fsetxattr fstat fstatfs fsync ftruncate futimesat getcwd getdents getdents64 getxattr
@@ -27,12 +26,12 @@ const FILES: &str = "access chdir chmod chown chroot close close_range copy_file
     openat2 pread64 preadv preadv2 pwrite64 pwritev pwritev2 read readahead readlink readlinkat readv
     removexattr rename renameat renameat2 rmdir sendfile setxattr splice stat statfs statx symlink symlinkat sync
     sync_file_range syncfs tee truncate umask unlink unlinkat utime utimensat utimes vmsplice write writev";
-/// Memory of its own. `memfd_secret` and protection keys only ever hide it better.
+/// The process's own memory. `memfd_secret` and protection keys only add protection.
 const MEMORY: &str =
     "brk get_mempolicy madvise mbind memfd_create memfd_secret mincore mlock mlock2 mlockall mmap
     mprotect mremap msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect process_madvise
     process_mrelease remap_file_pages set_mempolicy set_mempolicy_home_node";
-/// Processes and threads inside its own process namespace; `clone` is bounded by [`ARGUMENTS`].
+/// Processes and threads inside the task's PID namespace. [`ARGUMENT_RULES`] restricts `clone`.
 const PROCESSES: &str =
     "arch_prctl capget capset clone execve execveat exit exit_group fork futex futex_waitv
     get_robust_list get_thread_area getcpu getegid geteuid getgid getgroups getpgid getpgrp getpid getppid
@@ -43,27 +42,26 @@ const PROCESSES: &str =
     sched_yield set_robust_list set_thread_area set_tid_address setfsgid setfsuid setgid setgroups setpgid
     setpriority setregid setresgid setresuid setreuid setrlimit setsid setuid sysinfo tgkill times tkill uname
     vfork wait4 waitid";
-/// Signals, timers and clocks, reading only where a clock is the host's.
+/// Signals, timers and clocks. The host's clocks can only be read.
 const SIGNALS_AND_TIME: &str =
     "alarm clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep
     pause rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn rt_sigsuspend
     rt_sigtimedwait rt_tgsigqueueinfo setitimer sigaltstack signalfd signalfd4 time timer_create timer_delete
     timer_getoverrun timer_gettime timer_settime timerfd_create timerfd_gettime timerfd_settime";
-/// Sockets of the families in [`ARGUMENTS`], in a network that is the task's alone, and waiting for them.
+/// Sockets of the families in [`ARGUMENT_RULES`], in the task's network namespace, and polling.
 const SOCKETS: &str = "accept accept4 bind connect epoll_create epoll_create1 epoll_ctl epoll_ctl_old
     epoll_pwait epoll_pwait2 epoll_wait epoll_wait_old eventfd eventfd2 getpeername getsockname getsockopt listen
     pipe pipe2 poll ppoll pselect6 recvfrom recvmmsg recvmsg select sendmmsg sendmsg sendto setsockopt
     shutdown socket socketpair";
-/// System V and POSIX queues, in its own IPC namespace.
+/// System V and POSIX IPC, in the task's IPC namespace.
 const QUEUES: &str = "mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget
     msgrcv msgsnd semctl semget semop semtimedop shmat shmctl shmdt shmget";
-/// Old asynchronous I/O, used by databases. Its successor, io_uring, is refused: it makes calls that no
-/// filter sees.
+/// Linux AIO, which databases use. Its successor io_uring is denied, because its operations bypass seccomp.
 const ASYNC_IO: &str = "io_cancel io_destroy io_getevents io_pgetevents io_setup io_submit";
-/// Randomness, and locking itself in further.
+/// Randomness, and further self-sandboxing.
 const OTHERS: &str = "getrandom landlock_add_rule landlock_create_ruleset landlock_restrict_self seccomp";
 
-/// All that a task may call.
+/// All system calls that a task may make.
 const ALLOWED: [&str; 8] = [
     FILES,
     MEMORY,
@@ -75,50 +73,54 @@ const ALLOWED: [&str; 8] = [
     OTHERS,
 ];
 
-/// Namespace flags of `clone`: a task gets no second user namespace to become root in, and
-/// through it no more of the kernel.
+/// The namespace flags of `clone`. They are denied so that a task cannot become root in a nested user
+/// namespace and reach more kernel code.
 const NAMESPACE_FLAGS: u32 = 0x7e02_0080;
 const AF_NETLINK: u32 = 16;
 
 struct ArgumentRule {
     call: libc::c_long,
-    /// Only when the low half of this argument has this value.
+    /// If set, the rule applies only if the low 32 bits of this argument have this value.
     when: Option<(u32, u32)>,
     argument: u32,
-    check: Check,
+    check: ArgumentCondition,
 }
 
-/// What the low half of an argument must be.
-enum Check {
+/// A condition on the low 32 bits of an argument.
+enum ArgumentCondition {
     OneOf(&'static [u32]),
     NoneOf(&'static [u32]),
     NoBits(u32),
 }
 
-/// What must hold of arguments, all compared on the 32 bits that the kernel reads.
-const ARGUMENTS: &[ArgumentRule] = &[
-    // Typing into, and driving, a terminal that somebody else reads (CVE-2017-5226).
-    rule(libc::SYS_ioctl, 1, Check::NoneOf(&[0x5412, 0x541c])),
-    // Unix, IPv4, IPv6 and routing information. Each other family is kernel code that few
-    // programs need and many escapes used (AF_ALG, AF_PACKET, AF_VSOCK).
-    rule(libc::SYS_socket, 0, Check::OneOf(&[1, 2, 10, AF_NETLINK])),
-    rule(libc::SYS_socketpair, 0, Check::OneOf(&[1])),
+/// The restrictions on arguments. All compare the 32 bits that the kernel reads.
+const ARGUMENT_RULES: &[ArgumentRule] = &[
+    // TIOCSTI and TIOCLINUX inject input into a terminal that another process reads (CVE-2017-5226).
+    rule(libc::SYS_ioctl, 1, ArgumentCondition::NoneOf(&[0x5412, 0x541c])),
+    // Unix, IPv4, IPv6 and netlink routing. Every other family is kernel code that few applications need and
+    // many escapes have used (AF_ALG, AF_PACKET, AF_VSOCK).
+    rule(
+        libc::SYS_socket,
+        0,
+        ArgumentCondition::OneOf(&[1, 2, 10, AF_NETLINK]),
+    ),
+    rule(libc::SYS_socketpair, 0, ArgumentCondition::OneOf(&[1])),
     ArgumentRule {
         call: libc::SYS_socket,
         when: Some((0, AF_NETLINK)),
         argument: 2,
-        check: Check::OneOf(&[0]),
+        check: ArgumentCondition::OneOf(&[0]),
     },
-    rule(libc::SYS_clone, 0, Check::NoBits(NAMESPACE_FLAGS)),
-    // Linux, its 32-bit variant, without address randomisation for debuggers; or only asking.
+    rule(libc::SYS_clone, 0, ArgumentCondition::NoBits(NAMESPACE_FLAGS)),
+    // PER_LINUX and PER_LINUX32, each with or without UNAME26, or a query of the current personality.
     rule(
         libc::SYS_personality,
         0,
-        Check::OneOf(&[0, 8, 0x20000, 0x20008, u32::MAX]),
+        ArgumentCondition::OneOf(&[0, 8, 0x20000, 0x20008, u32::MAX]),
     ),
 ];
 
-const fn rule(call: libc::c_long, argument: u32, check: Check) -> ArgumentRule {
+const fn rule(call: libc::c_long, argument: u32, check: ArgumentCondition) -> ArgumentRule {
     ArgumentRule {
         call,
         when: None,
@@ -127,63 +129,64 @@ const fn rule(call: libc::c_long, argument: u32, check: Check) -> ArgumentRule {
     }
 }
 
-/// Both filters, compiled: each instruction is a `struct sock_filter`.
+/// Both compiled filters. Each instruction is a `struct sock_filter`.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Filters {
+pub(crate) struct SeccompFilters {
     arguments: Vec<u64>,
     list: Vec<u64>,
 }
 
-impl Filters {
-    /// The filters of a task.
-    pub(crate) fn for_tasks() -> io::Result<Filters> {
-        Ok(Filters {
-            arguments: compile_arguments(ARGUMENTS),
+impl SeccompFilters {
+    /// Compiles the filters for tasks.
+    pub(crate) fn for_tasks() -> io::Result<SeccompFilters> {
+        Ok(SeccompFilters {
+            arguments: compile_arguments(ARGUMENT_RULES),
             list: compile_list(&ALLOWED.join(" "))?,
         })
     }
 
-    /// A list alone, for a process of ours that parses what a stranger wrote.
-    pub(crate) fn from_list(names: &str) -> io::Result<Filters> {
-        Ok(Filters {
+    /// Compiles an allowlist without argument rules, for a helper process that handles untrusted input.
+    pub(crate) fn from_list(names: &str) -> io::Result<SeccompFilters> {
+        Ok(SeccompFilters {
             arguments: compile_arguments(&[]),
             list: compile_list(names)?,
         })
     }
 
-    /// Confines this thread. Needs no_new_privs; the list comes last, as it forbids loading more after it only
-    /// to those that it allows.
+    /// Installs the filters on the current thread, which needs no_new_privs. The list is loaded last, because
+    /// it may forbid loading further filters.
     pub(crate) fn load(&self) -> io::Result<()> {
         sys::load_filter(&self.arguments)?;
         sys::load_filter(&self.list)
     }
 
-    /// As bytes, to hand to supervisors: how many instructions the first filter has, and all of both.
+    /// Serializes the filters for supervisors: the instruction count of the first filter, then the
+    /// instructions of both.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let all = [&[self.arguments.len() as u64], &self.arguments[..], &self.list];
         all.concat().into_iter().flat_map(u64::to_ne_bytes).collect()
     }
 
-    fn from_bytes(bytes: &[u8]) -> Option<Filters> {
+    fn from_bytes(bytes: &[u8]) -> Option<SeccompFilters> {
         let words = words(bytes)?;
         let (count, instructions) = words.split_first()?;
         let (arguments, list) = instructions.split_at_checked(usize::try_from(*count).ok()?)?;
-        Some(Filters {
+        Some(SeccompFilters {
             arguments: arguments.to_vec(),
             list: list.to_vec(),
         })
     }
 
-    /// Reads what the launcher wrote down. All have the same open file, so it is read by position.
-    pub(crate) fn read(file: OwnedFd) -> Result<Filters, Refusal> {
-        let bytes = content(&file.into()).step("read a filter")?;
-        let filters = Filters::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData);
-        filters.step("read a filter")
+    /// Reads serialized filters. All readers share one open file description, so this uses positional reads.
+    pub(crate) fn read(file: OwnedFd) -> Result<SeccompFilters, LauncherError> {
+        let bytes = read_whole_file(&file.into()).step("read the seccomp filters")?;
+        let filters = SeccompFilters::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData);
+        filters.step("read the seccomp filters")
     }
 }
 
-/// A filter that allows the calls named and nothing else; names that this processor or the library
-/// does not know are left out, which refuses them.
+/// Compiles a filter that allows only the named system calls. Names that this architecture or libseccomp does
+/// not know are skipped, and so are denied.
 fn compile_list(names: &str) -> io::Result<Vec<u64>> {
     let allowed: Vec<ScmpSyscall> = names.split_whitespace().filter_map(native).collect();
     let clone3 = native("clone3"); // ENOSYS, so that libraries use `clone`, whose flags can be checked
@@ -204,15 +207,15 @@ fn compile_list(names: &str) -> io::Result<Vec<u64>> {
         filter.export_bpf(&file)
     };
     compile().map_err(io::Error::other)?;
-    Ok(words(&content(&file)?).ok_or(io::ErrorKind::InvalidData)?)
+    Ok(words(&read_whole_file(&file)?).ok_or(io::ErrorKind::InvalidData)?)
 }
 
-fn content(file: &File) -> io::Result<Vec<u8>> {
+fn read_whole_file(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).unwrap_or(0)];
     file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }
 
-/// Bytes as instructions, if none is left over.
+/// Converts bytes to instructions. Returns `None` if the length is not a multiple of eight.
 fn words(bytes: &[u8]) -> Option<Vec<u64>> {
     let (words, rest) = bytes.as_chunks();
     let words = words.iter().copied().map(u64::from_ne_bytes);
@@ -229,13 +232,13 @@ const JUMP_EQUAL: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
 const JUMP_BITS: u16 = 0x45; // BPF_JMP | BPF_JSET | BPF_K
 const RETURN: u16 = 0x06; // BPF_RET | BPF_K
 const ALLOW: u32 = 0x7fff_0000;
-const REFUSE: u32 = 0x0005_0000 | libc::EPERM as u32;
+const DENY: u32 = 0x0005_0000 | libc::EPERM as u32;
 #[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 const NATIVE: u32 = 0xc000_00b7;
 
-/// Offset of an argument's low half in the kernel's description of the call (little endian).
+/// Returns the offset of an argument's low 32 bits in `struct seccomp_data` (little endian).
 fn low_half(argument: u32) -> u32 {
     16 + 8 * argument
 }
@@ -247,7 +250,7 @@ fn op(code: u16, jt: usize, jf: usize, k: u32) -> u64 {
 }
 
 fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
-    // A foreign ABI is the list's to kill.
+    // Allow a foreign ABI here; the list filter kills it.
     let mut program = vec![
         op(LOAD, 0, 0, 4),
         op(JUMP_EQUAL, 1, 0, NATIVE),
@@ -257,20 +260,20 @@ fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
         let number = u32::try_from(rule.call).expect("call numbers are small");
         let mut body = vec![op(LOAD, 0, 0, low_half(rule.argument))];
         match rule.check {
-            Check::OneOf(values) => {
+            ArgumentCondition::OneOf(values) => {
                 for (i, value) in values.iter().enumerate() {
                     body.push(op(JUMP_EQUAL, values.len() - i, 0, *value));
                 }
             }
-            Check::NoneOf(values) => {
+            ArgumentCondition::NoneOf(values) => {
                 for (i, value) in values.iter().enumerate() {
                     let last = i + 1 == values.len();
                     body.push(op(JUMP_EQUAL, values.len() - 1 - i, usize::from(last), *value));
                 }
             }
-            Check::NoBits(mask) => body.push(op(JUMP_BITS, 0, 1, mask)),
+            ArgumentCondition::NoBits(mask) => body.push(op(JUMP_BITS, 0, 1, mask)),
         }
-        body.push(op(RETURN, 0, 0, REFUSE));
+        body.push(op(RETURN, 0, 0, DENY));
         if let Some((argument, value)) = rule.when {
             let skip = body.len();
             let only = [op(LOAD, 0, 0, low_half(argument)), op(JUMP_EQUAL, 0, skip, value)];
@@ -287,7 +290,8 @@ fn compile_arguments(rules: &[ArgumentRule]) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    /// What the kernel would answer, for the few instructions that the compiler above uses.
+    /// Interprets a filter as the kernel would. Supports only the instructions that `compile_arguments`
+    /// emits.
     fn run(program: &[u64], call: libc::c_long, arguments: [u64; 3]) -> u32 {
         let mut data = Vec::new();
         data.extend(u32::try_from(call).expect("small").to_le_bytes());
@@ -315,7 +319,7 @@ mod tests {
 
     #[test]
     fn arguments_are_compared_as_the_kernel_reads_them() {
-        let program = compile_arguments(ARGUMENTS);
+        let program = compile_arguments(ARGUMENT_RULES);
         let check = |call, arguments, expected| {
             assert_eq!(
                 run(&program, call, arguments),
@@ -325,40 +329,40 @@ mod tests {
         };
         check(libc::SYS_read, [0, 0, 0], ALLOW);
         check(libc::SYS_ioctl, [0, 0x5401, 0], ALLOW);
-        check(libc::SYS_ioctl, [0, 0x5412, 0], REFUSE);
-        check(libc::SYS_ioctl, [0, 0x5412 | 1 << 32, 0], REFUSE);
-        check(libc::SYS_ioctl, [0, 0x541c, 0], REFUSE);
+        check(libc::SYS_ioctl, [0, 0x5412, 0], DENY);
+        check(libc::SYS_ioctl, [0, 0x5412 | 1 << 32, 0], DENY);
+        check(libc::SYS_ioctl, [0, 0x541c, 0], DENY);
         for family in [1, 2, 10, 16] {
             check(libc::SYS_socket, [family, 1, 0], ALLOW);
         }
         for family in [0, 3, 9, 17, 38, 40, 38 | 1 << 32] {
-            check(libc::SYS_socket, [family, 1, 0], REFUSE);
+            check(libc::SYS_socket, [family, 1, 0], DENY);
         }
-        check(libc::SYS_socket, [16, 3, 9], REFUSE);
+        check(libc::SYS_socket, [16, 3, 9], DENY);
         check(libc::SYS_socket, [2, 3, 9], ALLOW);
-        check(libc::SYS_socketpair, [2, 1, 0], REFUSE);
+        check(libc::SYS_socketpair, [2, 1, 0], DENY);
         check(
             libc::SYS_clone,
             [u64::from(libc::SIGCHLD.cast_unsigned()), 0, 0],
             ALLOW,
         );
-        check(libc::SYS_clone, [0x1000_0000, 0, 0], REFUSE);
+        check(libc::SYS_clone, [0x1000_0000, 0, 0], DENY);
         check(libc::SYS_personality, [0xffff_ffff, 0, 0], ALLOW);
-        check(libc::SYS_personality, [0x0040_0000, 0, 0], REFUSE);
+        check(libc::SYS_personality, [0x0040_0000, 0, 0], DENY);
     }
 
     #[test]
-    fn filters_survive_the_way_to_the_supervisor() {
-        let filters = Filters::for_tasks().expect("compiles");
+    fn filters_round_trip_through_bytes() {
+        let filters = SeccompFilters::for_tasks().expect("compiles");
         let bytes = filters.to_bytes();
-        assert_eq!(Filters::from_bytes(&bytes), Some(filters));
-        assert!(Filters::from_bytes(&bytes[..3]).is_none());
-        assert!(Filters::from_bytes(&u64::MAX.to_ne_bytes()).is_none());
+        assert_eq!(SeccompFilters::from_bytes(&bytes), Some(filters));
+        assert!(SeccompFilters::from_bytes(&bytes[..3]).is_none());
+        assert!(SeccompFilters::from_bytes(&u64::MAX.to_ne_bytes()).is_none());
     }
 
     #[test]
-    fn the_list_names_only_calls_that_exist() {
-        // A typing error would silently refuse a call. Names of other processors are known, too.
+    fn allowlist_names_only_existing_system_calls() {
+        // A typo would silently deny a call. libseccomp also knows the names of other architectures.
         for name in ALLOWED.iter().flat_map(|list| list.split_whitespace()) {
             assert!(ScmpSyscall::from_name(name).is_ok(), "{name}");
         }

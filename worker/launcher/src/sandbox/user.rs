@@ -1,16 +1,16 @@
-//! Which user a task runs as.
+//! Resolves the user that a task runs as.
 //!
-//! Digits are an id, never a name: an image whose `passwd` has a user called `1000` decides
-//! nothing about id 1000 (CVE-2016-3697). Ids above the task's range are refused before
-//! anything could cut them to 32 or 16 bits (CVE-2024-40635).
+//! A string of digits is always an id, never a name, so a user called `1000` in an image's `passwd` cannot
+//! affect id 1000 (CVE-2016-3697). Ids above the task's range are rejected before they could be truncated to
+//! 32 or 16 bits (CVE-2024-40635).
 
 use crate::id_range::MAX_ID;
-use crate::message::Refusal;
+use crate::message::LauncherError;
 use crate::spec::is_name;
 
-/// Further groups of one user; images have a handful.
+/// Maximum number of supplementary groups of a user. Images have only a few.
 const MAX_GROUPS: usize = 64;
-/// What is read of an image's `passwd` and `group`.
+/// Maximum number of bytes read from an image's `passwd` and `group`.
 pub(crate) const MAX_ACCOUNTS_BYTES: u64 = 1 << 20;
 
 /// A user as written in a spec.
@@ -26,22 +26,22 @@ enum Account {
     Name(String),
 }
 
-/// Who a task is inside its sandbox.
+/// The resolved user and groups of a task inside its sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct ResolvedUser {
     /// The user's id.
     pub(crate) uid: u32,
     /// The group's id.
     pub(crate) gid: u32,
-    /// Further groups.
+    /// The supplementary groups.
     pub(crate) groups: Vec<u32>,
-    /// The home folder, `/` where the image names none.
+    /// The home directory, or `/` if the image does not define one.
     pub(crate) home: String,
 }
 
 impl User {
-    /// Reads `""`, `user` or `user:group`.
-    pub(crate) fn parse(text: &str) -> Result<User, Refusal> {
+    /// Parses `""`, `user` or `user:group`.
+    pub(crate) fn parse(text: &str) -> Result<User, LauncherError> {
         let (user, group) = match text.split_once(':') {
             None if text.is_empty() => (Account::Id(0), None),
             None => (Account::parse(text)?, None),
@@ -50,15 +50,16 @@ impl User {
         Ok(User { user, group })
     }
 
-    /// Who that is, given the texts of the image's `passwd` and `group`. As with Docker, a number need not be there, and the user's
-    /// other groups count where none is written.
-    pub(crate) fn resolve(&self, passwd: &str, group: &str) -> Result<Identity, Refusal> {
-        let unknown = |kind: &str, name: &str| Refusal::invalid(format!("the image has no {kind} {name:?}"));
+    /// Resolves the user with the contents of the image's `passwd` and `group`. As in Docker, a numeric id
+    /// need not be listed, and supplementary groups apply only if no group is specified.
+    pub(crate) fn resolve(&self, passwd: &str, group: &str) -> Result<ResolvedUser, LauncherError> {
+        let unknown =
+            |kind: &str, name: &str| LauncherError::invalid(format!("the image has no {kind} {name:?}"));
         let (uid, line) = match &self.user {
-            Account::Id(uid) => (*uid, line_with(passwd, 2, |field| id(field) == Some(*uid))),
+            Account::Id(uid) => (*uid, find_entry(passwd, 2, |field| id(field) == Some(*uid))),
             Account::Name(name) => {
                 let line =
-                    line_with(passwd, 0, |field| field == name).ok_or_else(|| unknown("user", name))?;
+                    find_entry(passwd, 0, |field| field == name).ok_or_else(|| unknown("user", name))?;
                 let uid = line.get(2).and_then(|field| id(field));
                 let usable = uid.filter(|_| line.get(3).is_some_and(|field| id(field).is_some()));
                 (usable.ok_or_else(|| unknown("usable user", name))?, Some(line))
@@ -70,14 +71,14 @@ impl User {
             Some(Account::Id(id)) => *id,
             Some(Account::Name(name)) => {
                 let line =
-                    line_with(group, 0, |field| field == name).ok_or_else(|| unknown("group", name))?;
+                    find_entry(group, 0, |field| field == name).ok_or_else(|| unknown("group", name))?;
                 let gid = line.get(2).and_then(|field| id(field));
                 gid.ok_or_else(|| unknown("usable group", name))?
             }
         };
         let name = field(0).filter(|_| self.group.is_none());
         let home = field(5).filter(|home| home.starts_with('/') && !home.contains('\0'));
-        Ok(Identity {
+        Ok(ResolvedUser {
             uid,
             gid,
             groups: name.map_or_else(Vec::new, |name| groups_of(group, name)),
@@ -87,31 +88,31 @@ impl User {
 }
 
 impl Account {
-    fn parse(text: &str) -> Result<Account, Refusal> {
+    fn parse(text: &str) -> Result<Account, LauncherError> {
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || c == '-' || c == '+');
         let problem = match id(text) {
             Some(id) => return Ok(Account::Id(id)),
             None if numeric => format!("user or group {text:?} is not an id from 0 to {MAX_ID}"),
             None if is_name(text, 32) => return Ok(Account::Name(text.to_owned())),
-            None => format!("{text:?} is not the name of a user or group"),
+            None => format!("{text:?} is not a valid user or group name"),
         };
-        Err(Refusal::invalid(problem))
+        Err(LauncherError::invalid(problem))
     }
 }
 
-/// An id in plain decimal, at most [`MAX_ID`].
+/// Parses a plain decimal id of at most [`MAX_ID`].
 fn id(text: &str) -> Option<u32> {
     let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     text.parse().ok().filter(|id| plain && *id <= MAX_ID)
 }
 
-/// The fields of the first line of which one is this.
-pub(crate) fn line_with(accounts: &str, at: usize, is: impl Fn(&str) -> bool) -> Option<Vec<&str>> {
+/// Returns the fields of the first line whose field `at` satisfies `is`.
+pub(crate) fn find_entry(accounts: &str, at: usize, is: impl Fn(&str) -> bool) -> Option<Vec<&str>> {
     let mut lines = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
     lines.find(|fields| fields.get(at).is_some_and(|field| is(field)))
 }
 
-/// The groups that list a user.
+/// Returns the ids of the groups that list `user` as a member.
 fn groups_of(groups: &str, user: &str) -> Vec<u32> {
     let lists = |line: &&str| {
         let members = line.split(':').nth(3).unwrap_or_default();
@@ -132,10 +133,14 @@ mod tests {
     const GROUP: &str = "root:x:0:\nstaff:x:50:web\n";
 
     #[test]
-    fn users_as_written() {
+    fn user_spec_resolves_to_ids_or_is_rejected() {
         let check = |text: &str, expected: Option<(u32, u32)>| {
             let found = User::parse(text).and_then(|user| user.resolve(PASSWD, GROUP));
-            assert_eq!(found.ok().map(|it| (it.uid, it.gid)), expected, "{text:?}");
+            assert_eq!(
+                found.ok().map(|resolved| (resolved.uid, resolved.gid)),
+                expected,
+                "{text:?}"
+            );
         };
         check("", Some((0, 0)));
         check("1000", Some((1000, 0)));
@@ -169,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_has_its_home_and_its_groups() {
+    fn resolved_user_has_home_and_supplementary_groups() {
         let check = |text: &str, home: &str, groups: &[u32]| {
             let user = User::parse(text).expect("a user");
             let found = user.resolve(PASSWD, GROUP).expect("known");

@@ -3,8 +3,8 @@
 use super::Server;
 use crate::clock;
 use crate::connection::Connection;
-use crate::message::{Refusal, Reply};
-use crate::program::{Asker, Program};
+use crate::message::{LauncherError, Reply};
+use crate::program::{ChildKind, Requester};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -36,9 +36,9 @@ impl Server {
     }
 
     /// Records the `Predecessor` request of the current proxy.
-    pub(super) fn request_predecessor(&mut self, asker: Asker) {
-        if asker.program == Program::Proxy {
-            self.child(Program::Proxy).handover = Some(asker);
+    pub(super) fn request_predecessor(&mut self, requester: Requester) {
+        if requester.program == ChildKind::Proxy {
+            self.child(ChildKind::Proxy).handover = Some(requester);
             self.handover
                 .response
                 .get_or_insert(clock::monotonic() + RESPONSE_TIMEOUT);
@@ -46,9 +46,9 @@ impl Server {
     }
 
     /// Records the `Successor` request of the previous proxy. The current proxy repeats its request to the next launcher.
-    pub(super) fn request_successor(&mut self, asker: Asker) {
-        if asker.program == Program::PreviousProxy {
-            self.child(Program::PreviousProxy).handover = Some(asker);
+    pub(super) fn request_successor(&mut self, requester: Requester) {
+        if requester.program == ChildKind::PreviousProxy {
+            self.child(ChildKind::PreviousProxy).handover = Some(requester);
         }
     }
 
@@ -59,13 +59,13 @@ impl Server {
             .earliest()
             .is_some_and(|deadline| clock::monotonic() >= deadline)
         {
-            self.child(Program::PreviousProxy).signal(Signal::KILL);
+            self.child(ChildKind::PreviousProxy).signal(Signal::KILL);
             self.handover = HandoverDeadlines::default();
         }
-        if !self.child(Program::PreviousProxy).is_running() {
+        if !self.child(ChildKind::PreviousProxy).is_running() {
             self.handover = HandoverDeadlines::default();
-            if let Some(successor) = self.child(Program::Proxy).handover.take() {
-                self.answer(successor, Ok(Reply::Sockets), Vec::new());
+            if let Some(successor) = self.child(ChildKind::Proxy).handover.take() {
+                self.send_reply(successor, Ok(Reply::Sockets), Vec::new());
             }
         }
         let [_, Some(successor), Some(predecessor)] = self.children.each_ref().map(|child| child.handover)
@@ -74,11 +74,11 @@ impl Server {
         };
         self.handover.response = None;
         let (near, far) = Connection::pair().ok().unzip();
-        for (asker, end) in [(successor, near), (predecessor, far)] {
-            self.child(asker.program).handover = None;
-            let error = || Refusal::busy("could not create a socket pair");
+        for (requester, end) in [(successor, near), (predecessor, far)] {
+            self.child(requester.program).handover = None;
+            let error = || LauncherError::busy("could not create a socket pair");
             let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
-            self.answer(asker, result, end.into_iter().map(Into::into).collect());
+            self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
         }
     }
 }

@@ -1,26 +1,27 @@
-//! The launcher's one loop: requests from worker and proxy, news from supervisors and unpackers.
+//! The launcher's event loop, which handles requests from the worker and the proxy, and messages from
+//! supervisors and unpackers.
 //!
-//! Single-threaded, and nothing in it waits: starting a task hands its assignment to a new supervisor and
-//! goes on; the answer comes when the supervisor tells.
+//! The loop is single-threaded and never blocks on a request. To start a task, it sends the assignment to a
+//! new supervisor and continues, and replies once the supervisor reports.
 
 use crate::clock;
 use crate::connection::Connection;
-use crate::id_range::{IMAGE_RANGE, IdRange, IdRanges};
-use crate::jobs::{Jobs, Subject, Work};
-use crate::layers::Layers;
+use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
+use crate::jobs::{JobQueue, JobRequest, JobTarget};
+use crate::layers::LayerStore;
 use crate::message::{
-    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, LIST_PAGE, NodeFacts, Refusal, RefusalCode,
-    Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
+    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
+    LauncherErrorCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
 };
-use crate::program::{Asker, Child, Program};
-use crate::role::Roles;
-use crate::sandbox::Step;
-use crate::sandbox::cgroup::Groups;
+use crate::program::{Child, ChildKind, Requester};
+use crate::role::RoleSpawner;
+use crate::sandbox::StepContext;
+use crate::sandbox::cgroup::CgroupSet;
 use crate::spec;
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
-use crate::tasks::{ProcessId, TaskFolders, TaskRecord};
-use crate::unpack::{Job, Outcome};
-use crate::volumes::{self, Volumes};
+use crate::tasks::{ProcessId, TaskRecord, TaskStore};
+use crate::unpack::{Job, JobResult};
+use crate::volumes::{self, VolumeStore};
 use anyhow::Context;
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -35,12 +36,13 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Tasks on one node: what the id ranges and the worker's lists hold.
+/// Maximum number of tasks on one node, as limited by the id ranges and the worker's lists.
 const MAX_TASKS: usize = 2_000;
-/// Requests of one program that are handled before others have their turn, and questions to one supervisor without an answer.
-const TURN: usize = 64;
-/// How often to look whether a killed group is empty: the kernel does not tell on version 1.
-const CLEANUP_EVERY: Duration = Duration::from_millis(20);
+/// Maximum number of requests handled for one child per loop iteration, and of pending requests to one
+/// supervisor.
+const REQUEST_BATCH_SIZE: usize = 64;
+/// The interval for checking whether a killed cgroup is empty. cgroup v1 has no notification for that.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
 mod handover;
 mod shutdown;
@@ -50,21 +52,21 @@ mod work;
 
 pub(crate) use handover::HandoverDeadlines;
 use shutdown::Phase;
-use starts::WaitingStart;
+use starts::PendingStart;
 
-/// What a request comes to; `None` when the answer comes later or was sent.
-type Later = Result<Option<Reply>, Refusal>;
+/// The result of handling a request. `Ok(None)` means that the reply is deferred or was already sent.
+type HandlerResult = Result<Option<Reply>, LauncherError>;
 
-/// A task as the launcher handles it.
+/// The launcher's in-memory state of a task.
 #[derive(Debug)]
 pub(crate) struct Task {
     record: TaskRecord,
     state: TaskState,
     control: Option<Connection>,
-    /// Who waits for its supervisor's answers, in their order. The first is to the start.
-    askers: VecDeque<Asker>,
-    /// Who hears what once nothing is left of it. While that is somebody, it goes.
-    leaving: Vec<(Asker, Result<Reply, Refusal>)>,
+    /// The requests that wait for the supervisor's responses, in order. The first is the start request.
+    requesters: VecDeque<Requester>,
+    /// The replies to send once the task is fully removed. The task is being removed while this is not empty.
+    replies_after_removal: Vec<(Requester, Result<Reply, LauncherError>)>,
     /// Whether the launcher has sent SIGTERM to the supervisor.
     sigterm_sent: bool,
 }
@@ -75,13 +77,13 @@ impl Task {
             record,
             state,
             control,
-            askers: VecDeque::new(),
-            leaving: Vec::new(),
+            requesters: VecDeque::new(),
+            replies_after_removal: Vec::new(),
             sigterm_sent: false,
         }
     }
 
-    pub(crate) fn lives(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         !matches!(self.state, TaskState::Exited(_))
     }
 
@@ -89,33 +91,33 @@ impl Task {
         TaskStatus {
             task: self.record.task.clone(),
             epoch: self.record.epoch,
-            pid: self.record.process.map_or(0, |it| it.pid),
+            pid: self.record.process.map_or(0, |process| process.pid),
             started_at_ms: self.record.started_at_ms,
             state: self.state.clone(),
         }
     }
 }
 
-/// The launcher's state; [`crate::reconcile`] fills in the tasks that there are.
+/// The launcher's state. [`crate::reconcile`] restores the existing tasks.
 #[derive(Debug)]
 pub(crate) struct Server {
-    pub(crate) roles: Roles,
-    /// The launcher's state folder.
+    pub(crate) roles: RoleSpawner,
+    /// The launcher's state directory.
     pub(crate) state: OwnedFd,
-    pub(crate) folders: TaskFolders,
-    pub(crate) layers: Layers,
-    pub(crate) volumes: Volumes,
-    pub(crate) cgroups: Groups,
+    pub(crate) directories: TaskStore,
+    pub(crate) layers: LayerStore,
+    pub(crate) volumes: VolumeStore,
+    pub(crate) cgroups: CgroupSet,
     /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
-    /// None where all tasks have the one that is the launcher's.
-    pub(crate) ids: Option<IdRanges>,
+    /// `None` in rootless mode, where all tasks share the image range.
+    pub(crate) ids: Option<IdRangeAllocator>,
     pub(crate) boot_id: String,
-    pub(crate) facts: NodeFacts,
+    pub(crate) host_info: HostInfo,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
-    pub(crate) jobs: Jobs,
-    pub(crate) waiting: Vec<WaitingStart>,
-    /// In the order of [`Program::ALL`].
+    pub(crate) jobs: JobQueue,
+    pub(crate) pending_starts: Vec<PendingStart>,
+    /// In the order of [`ChildKind::ALL`].
     pub(crate) children: [Child; 3],
     pub(crate) handover: HandoverDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
@@ -123,23 +125,23 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Serves until a signal asks it to end, and the worker has ended or had its time for that.
+    /// Serves until a signal requests shutdown and the worker has exited or timed out.
     pub(crate) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<()> {
         let mut phase = Phase::Serving;
         loop {
             if phase == Phase::Serving {
-                for program in Program::ALL {
-                    let is_wanted = self.wants(program);
-                    self.children[program as usize].look_after(is_wanted, &self.roles)?;
+                for program in ChildKind::ALL {
+                    let is_wanted = self.should_run(program);
+                    self.children[program as usize].supervise(is_wanted, &self.roles)?;
                 }
             }
-            self.turn();
+            self.run_once();
             phase = self.advance(phase);
             if phase == Phase::Done {
                 self.children.iter_mut().for_each(Child::release);
                 return Ok(());
             }
-            self.wait(signals, phase).context("could not wait")?;
+            self.wait(signals, phase).context("could not poll for events")?;
             while let Some(signal) = signals.read_signal()? {
                 phase = self.handle_signal(phase, signal.ssi_signo.cast_signed());
             }
@@ -147,30 +149,36 @@ impl Server {
                 waitpid(None, Some(WaitPidFlag::WNOHANG))
             {
                 let pid = pid.as_raw().cast_unsigned();
-                self.children.iter_mut().for_each(|child| child.ended(pid));
+                self.children.iter_mut().for_each(|child| child.handle_exit(pid));
             }
             self.children.iter_mut().try_for_each(Child::check_adopted)?;
         }
     }
 
-    fn child(&mut self, program: Program) -> &mut Child {
+    fn child(&mut self, program: ChildKind) -> &mut Child {
         &mut self.children[program as usize]
     }
 
-    /// Whether the program has to run: the proxy once the worker asks for it.
-    fn wants(&self, program: Program) -> bool {
+    /// Returns whether a child should be running. The proxy runs once the worker requests it.
+    fn should_run(&self, program: ChildKind) -> bool {
         match program {
-            Program::Worker => true,
-            Program::Proxy => self.children[Program::Worker as usize].meeting.is_some(),
-            Program::PreviousProxy => false,
+            ChildKind::Worker => true,
+            ChildKind::Proxy => self.children[ChildKind::Worker as usize].peer_request.is_some(),
+            ChildKind::PreviousProxy => false,
         }
     }
 
     /// Waits for a signal, a message or the next deadline.
     fn wait(&self, signals: &SignalFd, phase: Phase) -> io::Result<bool> {
-        let cleaning = self.tasks.values().any(|task| !task.leaving.is_empty());
-        let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_EVERY);
-        let wanted = self.children.iter().filter(|it| self.wants(it.program));
+        let cleaning = self
+            .tasks
+            .values()
+            .any(|task| !task.replies_after_removal.is_empty());
+        let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_INTERVAL);
+        let wanted = self
+            .children
+            .iter()
+            .filter(|child| self.should_run(child.program));
         let start_or_stop = match phase {
             Phase::Serving => wanted.filter_map(Child::due_at).min(),
             Phase::StoppingTasks | Phase::Done => None,
@@ -185,53 +193,55 @@ impl Server {
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
-        sources.extend(self.children.iter().filter_map(Child::source));
-        sources.extend(others.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)));
+        sources.extend(self.children.iter().filter_map(Child::poll_fd));
+        sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         clock::wait(&mut sources, deadlines.into_iter().flatten().min())
     }
 
-    /// Does whatever can be done without waiting.
-    fn turn(&mut self) {
-        for program in Program::ALL {
-            self.hear(program);
+    /// Does all work that is possible without blocking.
+    fn run_once(&mut self) {
+        for program in ChildKind::ALL {
+            self.handle_requests(program);
         }
         self.advance_handover();
-        self.hear_supervisors();
-        self.do_jobs();
-        self.start_waiting();
+        self.poll_supervisors();
+        self.run_jobs();
+        self.start_verified_tasks();
         self.clean_up();
         self.children.iter_mut().for_each(Child::flush);
     }
 
-    fn hear(&mut self, program: Program) {
-        for _ in 0..TURN {
-            let Some((asker, request, descriptors)) = self.child(program).receive() else {
+    fn handle_requests(&mut self, program: ChildKind) {
+        for _ in 0..REQUEST_BATCH_SIZE {
+            let Some((requester, request, descriptors)) = self.child(program).receive() else {
                 return;
             };
-            if let Some(result) = self.handle(asker, request, descriptors).transpose() {
-                self.answer(asker, result, Vec::new());
+            if let Some(result) = self.handle(requester, request, descriptors).transpose() {
+                self.send_reply(requester, result, Vec::new());
             }
         }
     }
 
-    fn handle(&mut self, asker: Asker, request: Request, descriptors: Vec<OwnedFd>) -> Later {
-        if !may_ask(asker.program, &request) {
-            return Err(Refusal::invalid("only the worker may make this request"));
+    fn handle(&mut self, requester: Requester, request: Request, descriptors: Vec<OwnedFd>) -> HandlerResult {
+        if !is_permitted(requester.program, &request) {
+            return Err(LauncherError::invalid("only the worker may send this request"));
         }
         match request {
             Request::Probe => {
                 // The worker sends this request first, after it has opened its local socket.
                 crate::systemd::notify_ready();
-                Ok(Some(Reply::Node(self.facts.clone())))
+                Ok(Some(Reply::Node(self.host_info.clone())))
             }
-            Request::UnpackLayer(layer) => self.unpack_layer(asker, layer, descriptors.into_iter().next()),
-            Request::RemoveLayer { diff_id } => self.remove_layer(asker, diff_id),
-            Request::RemoveVolume { volume } => self.remove_volume(asker, &volume),
+            Request::UnpackLayer(layer) => {
+                self.unpack_layer(requester, layer, descriptors.into_iter().next())
+            }
+            Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
+            Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
             Request::Layers { after } => {
-                let (layers, more) = page(self.layers.after(after.as_ref()).cloned());
+                let (layers, more) = page(self.layers.records_after(after.as_ref()).cloned());
                 Ok(Some(Reply::Layers { layers, more }))
             }
-            Request::Start(spec) => self.ask_start(asker, *spec, descriptors.into_iter().next()),
+            Request::Start(spec) => self.request_start(requester, *spec, descriptors.into_iter().next()),
             Request::Exec(spec) => self.exec(*spec, descriptors),
             Request::CopyVolume { volume, bytes, copy } => {
                 self.copy_volume(&volume, bytes, copy, descriptors)
@@ -240,25 +250,25 @@ impl Server {
             | Request::Sockets { ref task, .. }
             | Request::Calls { ref task }
             | Request::Reach { ref task, .. }
-            | Request::RefusedCalls { ref task } => self.ask(asker, task, &request),
+            | Request::RefusedCalls { ref task } => self.forward_to_supervisor(requester, task, &request),
             Request::Meet => {
-                if asker.program == Program::Worker {
+                if requester.program == ChildKind::Worker {
                     self.begin_handover();
                 }
-                self.child(asker.program).meeting = Some(asker);
-                self.introduce();
+                self.child(requester.program).peer_request = Some(requester);
+                self.connect_worker_and_proxy();
                 Ok(None)
             }
             Request::Predecessor => {
-                self.request_predecessor(asker);
+                self.request_predecessor(requester);
                 Ok(None)
             }
             Request::Successor => {
-                self.request_successor(asker);
+                self.request_successor(requester);
                 Ok(None)
             }
             Request::EndProxy => {
-                for program in [Program::Proxy, Program::PreviousProxy] {
+                for program in [ChildKind::Proxy, ChildKind::PreviousProxy] {
                     self.child(program).disconnect();
                     self.child(program).signal(Signal::KILL);
                 }
@@ -270,7 +280,7 @@ impl Server {
             }
             Request::Logs { task } => {
                 let files = self.logs(&task)?;
-                self.answer(asker, Ok(Reply::Logs), files);
+                self.send_reply(requester, Ok(Reply::Logs), files);
                 Ok(None)
             }
             Request::List { after } => {
@@ -279,36 +289,42 @@ impl Server {
                 Ok(Some(Reply::Tasks { tasks, more }))
             }
             Request::Inspect { task } => self.inspect(&task),
-            Request::Remove { task } => self.remove(asker, &task),
+            Request::Remove { task } => self.remove(requester, &task),
         }
     }
 
-    /// Gives worker and proxy a socket to each other, once both want it.
-    fn introduce(&mut self) {
-        let [Some(worker), Some(proxy), _] = self.children.each_ref().map(|it| it.meeting) else {
+    /// Connects the worker and the proxy with a socket pair, once both have requested it.
+    fn connect_worker_and_proxy(&mut self) {
+        let [Some(worker), Some(proxy), _] = self.children.each_ref().map(|child| child.peer_request) else {
             return;
         };
         let (near, far) = UnixStream::pair().ok().unzip();
-        for (asker, end) in [(worker, near), (proxy, far)] {
-            self.child(asker.program).meeting = None;
-            let refusal = || Refusal::busy("no socket could be made, try again");
-            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(refusal);
-            self.answer(asker, result, end.into_iter().map(Into::into).collect());
+        for (requester, end) in [(worker, near), (proxy, far)] {
+            self.child(requester.program).peer_request = None;
+            let error = || LauncherError::busy("could not create a socket pair; try again");
+            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
+            self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
         }
     }
 
-    fn answer(&mut self, asker: Asker, result: Result<Reply, Refusal>, descriptors: Vec<OwnedFd>) {
-        let child = self.child(asker.program);
-        let id = asker.request;
-        if child.runs == asker.run {
-            child.tell(FromLauncher::Reply { id, result }, descriptors);
+    fn send_reply(
+        &mut self,
+        requester: Requester,
+        result: Result<Reply, LauncherError>,
+        descriptors: Vec<OwnedFd>,
+    ) {
+        let child = self.child(requester.program);
+        let id = requester.request;
+        if child.runs == requester.run {
+            child.enqueue(FromLauncher::Reply { id, result }, descriptors);
         }
     }
 }
 
-/// The proxy takes the calls of tasks, and brings calls into them. Who starts the tasks may do as much, and all else.
-fn may_ask(program: Program, request: &Request) -> bool {
-    let carries = matches!(
+/// Returns whether a child may send this request. The proxy may only send those needed to carry the tasks'
+/// traffic. The worker, which starts the tasks, may send any request.
+fn is_permitted(program: ChildKind, request: &Request) -> bool {
+    let is_proxy_request = matches!(
         request,
         Request::Calls { .. }
             | Request::Reach { .. }
@@ -319,15 +335,15 @@ fn may_ask(program: Program, request: &Request) -> bool {
             | Request::Successor
     );
     match program {
-        Program::Worker => true,
-        Program::Proxy => carries,
+        ChildKind::Worker => true,
+        ChildKind::Proxy => is_proxy_request,
         // It must not overwrite the destinations that its successor has set.
-        Program::PreviousProxy => carries && !matches!(request, Request::Reach { .. }),
+        ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::Reach { .. }),
     }
 }
 
-/// An end that nobody saw.
-pub(crate) fn lost(message: &str) -> ExitRecord {
+/// Returns the record of an exit that was not observed.
+pub(crate) fn lost_exit_record(message: &str) -> ExitRecord {
     ExitRecord {
         cause: ExitCause::Lost,
         out_of_memory: false,
@@ -337,19 +353,19 @@ pub(crate) fn lost(message: &str) -> ExitRecord {
     }
 }
 
-fn unknown_task(id: &TaskId) -> Refusal {
-    Refusal::new(RefusalCode::UnknownTask, format!("there is no task {id}"))
+fn unknown_task(id: &TaskId) -> LauncherError {
+    LauncherError::new(LauncherErrorCode::UnknownTask, format!("task {id} not found"))
 }
 
-fn not_running(id: &TaskId) -> Refusal {
-    Refusal::new(RefusalCode::WrongState, format!("task {id} does not run"))
+fn not_running(id: &TaskId) -> LauncherError {
+    LauncherError::new(LauncherErrorCode::WrongState, format!("task {id} is not running"))
 }
 
-/// One page of a list, and whether there is more.
+/// Returns one page of a list, and whether more pages follow.
 fn page<T>(rest: impl Iterator<Item = T>) -> (Vec<T>, bool) {
-    let mut page: Vec<T> = rest.take(LIST_PAGE + 1).collect();
-    let more = page.len() > LIST_PAGE;
-    page.truncate(LIST_PAGE);
+    let mut page: Vec<T> = rest.take(LIST_PAGE_SIZE + 1).collect();
+    let more = page.len() > LIST_PAGE_SIZE;
+    page.truncate(LIST_PAGE_SIZE);
     (page, more)
 }
 
@@ -358,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_gets_sockets_of_tasks_and_nothing_else() {
+    fn proxy_may_send_only_socket_requests() {
         let task = TaskId::try_from("a".to_owned()).expect("an id");
         let diff_id = DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("a digest");
         let sockets = Request::Sockets {
@@ -366,7 +382,7 @@ mod tests {
             count: 1,
             datagrams: false,
         };
-        for (request, may) in [
+        for (request, permitted) in [
             (sockets, true),
             (Request::Calls { task: task.clone() }, true),
             (Request::RefusedCalls { task: task.clone() }, true),
@@ -379,9 +395,13 @@ mod tests {
             (Request::EndProxy, false),
             (Request::ShutdownReported, false),
         ] {
-            assert_eq!(may_ask(Program::Proxy, &request), may, "{request:?}");
-            assert_eq!(may_ask(Program::PreviousProxy, &request), may, "{request:?}");
-            assert!(may_ask(Program::Worker, &request), "{request:?}");
+            assert_eq!(is_permitted(ChildKind::Proxy, &request), permitted, "{request:?}");
+            assert_eq!(
+                is_permitted(ChildKind::PreviousProxy, &request),
+                permitted,
+                "{request:?}"
+            );
+            assert!(is_permitted(ChildKind::Worker, &request), "{request:?}");
         }
     }
 }

@@ -6,7 +6,7 @@
 use super::Server;
 use crate::clock;
 use crate::message::{Event, FromLauncher, TaskState};
-use crate::program::Program;
+use crate::program::ChildKind;
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The launcher's progress towards its exit. It only moves down this list.
+/// The launcher's progress toward its exit. It only moves forward through these phases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Serving,
@@ -38,11 +38,11 @@ impl Server {
             (Phase::Serving, libc::SIGUSR1) => {
                 tracing::info!("the host is shutting down; stopping all tasks");
                 let event = FromLauncher::Event(Event::HostShutdown);
-                self.child(Program::Worker).tell(event, Vec::new());
+                self.child(ChildKind::Worker).enqueue(event, Vec::new());
                 Phase::StoppingTasks
             }
             (Phase::Serving, libc::SIGTERM | libc::SIGINT) => {
-                tracing::info!("ending; tasks run on");
+                tracing::info!("exiting; tasks keep running");
                 self.stop_worker()
             }
             _ => phase,
@@ -52,7 +52,7 @@ impl Server {
     /// Does the work of `phase`, and returns the phase to continue with.
     pub(super) fn advance(&mut self, phase: Phase) -> Phase {
         let now = clock::monotonic();
-        let worker_exited = self.child(Program::Worker).due_at().is_some();
+        let worker_exited = self.child(ChildKind::Worker).due_at().is_some();
         match phase {
             Phase::StoppingTasks => {
                 self.terminate_supervisors();
@@ -88,7 +88,7 @@ impl Server {
     }
 
     fn stop_worker(&mut self) -> Phase {
-        self.child(Program::Worker).signal(Signal::TERM);
+        self.child(ChildKind::Worker).signal(Signal::TERM);
         Phase::StoppingWorker {
             deadline: clock::monotonic() + WORKER_GRACE_PERIOD,
         }

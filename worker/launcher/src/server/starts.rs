@@ -6,65 +6,86 @@ use crate::sandbox::mounts::WritableLayer;
 
 /// A start that waits for its layers to be verified.
 #[derive(Debug)]
-pub(crate) struct WaitingStart {
-    pub(super) asker: Asker,
+pub(crate) struct PendingStart {
+    pub(super) requester: Requester,
     pub(super) spec: TaskSpec,
     secrets: Option<OwnedFd>,
 }
 
 impl Server {
-    pub(super) fn ask_start(&mut self, asker: Asker, mut spec: TaskSpec, secrets: Option<OwnedFd>) -> Later {
+    pub(super) fn request_start(
+        &mut self,
+        asker: Requester,
+        mut spec: TaskSpec,
+        secrets: Option<OwnedFd>,
+    ) -> HandlerResult {
         spec::validate(&spec)?;
-        if let Some(network) = spec.network.take_if(|_| !self.facts.calls)
+        if let Some(network) = spec.network.take_if(|_| !self.host_info.calls)
             && network.required
         {
-            let message =
-                "tasks cannot call others here: that takes a launcher that is root, and a kernel with BPF";
-            return Err(Refusal::new(RefusalCode::Unsupported, message));
+            let message = "tasks on this node cannot connect to other services: that requires a launcher running as \
+                 root and a kernel with BPF";
+            return Err(LauncherError::new(LauncherErrorCode::Unsupported, message));
         }
-        if spec.host_network && !self.facts.offers_network {
-            return Err(Refusal::invalid("the host does not offer its network"));
+        if spec.host_network && !self.host_info.offers_network {
+            return Err(LauncherError::invalid(
+                "the host network is not in the host's allowlist",
+            ));
         }
-        let waits = self.waiting.iter().any(|start| start.spec.task == spec.task);
+        let waits = self
+            .pending_starts
+            .iter()
+            .any(|start| start.spec.task == spec.task);
         if waits || self.tasks.contains_key(&spec.task) {
-            let message = format!("there is a task {}", spec.task);
-            return Err(Refusal::new(RefusalCode::TaskExists, message));
+            let message = format!("task {} already exists", spec.task);
+            return Err(LauncherError::new(LauncherErrorCode::TaskExists, message));
         }
-        if self.tasks.len() + self.waiting.len() >= MAX_TASKS {
-            return Err(Refusal::busy("this node has as many tasks as it can hold"));
+        if self.tasks.len() + self.pending_starts.len() >= MAX_TASKS {
+            return Err(LauncherError::busy(
+                "this node has reached its maximum number of tasks",
+            ));
         }
-        if secrets.is_none() && spec.has_values() {
-            let message = "the task has secrets or encrypted volumes, but no stream with their values came with the request";
-            return Err(Refusal::invalid(message));
+        if secrets.is_none() && spec.has_secret_stream() {
+            let message =
+                "the task has secrets or encrypted volumes, but the request has no stream with their values";
+            return Err(LauncherError::invalid(message));
         }
         for diff_id in &spec.layers {
             if !self.layers.contains(diff_id) {
-                let message = format!("there is no layer {diff_id}; unpack it first");
-                return Err(Refusal::new(RefusalCode::UnknownLayer, message));
+                let message = format!("layer {diff_id} not found; unpack it first");
+                return Err(LauncherError::new(LauncherErrorCode::UnknownLayer, message));
             }
             if self.layers.verified(diff_id).is_none() {
-                self.ask_job(Subject::Layer(diff_id.clone()), Job::Verify, None, None)?;
+                self.submit_job(JobTarget::Layer(diff_id.clone()), Job::Verify, None, None)?;
             }
         }
-        self.waiting.push(WaitingStart { asker, spec, secrets });
+        self.pending_starts.push(PendingStart {
+            requester: asker,
+            spec,
+            secrets,
+        });
         Ok(None)
     }
 
-    pub(super) fn start_waiting(&mut self) {
-        for start in std::mem::take(&mut self.waiting) {
-            let Some(layers) = self.layers.lower(&start.spec.layers) else {
-                self.waiting.push(start);
+    pub(super) fn start_verified_tasks(&mut self) {
+        for start in std::mem::take(&mut self.pending_starts) {
+            let Some(layers) = self.layers.lower_dirs(&start.spec.layers) else {
+                self.pending_starts.push(start);
                 continue;
             };
-            match self.ids.as_mut().map_or(Ok(IMAGE_RANGE), IdRanges::allocate) {
+            match self
+                .ids
+                .as_mut()
+                .map_or(Ok(IMAGE_RANGE), IdRangeAllocator::allocate)
+            {
                 Ok(range) => self.start(start, layers, range),
-                Err(refusal) => self.answer(start.asker, Err(refusal), Vec::new()),
+                Err(error) => self.send_reply(start.requester, Err(error), Vec::new()),
             }
         }
     }
 
-    /// Writes the task down, makes its groups, starts its supervisor.
-    fn start(&mut self, start: WaitingStart, layers: Vec<String>, range: IdRange) {
+    /// Records the task, creates its cgroups and starts its supervisor.
+    fn start(&mut self, start: PendingStart, layers: Vec<String>, range: IdRange) {
         let id = start.spec.task.clone();
         let record = TaskRecord {
             task: id.clone(),
@@ -72,63 +93,67 @@ impl Server {
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
             range,
-            groups: self.cgroups.of_task(id.as_str()),
+            groups: self.cgroups.for_task(id.as_str()),
             boot_id: self.boot_id.clone(),
             started_at_ms: clock::wall_ms(),
             supervisor: None,
             process: None,
         };
         let mut task = Task::new(record, TaskState::Starting, None);
-        task.askers.push_back(start.asker);
-        let begun = self.begin(&mut task, start, layers).step("prepare the task");
+        task.requesters.push_back(start.requester);
+        let spawned = self
+            .spawn_supervisor(&mut task, start, layers)
+            .step("prepare the task");
         self.tasks.insert(id.clone(), task);
-        if let Err(refusal) = begun {
-            self.give_up(&id, refusal);
+        if let Err(error) = spawned {
+            self.abort_start(&id, error);
         }
     }
 
-    fn begin(&self, task: &mut Task, start: WaitingStart, layers: Vec<String>) -> io::Result<()> {
+    fn spawn_supervisor(&self, task: &mut Task, start: PendingStart, layers: Vec<String>) -> io::Result<()> {
         let record = &mut task.record;
-        let writable_layer = WritableLayer::choose(&start.spec, &self.facts);
+        let writable_layer = WritableLayer::choose(&start.spec, &self.host_info);
         if let Some(WritableLayer::Volume(name)) = &writable_layer {
             // It follows the spec's volumes, and the launcher removes it like any anonymous volume.
             record.volumes.push(name.clone());
-            self.make_volume(name, 0)?;
+            self.open_volume(name, 0)?;
         }
-        self.folders.save(record)?;
+        self.directories.save(record)?;
         record.groups.create(&start.spec.limits)?;
-        let folder = self.folders.descriptor(&record.task)?;
+        let directory = self.directories.open_task_dir(&record.task)?;
         let mut disks = Vec::new();
         for (name, volume) in record.volumes.iter().zip(&start.spec.volumes) {
-            disks.extend(self.make_volume(name, volume.bytes)?);
+            disks.extend(self.open_volume(name, volume.bytes)?);
         }
         let assignment = Assignment {
             spec: start.spec,
             record: record.clone(),
             layers,
             writable_layer,
-            offers: self.facts.offers.clone(),
+            offers: self.host_info.offers.clone(),
             supervisor_cgroups: self.supervisor_cgroups.clone(),
         };
         let roles = &self.roles;
         let label = Some(record.task.as_str());
         let filters = [&roles.task_filters, &roles.supervisor_filters];
-        let beside = [&self.state, &folder].into_iter().chain(filters);
-        let beside = beside.chain(&start.secrets).chain(&disks);
-        let (control, process) = roles.order("bulkhead-supervisor", label, &assignment, beside)?;
-        record.supervisor = ProcessId::of(process.pid).ok();
+        let descriptors = [&self.state, &directory].into_iter().chain(filters);
+        let descriptors = descriptors.chain(&start.secrets).chain(&disks);
+        let (control, process) = roles.spawn("bulkhead-supervisor", label, &assignment, descriptors)?;
+        record.supervisor = ProcessId::from_pid(process.pid).ok();
         task.control = Some(control);
         Ok(())
     }
 
-    /// Nothing of the task ran, or it was killed: who asked for it hears why once it is gone.
-    pub(super) fn give_up(&mut self, id: &TaskId, refusal: Refusal) {
-        tracing::warn!(task.id = %id, reason = ?refusal.to_string(), "could not start a task");
+    /// Aborts a start whose command never ran or was killed. The requester gets the error once the task is
+    /// removed.
+    pub(super) fn abort_start(&mut self, id: &TaskId, error: LauncherError) {
+        tracing::warn!(task.id = %id, reason = ?error.to_string(), "could not start a task");
         if let Some(task) = self.tasks.get_mut(id) {
             task.control = None;
-            let asker = task.askers.pop_front();
-            task.leaving.extend(asker.map(|asker| (asker, Err(refusal))));
-            self.discard_own_volumes(id);
+            let requester = task.requesters.pop_front();
+            task.replies_after_removal
+                .extend(requester.map(|requester| (requester, Err(error))));
+            self.discard_anonymous_volumes(id);
         }
     }
 }

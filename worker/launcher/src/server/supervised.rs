@@ -1,134 +1,139 @@
-//! Tasks that have a supervisor: the supervisors' messages, the requests that are passed on to them, and the removal of tasks that ended.
+//! Handles tasks that have a supervisor: the supervisors' messages, the requests forwarded to them, and the
+//! removal of exited tasks.
 
 use super::*;
-use crate::exec::Order;
-use crate::message::Copy;
+use crate::exec::ExecRequest;
+use crate::message::CopyOperation;
 
 impl Server {
-    fn tasks_that(&self, fit: impl Fn(&Task) -> bool) -> Vec<TaskId> {
-        let tasks = self.tasks.iter().filter(|(_, task)| fit(task));
+    fn task_ids_where(&self, predicate: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+        let tasks = self.tasks.iter().filter(|(_, task)| predicate(task));
         tasks.map(|(id, _)| id.clone()).collect()
     }
 
-    pub(super) fn hear_supervisors(&mut self) {
-        for id in self.tasks_that(|task| task.control.is_some()) {
-            while let Some((news, descriptors)) = self.news_of(&id) {
-                self.supervisor_said(&id, news, descriptors);
+    pub(super) fn poll_supervisors(&mut self) {
+        for id in self.task_ids_where(|task| task.control.is_some()) {
+            while let Some((message, descriptors)) = self.receive_from_supervisor(&id) {
+                self.handle_supervisor_message(&id, message, descriptors);
             }
         }
     }
 
-    /// What a supervisor said next; the loss of its connection is an end.
-    fn news_of(&self, id: &TaskId) -> Option<(FromSupervisor, Vec<OwnedFd>)> {
+    /// Receives a supervisor's next message. A lost connection counts as the task's exit.
+    fn receive_from_supervisor(&self, id: &TaskId) -> Option<(FromSupervisor, Vec<OwnedFd>)> {
         let control = self.tasks.get(id)?.control.as_ref()?;
         match control.receive() {
-            Ok(Some(news)) => Some(news),
+            Ok(Some(message)) => Some(message),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Ok(None) | Err(_) => Some((FromSupervisor::Exited(self.recorded_end(id)), Vec::new())),
+            Ok(None) | Err(_) => Some((FromSupervisor::Exited(self.load_exit_record(id)), Vec::new())),
         }
     }
 
-    pub(crate) fn recorded_end(&self, id: &TaskId) -> ExitRecord {
-        self.folders.exit(id).unwrap_or_else(|| {
-            let end = lost("its supervisor ended without a record");
-            if let Err(error) = self.folders.save_exit(id, &end) {
-                tracing::warn!(task.id = %id, %error, "could not record that a task ended");
+    pub(crate) fn load_exit_record(&self, id: &TaskId) -> ExitRecord {
+        self.directories.load_exit(id).unwrap_or_else(|| {
+            let end = lost_exit_record("its supervisor exited without recording the exit status");
+            if let Err(error) = self.directories.save_exit(id, &end) {
+                tracing::warn!(task.id = %id, %error, "could not record that a task exited");
             }
             end
         })
     }
 
-    fn supervisor_said(&mut self, id: &TaskId, news: FromSupervisor, descriptors: Vec<OwnedFd>) {
+    fn handle_supervisor_message(&mut self, id: &TaskId, message: FromSupervisor, descriptors: Vec<OwnedFd>) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let result = match news {
+        let result = match message {
             FromSupervisor::Begun(Ok(pid)) => {
-                task.record.process = ProcessId::of(pid).ok();
+                task.record.process = ProcessId::from_pid(pid).ok();
                 task.state = TaskState::Running;
-                if let Err(error) = self.folders.save(&task.record) {
+                if let Err(error) = self.directories.save(&task.record) {
                     tracing::warn!(task.id = %id, %error, "could not record that a task started");
                 }
-                tracing::info!(task.id = %id, pid, "task runs");
+                tracing::info!(task.id = %id, pid, "task started");
                 Ok(Reply::Started(task.status()))
             }
-            FromSupervisor::Begun(Err(refusal)) => return self.give_up(id, refusal),
+            FromSupervisor::Begun(Err(error)) => return self.abort_start(id, error),
             FromSupervisor::Answer(result) => result,
             FromSupervisor::Exited(end) if task.state == TaskState::Starting => {
-                return self.give_up(id, Refusal::new(RefusalCode::StartFailed, end.message));
+                return self.abort_start(
+                    id,
+                    LauncherError::new(LauncherErrorCode::StartFailed, end.message),
+                );
             }
-            FromSupervisor::Exited(end) => return self.ended(id, end),
+            FromSupervisor::Exited(end) => return self.handle_task_exit(id, end),
         };
-        if let Some(asker) = task.askers.pop_front() {
-            self.answer(asker, result, descriptors);
+        if let Some(requester) = task.requesters.pop_front() {
+            self.send_reply(requester, result, descriptors);
         }
     }
 
-    pub(crate) fn ended(&mut self, id: &TaskId, exit: ExitRecord) {
+    pub(crate) fn handle_task_exit(&mut self, id: &TaskId, exit: ExitRecord) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        tracing::info!(task.id = %id, cause = ?exit.cause, out_of_memory = exit.out_of_memory, "task ended");
+        tracing::info!(task.id = %id, cause = ?exit.cause, out_of_memory = exit.out_of_memory, "task exited");
         task.control = None;
         task.state = TaskState::Exited(exit.clone());
         let epoch = task.record.epoch;
-        let askers = std::mem::take(&mut task.askers);
+        let requesters = std::mem::take(&mut task.requesters);
         if let Err(error) = task.record.kill().and_then(|_| task.record.groups.remove()) {
-            tracing::warn!(task.id = %id, %error, "could not remove control groups");
+            tracing::warn!(task.id = %id, %error, "could not remove cgroups");
         }
-        self.discard_own_volumes(id);
-        for asker in askers {
-            self.answer(asker, Err(not_running(id)), Vec::new());
+        self.discard_anonymous_volumes(id);
+        for requester in requesters {
+            self.send_reply(requester, Err(not_running(id)), Vec::new());
         }
         let task = id.clone();
         let event = FromLauncher::Event(Event::Exited { task, epoch, exit });
-        self.child(Program::Worker).tell(event, Vec::new());
+        self.child(ChildKind::Worker).enqueue(event, Vec::new());
     }
 
-    /// Volumes that were made for one task go with it.
-    pub(super) fn discard_own_volumes(&mut self, id: &TaskId) {
+    /// Removes a task's anonymous volumes.
+    pub(super) fn discard_anonymous_volumes(&mut self, id: &TaskId) {
         for name in self.tasks[id].record.volumes.clone() {
             if volumes::task_of(&name).is_some()
-                && let Err(refusal) = self.discard_volume(&name, None)
+                && let Err(error) = self.discard_volume(&name, None)
             {
-                tracing::warn!(task.id = %id, reason = ?refusal.to_string(), "could not remove its volume");
+                tracing::warn!(task.id = %id, reason = ?error.to_string(), "could not remove an anonymous volume");
             }
         }
     }
 
-    pub(super) fn remove(&mut self, asker: Asker, id: &TaskId) -> Later {
+    pub(super) fn remove(&mut self, requester: Requester, id: &TaskId) -> HandlerResult {
         let Some(task) = self.tasks.get_mut(id) else {
             return Ok(Some(Reply::Done));
         };
-        if task.lives() {
-            let message = format!("task {id} runs; stop it first");
-            return Err(Refusal::new(RefusalCode::WrongState, message));
+        if task.is_alive() {
+            let message = format!("task {id} is running; stop it first");
+            return Err(LauncherError::new(LauncherErrorCode::WrongState, message));
         }
-        task.leaving.push((asker, Ok(Reply::Done)));
+        task.replies_after_removal.push((requester, Ok(Reply::Done)));
         Ok(None)
     }
 
-    /// Forgets tasks that are to go, once neither a process nor a group of them is left: only then can another task have their ids.
+    /// Finishes removing tasks once none of their processes or cgroups remain. Only then can another task
+    /// reuse their id range.
     pub(super) fn clean_up(&mut self) {
-        for id in self.tasks_that(|task| !task.leaving.is_empty()) {
+        for id in self.task_ids_where(|task| !task.replies_after_removal.is_empty()) {
             let record = &self.tasks[&id].record;
             let is_supervised = record.live_supervisor().is_some();
             let removed = match record.kill().and_then(|_| record.groups.remove()) {
-                Ok(true) if !is_supervised => self.folders.remove(&id),
+                Ok(true) if !is_supervised => self.directories.remove(&id),
                 Ok(_) => continue,
                 Err(error) => Err(error),
             };
-            let removed = removed.step_as(RefusalCode::Internal, "remove the task");
-            let mut task = self.tasks.remove(&id).expect("it was just listed");
-            for (asker, result) in std::mem::take(&mut task.leaving) {
-                self.answer(asker, removed.clone().and(result), Vec::new());
+            let removed = removed.step_as(LauncherErrorCode::Internal, "remove the task");
+            let mut task = self.tasks.remove(&id).expect("the task was just listed");
+            for (requester, result) in std::mem::take(&mut task.replies_after_removal) {
+                self.send_reply(requester, removed.clone().and(result), Vec::new());
             }
             match removed {
                 Ok(()) => self.ids.iter_mut().for_each(|ids| ids.release(task.record.range)),
-                Err(refusal) => {
-                    // A start that failed: otherwise it could neither be stopped nor removed.
-                    if task.lives() {
-                        task.state = TaskState::Exited(lost(&refusal.message));
+                Err(error) => {
+                    // Mark a failed start as exited. Otherwise the task could be neither stopped nor removed.
+                    if task.is_alive() {
+                        task.state = TaskState::Exited(lost_exit_record(&error.message));
                     }
                     self.tasks.insert(id, task);
                 }
@@ -136,85 +141,99 @@ impl Server {
         }
     }
 
-    /// Starts a program beside a running task. What becomes of it is told over the socket that came with the request.
-    pub(super) fn exec(&self, spec: ExecSpec, descriptors: Vec<OwnedFd>) -> Later {
+    /// Starts a command in a running task. Its events are reported over the socket attached to the request.
+    pub(super) fn exec(&self, spec: ExecSpec, descriptors: Vec<OwnedFd>) -> HandlerResult {
         spec::validate(&spec.program)?;
         let id = spec.program.task.clone();
         let (record, _) = self.running(&id)?;
-        let task = record.process().ok_or_else(|| not_running(&id))?.handle;
-        let order = Order::Beside {
+        let task = record.process().ok_or_else(|| not_running(&id))?.pidfd;
+        let exec_request = ExecRequest::Beside {
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };
-        self.start_exec(&order, id.as_str(), descriptors, vec![task])
+        self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])
     }
 
-    /// Reads or fills a volume, and tells of it in the same way.
+    /// Starts a copy from or to a volume. Its events are reported like those of an exec.
     pub(super) fn copy_volume(
         &self,
         volume: &VolumeId,
         bytes: u64,
-        copy: Copy,
+        copy: CopyOperation,
         mut descriptors: Vec<OwnedFd>,
-    ) -> Later {
+    ) -> HandlerResult {
         let name = volume.as_str();
         let step = "open the volume";
         let disk = self
-            .make_volume(name, bytes)
-            .step_as(RefusalCode::Internal, step)?;
-        let folder = File::open(self.volumes.path(name)).step_as(RefusalCode::Internal, step)?;
-        let mut place: Vec<OwnedFd> = [folder.into()].into_iter().chain(disk).collect();
+            .open_volume(name, bytes)
+            .step_as(LauncherErrorCode::Internal, step)?;
+        let directory = File::open(self.volumes.path(name)).step_as(LauncherErrorCode::Internal, step)?;
+        let mut target: Vec<OwnedFd> = [directory.into()].into_iter().chain(disk).collect();
         if bytes > 0 {
-            place.extend(descriptors.pop()); // its key
+            target.extend(descriptors.pop()); // the volume's key
         }
-        self.start_exec(&Order::Volume(copy), name, descriptors, place)
+        self.start_exec(&ExecRequest::Volume(copy), name, descriptors, target)
     }
 
-    /// Starts the process that does what is ordered, at a place, and watches it.
-    fn start_exec(&self, order: &Order, name: &str, worker: Vec<OwnedFd>, place: Vec<OwnedFd>) -> Later {
+    /// Starts the exec monitor for a request. `target` holds the descriptors of the task or volume.
+    fn start_exec(
+        &self,
+        exec_request: &ExecRequest,
+        name: &str,
+        worker: Vec<OwnedFd>,
+        target: Vec<OwnedFd>,
+    ) -> HandlerResult {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
-            return Err(Refusal::invalid("this request needs exactly one socket"));
+            return Err(LauncherError::invalid("this request needs exactly one socket"));
         };
-        let beside = [&worker, &self.roles.task_filters, &self.roles.exec_filters];
-        let beside = beside.into_iter().chain(&place);
-        let ordered = self.roles.order("bulkhead-exec", Some(name), order, beside);
-        ordered.map(|_| Some(Reply::Done)).step("start a process")
+        let attached = [&worker, &self.roles.task_filters, &self.roles.exec_filters];
+        let attached = attached.into_iter().chain(&target);
+        let spawned = self
+            .roles
+            .spawn("bulkhead-exec", Some(name), exec_request, attached);
+        spawned.map(|_| Some(Reply::Done)).step("start a process")
     }
 
-    /// Hands a question on to a task's supervisor, which answers in the order of the questions.
-    pub(super) fn ask(&mut self, asker: Asker, id: &TaskId, request: &Request) -> Later {
+    /// Forwards a request to a task's supervisor, which responds in request order.
+    pub(super) fn forward_to_supervisor(
+        &mut self,
+        requester: Requester,
+        id: &TaskId,
+        request: &Request,
+    ) -> HandlerResult {
         let (_, control) = self.running(id)?;
-        let busy = || Refusal::busy("the task's supervisor does not answer, try again");
-        // Whatever the proxy asks, the worker can end a task.
-        let most = match request {
-            Request::Signal { .. } => 2 * TURN,
-            _ => TURN,
+        let busy = || LauncherError::busy("the task's supervisor is not responding; try again");
+        // Signals get a higher limit, so that the worker can stop a task even if the proxy has filled the
+        // queue.
+        let max_pending = match request {
+            Request::Signal { .. } => 2 * REQUEST_BATCH_SIZE,
+            _ => REQUEST_BATCH_SIZE,
         };
-        if self.tasks[id].askers.len() >= most {
+        if self.tasks[id].requesters.len() >= max_pending {
             return Err(busy());
         }
         control.send(request, &[]).map_err(|_| busy())?;
         if let Some(task) = self.tasks.get_mut(id) {
-            task.askers.push_back(asker);
+            task.requesters.push_back(requester);
         }
         Ok(None)
     }
 
-    fn running(&self, id: &TaskId) -> Result<(&TaskRecord, &Connection), Refusal> {
+    fn running(&self, id: &TaskId) -> Result<(&TaskRecord, &Connection), LauncherError> {
         let task = self.tasks.get(id).ok_or_else(|| unknown_task(id))?;
         let control = task.control.as_ref().filter(|_| task.state == TaskState::Running);
         Ok((&task.record, control.ok_or_else(|| not_running(id))?))
     }
 
-    pub(super) fn logs(&self, id: &TaskId) -> Result<Vec<OwnedFd>, Refusal> {
+    pub(super) fn logs(&self, id: &TaskId) -> Result<Vec<OwnedFd>, LauncherError> {
         if !self.tasks.contains_key(id) {
             return Err(unknown_task(id));
         }
-        let files = self.folders.logs(id);
-        files.step_as(RefusalCode::Internal, "open the log")
+        let files = self.directories.logs(id);
+        files.step_as(LauncherErrorCode::Internal, "open the log")
     }
 
-    pub(super) fn inspect(&self, id: &TaskId) -> Later {
+    pub(super) fn inspect(&self, id: &TaskId) -> HandlerResult {
         let (record, _) = self.running(id)?;
         let pid = record.process.ok_or_else(|| not_running(id))?.pid;
         let profile =

@@ -3,138 +3,155 @@
 use super::*;
 
 impl Server {
-    pub(super) fn unpack_layer(&mut self, asker: Asker, layer: UnpackLayer, blob: Option<OwnedFd>) -> Later {
+    pub(super) fn unpack_layer(
+        &mut self,
+        requester: Requester,
+        layer: UnpackLayer,
+        blob: Option<OwnedFd>,
+    ) -> HandlerResult {
         if let Some(record) = self.layers.verified(&layer.diff_id) {
             return Ok(Some(Reply::Layer(record.clone())));
         }
         if self.layers.contains(&layer.diff_id) {
-            return self.ask_job(Subject::Layer(layer.diff_id), Job::Verify, None, Some(asker));
+            return self.submit_job(
+                JobTarget::Layer(layer.diff_id),
+                Job::Verify,
+                None,
+                Some(requester),
+            );
         }
-        let blob = blob.ok_or_else(|| Refusal::invalid("no blob came with the request"))?;
-        let facts = rustix::fs::fstat(&blob).map_err(|_| Refusal::invalid("the blob cannot be examined"))?;
-        let is_file = FileType::from_raw_mode(facts.st_mode) == FileType::RegularFile;
-        if !is_file || u64::try_from(facts.st_size) != Ok(layer.size) {
-            return Err(Refusal::invalid("the blob is not a file of the size named"));
+        let blob = blob.ok_or_else(|| LauncherError::invalid("the request has no blob"))?;
+        let stat = rustix::fs::fstat(&blob).map_err(|_| LauncherError::invalid("could not stat the blob"))?;
+        let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+        if !is_file || u64::try_from(stat.st_size) != Ok(layer.size) {
+            return Err(LauncherError::invalid(
+                "the blob is not a regular file of the declared size",
+            ));
         }
-        let subject = Subject::Layer(layer.diff_id.clone());
-        self.ask_job(subject, Job::Unpack(layer), Some(blob), Some(asker))
+        let subject = JobTarget::Layer(layer.diff_id.clone());
+        self.submit_job(subject, Job::Unpack(layer), Some(blob), Some(requester))
     }
 
-    pub(super) fn ask_job(
+    pub(super) fn submit_job(
         &mut self,
-        subject: Subject,
+        subject: JobTarget,
         job: Job,
         blob: Option<OwnedFd>,
-        asker: Option<Asker>,
-    ) -> Later {
-        self.jobs.ask(Work {
-            subject,
+        requester: Option<Requester>,
+    ) -> HandlerResult {
+        self.jobs.submit(JobRequest {
+            target: subject,
             job,
             blob,
-            askers: asker.into_iter().collect(),
+            requesters: requester.into_iter().collect(),
         })?;
         Ok(None)
     }
 
-    pub(super) fn remove_layer(&mut self, asker: Asker, diff_id: DiffId) -> Later {
+    pub(super) fn remove_layer(&mut self, requester: Requester, diff_id: DiffId) -> HandlerResult {
         let mut tasks = self.tasks.values().map(|task| &task.record.layers);
-        let mut waiting = self.waiting.iter().map(|start| &start.spec.layers);
+        let mut waiting = self.pending_starts.iter().map(|start| &start.spec.layers);
         if tasks.any(|layers| layers.contains(&diff_id)) || waiting.any(|layers| layers.contains(&diff_id)) {
-            return Err(Refusal::busy("a task uses this layer"));
+            return Err(LauncherError::busy("a task uses this layer"));
         }
         if !self.layers.contains(&diff_id) {
             return Ok(Some(Reply::Done));
         }
         self.layers.forget(&diff_id);
-        self.ask_job(Subject::Layer(diff_id), Job::Remove, None, Some(asker))
+        self.submit_job(JobTarget::Layer(diff_id), Job::Remove, None, Some(requester))
     }
 
-    pub(super) fn remove_volume(&mut self, asker: Asker, id: &VolumeId) -> Later {
-        let uses = |task: &Task| task.lives() && task.record.volumes.iter().any(|it| it == id.as_str());
+    pub(super) fn remove_volume(&mut self, requester: Requester, id: &VolumeId) -> HandlerResult {
+        let uses =
+            |task: &Task| task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str());
         if self.tasks.values().any(uses) {
-            return Err(Refusal::busy("a task uses this volume"));
+            return Err(LauncherError::busy("a task uses this volume"));
         }
-        self.discard_volume(id.as_str(), Some(asker))
+        self.discard_volume(id.as_str(), Some(requester))
     }
 
-    /// Removes a volume, if it is there.
-    pub(crate) fn discard_volume(&mut self, name: &str, asker: Option<Asker>) -> Later {
+    /// Removes a volume, if it exists.
+    pub(crate) fn discard_volume(&mut self, name: &str, requester: Option<Requester>) -> HandlerResult {
         if !self.volumes.path(name).exists() {
             return Ok(Some(Reply::Done));
         }
-        self.ask_job(Subject::Volume(name.to_owned()), Job::Remove, None, asker)
+        self.submit_job(JobTarget::Volume(name.to_owned()), Job::Remove, None, requester)
     }
 
-    /// A volume for somebody who uses it; see [`crate::volumes::Volumes::make`].
-    pub(super) fn make_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
-        match self.jobs.are_on(&Subject::Volume(name.to_owned())) {
+    /// Creates or opens a volume for use, unless it is being removed. See [`crate::volumes`].
+    pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
+        match self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
             true => Err(io::Error::other("one of its volumes is being removed")),
-            false => self.volumes.make(name, bytes),
+            false => self.volumes.create_or_open(name, bytes),
         }
     }
 
-    /// Takes up the jobs that ended, and begins those that wait.
-    pub(super) fn do_jobs(&mut self) {
-        while let Some((work, outcome)) = self.jobs.next_ended() {
-            self.conclude(work, outcome);
+    /// Completes finished jobs and starts queued ones.
+    pub(super) fn run_jobs(&mut self) {
+        while let Some((work, outcome)) = self.jobs.next_finished() {
+            self.finish_job(work, outcome);
         }
-        // Put back at the end: what cannot begin holds up no other job.
+        // Requeue afterward, so that a job that cannot start does not block the others.
         let mut postponed = Vec::new();
-        while let Some(mut work) = self.jobs.next_due() {
-            let folder = match &work.subject {
-                Subject::Volume(name) => Ok(self.volumes.path(name)),
-                Subject::Layer(diff_id) => {
-                    // Two asked for one layer in two forms, the second after the first had done it.
+        while let Some(mut work) = self.jobs.next_runnable() {
+            let directory = match &work.target {
+                JobTarget::Volume(name) => Ok(self.volumes.path(name)),
+                JobTarget::Layer(diff_id) => {
+                    // The layer was requested twice in different forms, and the first job has already
+                    // completed it.
                     if let Some(record) = self.layers.verified(diff_id) {
                         let reply = Ok(Reply::Layer(record.clone()));
-                        self.answer_all(work.askers, &reply);
+                        self.send_reply_to_all(work.requesters, &reply);
                         continue;
                     }
                     self.layers.prepare(diff_id, &work.job)
                 }
             };
             let blob = work.blob.take();
-            let started = folder.and_then(|folder| {
-                let folder = OwnedFd::from(File::open(folder)?);
-                let beside = [&folder, &self.roles.unpacker_filters].into_iter().chain(&blob);
-                self.roles.order("bulkhead-unpacker", None, &work.job, beside)
+            let started = directory.and_then(|directory| {
+                let directory = OwnedFd::from(File::open(directory)?);
+                let descriptors = [&directory, &self.roles.unpacker_filters]
+                    .into_iter()
+                    .chain(&blob);
+                self.roles
+                    .spawn("bulkhead-unpacker", None, &work.job, descriptors)
             });
-            match started.step_as(RefusalCode::Internal, "start the unpacker") {
-                Ok(process) => self.jobs.begun(work, process),
-                // Nobody would ask again for a task's own volume to go.
-                Err(error) if matches!(work.subject, Subject::Volume(_)) => {
-                    tracing::warn!(%error, "could not begin to remove a volume; trying again");
+            match started.step_as(LauncherErrorCode::Internal, "start the unpacker") {
+                Ok(process) => self.jobs.mark_started(work, process),
+                // Retry, because nothing else would request the removal of an anonymous volume again.
+                Err(error) if matches!(work.target, JobTarget::Volume(_)) => {
+                    tracing::warn!(%error, "could not start removing a volume; retrying");
                     postponed.push(work);
                 }
-                Err(refusal) => self.conclude(work, Err(refusal)),
+                Err(error) => self.finish_job(work, Err(error)),
             }
         }
         self.jobs.postpone(postponed);
     }
 
-    fn conclude(&mut self, mut work: Work, outcome: Outcome) {
-        let result = match &work.subject {
-            Subject::Layer(diff_id) => self.layers.conclude(diff_id, &work.job, outcome),
-            Subject::Volume(name) => outcome.and_then(|_| {
+    fn finish_job(&mut self, mut work: JobRequest, outcome: JobResult) {
+        let result = match &work.target {
+            JobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &work.job, outcome),
+            JobTarget::Volume(name) => outcome.and_then(|_| {
                 let removed = self.volumes.remove_emptied(name).map(|()| Reply::Done);
-                removed.step_as(RefusalCode::Busy, "remove the volume")
+                removed.step_as(LauncherErrorCode::Busy, "remove the volume")
             }),
         };
-        if let Err(refusal) = &result {
-            tracing::warn!(on = ?work.subject, reason = ?refusal.to_string(), "a job failed");
-            if let (Subject::Layer(diff_id), Job::Verify) = (&work.subject, &work.job) {
-                // Starts that wait for it wait in vain.
-                let waits = |start: &mut WaitingStart| start.spec.layers.contains(diff_id);
-                let starts = self.waiting.extract_if(.., waits);
-                work.askers.extend(starts.map(|start| start.asker));
+        if let Err(error) = &result {
+            tracing::warn!(on = ?work.target, reason = ?error.to_string(), "a job failed");
+            if let (JobTarget::Layer(diff_id), Job::Verify) = (&work.target, &work.job) {
+                // Fail the starts that are waiting for this layer.
+                let waits = |start: &mut PendingStart| start.spec.layers.contains(diff_id);
+                let starts = self.pending_starts.extract_if(.., waits);
+                work.requesters.extend(starts.map(|start| start.requester));
             }
         }
-        self.answer_all(work.askers, &result);
+        self.send_reply_to_all(work.requesters, &result);
     }
 
-    fn answer_all(&mut self, askers: Vec<Asker>, result: &Result<Reply, Refusal>) {
-        for asker in askers {
-            self.answer(asker, result.clone(), Vec::new());
+    fn send_reply_to_all(&mut self, requesters: Vec<Requester>, result: &Result<Reply, LauncherError>) {
+        for requester in requesters {
+            self.send_reply(requester, result.clone(), Vec::new());
         }
     }
 }

@@ -1,17 +1,17 @@
-//! The supervisor's loop: it copies the task's output into the log, answers requests, and records how the
-//! task ended.
+//! The supervisor's loop, which copies the task's output to the log, handles requests, and records the task's
+//! exit status.
 
 use super::protocol::FromSupervisor;
-use super::{Supervisor, count};
+use super::{Supervisor, read_counter};
 use crate::clock;
 use crate::connection::Connection;
 use crate::log_file::Stream;
 use crate::message::{
-    ExitCause, ExitRecord, Limits, MAX_DESTINATIONS, MAX_SOCKETS, Refusal, RefusalCode, Reply, Request,
-    TaskSignal,
+    ExitCause, ExitRecord, LauncherError, LauncherErrorCode, Limits, MAX_DESTINATIONS, MAX_SOCKETS, Reply,
+    Request, TaskSignal,
 };
-use crate::sandbox::network::Calls;
-use crate::sandbox::{Step, sys};
+use crate::sandbox::network::TaskNetwork;
+use crate::sandbox::{StepContext, sys};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_with};
@@ -20,19 +20,20 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-/// Launchers connected at once: one, and the next one while the kernel notices that the first is gone.
+/// Maximum number of launcher connections. A new launcher may connect before the kernel has closed the
+/// previous one's.
 const MAX_CONNECTIONS: usize = 4;
-/// After an alarm the kernel counts its kill a moment later.
-const MEMORY_RECHECK: Duration = Duration::from_millis(50);
-/// What is left in the pipes after the end is read at once; this bounds a pipe that somebody keeps open.
-const DRAIN_AT_MOST: Duration = Duration::from_secs(1);
+/// The delay before rereading the OOM kill counter, which the kernel updates shortly after the notification.
+const OOM_RECHECK_DELAY: Duration = Duration::from_millis(50);
+/// The time limit for draining the output pipes after the task exits, in case another process keeps one open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is left in the pipes after the end is waited for this long each time.
-const DRAIN_STEP: Duration = Duration::from_millis(100);
+/// The timeout of each read while draining the output pipes.
+const DRAIN_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Supervisor {
-    /// Waits for something and handles it. True when the task has ended.
-    pub(super) fn turn(&mut self) -> io::Result<bool> {
+    /// Waits for events and handles them. Returns `true` once the task has exited.
+    pub(super) fn run_once(&mut self) -> io::Result<bool> {
         let ready = self.wait()?;
         let is_ready = |source: &dyn AsRawFd| ready.contains(&source.as_raw_fd());
         if self.memory.recheck {
@@ -44,45 +45,49 @@ impl Supervisor {
         if is_ready(&self.signals) {
             self.handle_sigterm();
         }
-        // The last connection first: one that is over moves those behind it.
+        // Iterate in reverse, because removing a connection shifts the later ones.
         for index in (0..self.connections.len()).rev() {
             if is_ready(&self.connections[index]) && !self.serve(index) {
                 self.connections.remove(index);
             }
         }
-        if self.memory.alarm.as_ref().is_some_and(|it| is_ready(it)) {
+        if self.memory.alarm.as_ref().is_some_and(|alarm| is_ready(alarm)) {
             self.check_memory();
         }
         for stream in [0, 1] {
-            if self.streams[stream].as_ref().is_some_and(|it| is_ready(it)) {
-                self.log_some(stream);
+            if self.streams[stream].as_ref().is_some_and(|pipe| is_ready(pipe)) {
+                self.copy_to_log(stream);
             }
         }
         if is_ready(&self.listener) {
-            self.admit();
+            self.accept_launcher();
         }
-        Ok(is_ready(&self.process.handle))
+        Ok(is_ready(&self.process.pidfd))
     }
 
-    /// Waits for the task's end or output, the memory alarm, a launcher or a deadline. Returns the descriptors that are ready.
+    /// Waits for the task's exit or output, an OOM notification, a launcher or a deadline. Returns the
+    /// descriptors that are ready.
     fn wait(&self) -> io::Result<Vec<RawFd>> {
         let mut sources = vec![
-            self.process.handle.as_fd(),
+            self.process.pidfd.as_fd(),
             self.listener.as_fd(),
             self.signals.as_fd(),
         ];
         sources.extend(self.streams.iter().flatten().map(AsFd::as_fd));
         sources.extend(self.memory.alarm.iter().map(AsFd::as_fd));
         sources.extend(self.connections.iter().map(AsFd::as_fd));
-        let mut waiting: Vec<_> = sources.iter().map(|it| PollFd::new(it, PollFlags::IN)).collect();
-        let recheck_at = self.memory.recheck.then(|| clock::monotonic() + MEMORY_RECHECK);
+        let mut waiting: Vec<_> = sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
+        let recheck_at = self
+            .memory
+            .recheck
+            .then(|| clock::monotonic() + OOM_RECHECK_DELAY);
         clock::wait(&mut waiting, self.kill_at.into_iter().chain(recheck_at).min())?;
-        let ready = waiting.iter().filter(|it| !it.revents().is_empty());
-        Ok(ready.map(|it| it.as_fd().as_raw_fd()).collect())
+        let ready = waiting.iter().filter(|poll_fd| !poll_fd.revents().is_empty());
+        Ok(ready.map(|poll_fd| poll_fd.as_fd().as_raw_fd()).collect())
     }
 
-    /// Moves what a stream has into the log.
-    fn log_some(&mut self, stream: usize) {
+    /// Copies one chunk from an output stream to the log.
+    fn copy_to_log(&mut self, stream: usize) {
         let mut buffer = [0; 32 * 1024];
         let Some(source) = &mut self.streams[stream] else {
             return;
@@ -97,78 +102,85 @@ impl Supervisor {
         }
     }
 
-    /// A task that lost one process to the memory limit is not what was asked for any more: it ends whole.
+    /// Kills the whole task if the OOM killer has killed one of its processes, because a partial task no
+    /// longer matches its spec.
     fn check_memory(&mut self) {
         if let Some(alarm) = &self.memory.alarm
             && !self.memory.recheck
         {
-            let _ = rustix::io::read(alarm, &mut [0; 8]); // only resets it
+            let _ = rustix::io::read(alarm, &mut [0; 8]); // only resets the eventfd
         }
-        // Without a kill yet, the kernel may still be choosing; look again soon, once.
+        // If no kill is counted yet, the kernel may still be choosing a victim. Check once more after a
+        // delay.
         self.memory.recheck = self.memory.kills() == 0 && !self.memory.recheck;
         if self.memory.kills() > 0 {
             self.process.signal(Signal::KILL);
         }
     }
 
-    /// Answers one message. False when the connection is over.
+    /// Handles one request. Returns `false` if the connection is closed.
     fn serve(&mut self, index: usize) -> bool {
-        let answer = match self.connections[index].receive() {
-            Ok(Some((request, _))) => self.answer(request),
+        let response = match self.connections[index].receive() {
+            Ok(Some((request, _))) => self.handle_request(request),
             Ok(None) => return false,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
-            // A newer launcher asks for what this program does not know yet. The task runs on.
+            // A newer launcher sent a request that this version does not know. The task keeps running.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                let message = "the task's supervisor is of an older version";
-                Err(Refusal::new(RefusalCode::Unsupported, message))
+                let message = "the task's supervisor is an older version that does not support this request";
+                Err(LauncherError::new(LauncherErrorCode::Unsupported, message))
             }
             Err(_) => return false,
         };
-        let (result, sockets) = match answer {
+        let (result, sockets) = match response {
             Ok((reply, sockets)) => (Ok(reply), sockets),
-            Err(refusal) => (Err(refusal), Vec::new()),
+            Err(error) => (Err(error), Vec::new()),
         };
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(AsFd::as_fd).collect();
         let connection = &self.connections[index];
         connection.send(&FromSupervisor::Answer(result), &sockets).is_ok()
     }
 
-    fn answer(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), Refusal> {
-        let calls = self.calls.as_ref();
+    fn handle_request(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
+        let network = self.network.as_ref();
         let sockets = match request {
             Request::Sockets { count, .. } if !(1..=MAX_SOCKETS).contains(&count) => {
-                return Err(Refusal::invalid("ask for 1 to 32 sockets"));
+                return Err(LauncherError::invalid(
+                    "the number of sockets must be from 1 to 32",
+                ));
             }
-            Request::Sockets { count, datagrams, .. } => sockets(count, datagrams),
+            Request::Sockets { count, datagrams, .. } => create_sockets(count, datagrams),
             Request::Calls { .. } => {
-                let message = "the task was started without a network for calls";
-                let calls = calls.ok_or_else(|| Refusal::new(RefusalCode::Unsupported, message));
-                calls?.sockets()
+                let message = "the task was started without a mesh network";
+                let network =
+                    network.ok_or_else(|| LauncherError::new(LauncherErrorCode::Unsupported, message));
+                network?.sockets()
             }
             Request::RefusedCalls { .. } => {
-                let refused = calls.map_or_else(Vec::new, Calls::refused);
-                return Ok((Reply::RefusedCalls(refused), Vec::new()));
+                let denied = network.map_or_else(Vec::new, TaskNetwork::denied_traffic);
+                return Ok((Reply::RefusedCalls(denied), Vec::new()));
             }
             Request::Reach { open, .. } if open.len() > MAX_DESTINATIONS => {
-                return Err(Refusal::invalid("a task can call at most 1024 places"));
+                return Err(LauncherError::invalid(
+                    "too many destinations for a task (the limit is 1024)",
+                ));
             }
             Request::Reach { open, .. } => {
-                calls.into_iter().for_each(|calls| calls.reach(&open));
+                network.into_iter().for_each(|network| network.set_allowed(&open));
                 return Ok((Reply::Done, Vec::new()));
             }
             Request::Signal { signal, .. } => {
-                self.end(signal);
+                self.signal_task(signal);
                 return Ok((Reply::Done, Vec::new()));
             }
             _ => {
-                return Err(Refusal::invalid("this request is not for a supervisor"));
+                return Err(LauncherError::invalid("this request is not for a supervisor"));
             }
         };
-        let sockets = sockets.step_as(RefusalCode::Busy, "make sockets")?;
+        let sockets = sockets.step_as(LauncherErrorCode::Busy, "create sockets")?;
         Ok((Reply::Sockets, sockets))
     }
 
-    fn end(&mut self, signal: TaskSignal) {
+    fn signal_task(&mut self, signal: TaskSignal) {
         self.process.signal(match signal {
             TaskSignal::Kill => Signal::KILL,
             TaskSignal::Term => sys::signal(self.spec.stop_signal).unwrap_or(Signal::TERM),
@@ -184,13 +196,14 @@ impl Supervisor {
         if let Ok(Some(_)) = self.signals.read_signal() {
             self.stopped_by_host = true;
             if self.kill_at.is_none() {
-                self.end(TaskSignal::Term);
+                self.signal_task(TaskSignal::Term);
             }
         }
     }
 
-    /// Lets a launcher in: root, as the folder of the socket already says.
-    fn admit(&mut self) {
+    /// Accepts a connection from a launcher. The peer must be root, which the socket's directory already
+    /// enforces.
+    fn accept_launcher(&mut self) {
         let Ok(socket) = accept_with(&self.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) else {
             return;
         };
@@ -201,31 +214,31 @@ impl Supervisor {
         }
     }
 
-    /// Records the end: first the log's rest, then the record, then whoever listens.
+    /// Finishes the log, writes the exit record, and then notifies the connected launchers.
     pub(super) fn finish(mut self) -> io::Result<()> {
-        let deadline = clock::monotonic() + DRAIN_AT_MOST;
+        let deadline = clock::monotonic() + DRAIN_TIMEOUT;
         for stream in [0, 1] {
             while let Some(source) = &self.streams[stream]
                 && clock::monotonic() < deadline
-                && clock::readable(source, Some(clock::monotonic() + DRAIN_STEP))?
+                && clock::wait_readable(source, Some(clock::monotonic() + DRAIN_READ_TIMEOUT))?
             {
-                self.log_some(stream);
+                self.copy_to_log(stream);
             }
         }
         self.log.finish(now_ns());
         let cause = self.process.reap()?;
         let out_of_memory = self.memory.kills() > 0;
-        let refused_processes = count(self.pids_events.as_ref(), "max ");
-        let mut record = record(cause, out_of_memory, refused_processes, &self.spec.limits);
+        let denied_forks = read_counter(self.pids_events.as_ref(), "max ");
+        let mut record = build_exit_record(cause, out_of_memory, denied_forks, &self.spec.limits);
         // An init system signals all processes, so the task can exit before its supervisor has read the signal.
         self.handle_sigterm();
         if self.stopped_by_host {
             record.stopped_by_host = true;
             record.message = format!("stopped by its host: {}", record.message);
         }
-        write_record(&self.folder, &record)?;
+        write_record(&self.directory, &record)?;
         for connection in &self.connections {
-            let _ = connection.send(&FromSupervisor::Exited(record.clone()), &[]); // else the file tells
+            let _ = connection.send(&FromSupervisor::Exited(record.clone()), &[]); // on failure the launcher reads the exit record
         }
         Ok(())
     }
@@ -235,8 +248,9 @@ fn now_ns() -> u64 {
     u64::try_from(clock::wall().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Sockets in this process's network, which is the task's: of IPv6, which reach both, or of IPv4 where the kernel has no other.
-fn sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
+/// Creates sockets in the current network namespace, which is the task's. They are dual-stack IPv6, or IPv4
+/// if the kernel has no IPv6.
+fn create_sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let kind = match datagrams {
         true => SocketType::DGRAM,
@@ -249,21 +263,25 @@ fn sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
     (0..count).map(|_| one()).collect()
 }
 
-/// What is recorded of an end, in words that name the flag to change.
-fn record(cause: ExitCause, out_of_memory: bool, refused_processes: u64, limits: &Limits) -> ExitRecord {
+/// Builds the exit record. If a limit caused the exit, the message names the flag to raise.
+fn build_exit_record(
+    cause: ExitCause,
+    out_of_memory: bool,
+    denied_forks: u64,
+    limits: &Limits,
+) -> ExitRecord {
     let mut message = match cause {
         ExitCause::Code(code) => format!("exited with code {code}"),
         ExitCause::Signal(signal) => format!("killed by signal {signal}"),
-        ExitCause::Lost => "how it ended is not known".to_owned(),
+        ExitCause::Lost => "exit status unknown".to_owned(),
     };
     if out_of_memory {
         let mib = limits.memory_bytes >> 20;
-        message = format!(
-            "out of memory: it needed more than its limit of {mib} MiB; raise it with --limit-memory"
-        );
-    } else if refused_processes > 0 && cause != ExitCause::Code(0) {
+        message =
+            format!("out of memory: the task exceeded its limit of {mib} MiB; raise it with --limit-memory");
+    } else if denied_forks > 0 && cause != ExitCause::Code(0) {
         message += &format!(
-            "; it had reached its limit of {} processes, raise it with --limit-pids",
+            "; the task reached its limit of {} processes, raise it with --limit-pids",
             limits.pids
         );
     }
@@ -276,11 +294,11 @@ fn record(cause: ExitCause, out_of_memory: bool, refused_processes: u64, limits:
     }
 }
 
-fn write_record(folder: &OwnedFd, record: &ExitRecord) -> io::Result<()> {
+fn write_record(directory: &OwnedFd, record: &ExitRecord) -> io::Result<()> {
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = openat(folder, "exit.draft", flags, Mode::from_raw_mode(0o600))?;
+    let file = openat(directory, "exit.draft", flags, Mode::from_raw_mode(0o600))?;
     serde_json::to_writer(std::fs::File::from(file), record)?;
-    renameat(folder, "exit.draft", folder, "exit")?;
+    renameat(directory, "exit.draft", directory, "exit")?;
     Ok(())
 }
 
@@ -289,8 +307,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_for_want_of_memory_names_the_flag() {
-        let message = record(ExitCause::Lost, true, 0, &Limits::default()).message;
+    fn oom_exit_message_names_the_flag() {
+        let message = build_exit_record(ExitCause::Lost, true, 0, &Limits::default()).message;
         assert!(
             message.contains("256 MiB") && message.contains("--limit-memory"),
             "{message}"
@@ -298,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn an_end_at_the_process_limit_names_the_flag() {
-        let message = record(ExitCause::Lost, false, 3, &Limits::default()).message;
+    fn pids_limit_exit_message_names_the_flag() {
+        let message = build_exit_record(ExitCause::Lost, false, 3, &Limits::default()).message;
         assert!(
             message.contains("512 processes") && message.contains("--limit-pids"),
             "{message}"

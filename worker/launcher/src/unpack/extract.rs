@@ -1,16 +1,16 @@
-//! Writes a layer into its folder, and its whiteouts into a second one.
+//! Writes a layer to its directory, and its whiteouts to a second one.
 //!
-//! What each entry comes to is decided in `bulkhead_layer`; here it is done, below the layer's root and through no link.
-//! Whiteouts (`.wh.NAME`, `.wh..wh..opq`) become character devices
-//! 0:0, the overlay's own mark, in a folder `mask` that is stacked directly below the layer: there
-//! both kinds mean the same, no extended attribute is needed, and the layer may have an entry
-//! of the same name.
+//! `bulkhead_layer` decides what to do for each entry. This module does it, beneath the layer's root and
+//! without following symlinks. Whiteouts (`.wh.NAME`, `.wh..wh..opq`) become 0:0 character devices,
+//! overlayfs's own marker, in a directory `mask` that is stacked directly below the layer. That way both
+//! kinds are handled alike, no extended attribute is needed, and the layer can have an entry of the same
+//! name.
 
 use super::tree;
 use crate::id_range::MAX_ID;
-use crate::place::{create_file, give};
+use crate::place::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
-use bulkhead_layer::{Before, Layer, LayerError, Make, Step, Summary, split};
+use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, Summary, split};
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, linkat, mkdirat, mknodat, openat2, symlinkat,
     unlinkat,
@@ -22,11 +22,11 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Times beyond this (in the year 2242) count as this.
+/// Later modification times are clamped to this one, which is in the year 2242.
 const MAX_TIME: u64 = 1 << 33;
-/// Folders that no entry says anything about.
-const FOLDER_MODE: Mode = Mode::from_raw_mode(0o755);
-/// Content that is written at once.
+/// The mode of directories that have no entry in the archive.
+const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
+/// The size of the buffer for copying file content.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Extracts a whole layer.
@@ -35,79 +35,86 @@ pub fn extract(
     root: BorrowedFd<'_>,
     mask: BorrowedFd<'_>,
 ) -> Result<Summary, LayerError> {
-    // Entries of one folder come one after the other.
-    let mut last: (Vec<u8>, OwnedFd) = (Vec::new(), open_folder(root, b"")?);
+    // Cache the last parent, because the entries of one directory are usually consecutive.
+    let mut last: (Vec<u8>, OwnedFd) = (Vec::new(), open_directory(root, b"")?);
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Some(step) = layer.next_step()? {
-        for folder in &step.implied {
-            let (parent, name) = split(folder);
-            mkdirat(open_folder(root, parent)?, name, FOLDER_MODE).map_err(io::Error::from)?;
+        for directory in &step.implied {
+            let (parent, name) = split(directory);
+            mkdirat(open_directory(root, parent)?, name, DIRECTORY_MODE).map_err(io::Error::from)?;
         }
         let (parent, _) = split(&step.path);
         if last.0 != parent {
-            last = (parent.to_vec(), open_folder(root, parent)?);
+            last = (parent.to_vec(), open_directory(root, parent)?);
         }
-        make(&step, root, &last.1, &mut layer, &mut buffer)?;
+        create_entry(&step, root, &last.1, &mut layer, &mut buffer)?;
     }
     let summary = layer.finish();
     write_masks(mask, &summary.masked)?;
     Ok(summary)
 }
 
-/// Makes one entry; an earlier one of the same name gives way, with all that is in it.
-fn make(
-    step: &Step,
+/// Creates one entry. It replaces an earlier entry of the same name, including that entry's contents.
+fn create_entry(
+    step: &ExtractStep,
     root: BorrowedFd<'_>,
-    folder: &OwnedFd,
+    directory: &OwnedFd,
     layer: &mut Layer<'_>,
     buffer: &mut [u8],
 ) -> io::Result<()> {
     let (_, name) = split(&step.path);
-    if step.before == Before::Other {
-        match open_folder(folder.as_fd(), name) {
-            Ok(former) => {
-                tree::empty(former.as_fd())?;
-                unlinkat(folder, name, AtFlags::REMOVEDIR)?;
+    if step.existing == ExistingEntry::Other {
+        match open_directory(directory.as_fd(), name) {
+            Ok(existing) => {
+                tree::remove_contents(existing.as_fd())?;
+                unlinkat(directory, name, AtFlags::REMOVEDIR)?;
             }
-            Err(_) => unlinkat(folder, name, AtFlags::empty())?,
+            Err(_) => unlinkat(directory, name, AtFlags::empty())?,
         }
     }
-    let uid = id(step.owner.0);
-    let gid = id(step.owner.1);
-    match &step.make {
-        Make::Folder => {
-            if step.before != Before::Folder {
-                mkdirat(folder, name, FOLDER_MODE)?;
+    let uid = id_or_nobody(step.owner.0);
+    let gid = id_or_nobody(step.owner.1);
+    match &step.kind {
+        EntryKind::Directory => {
+            if step.existing != ExistingEntry::Directory {
+                mkdirat(directory, name, DIRECTORY_MODE)?;
             }
-            let made = open_folder(folder.as_fd(), name)?;
-            give(&made, "", uid, gid)?;
-            fchmod(&made, Mode::from_raw_mode(step.mode & 0o1777))?;
+            let created = open_directory(directory.as_fd(), name)?;
+            change_owner(&created, "", uid, gid)?;
+            fchmod(&created, Mode::from_raw_mode(step.mode & 0o1777))?;
         }
-        Make::File => {
-            let mut file = create_file(folder, name, 0o600)?;
+        EntryKind::File => {
+            let mut file = create_file(directory, name, 0o600)?;
             while let read @ 1.. = layer.read_content(buffer)? {
                 file.write_all(&buffer[..read])?;
             }
-            give(&file, "", uid, gid)?;
-            // No set-user-id, no set-group-id: no_new_privs ignores them, so nothing can rely on them.
+            change_owner(&file, "", uid, gid)?;
+            // Drop setuid and setgid bits. no_new_privs ignores them, so nothing can rely on them.
             fchmod(&file, Mode::from_raw_mode(step.mode & 0o777))?;
             let time = UNIX_EPOCH + Duration::from_secs(step.modified.min(MAX_TIME));
             file.set_times(FileTimes::new().set_accessed(time).set_modified(time))?;
         }
-        Make::Symlink(target) => {
-            symlinkat(target.as_slice(), folder, name)?;
-            give(folder, name, uid, gid)?;
+        EntryKind::Symlink(target) => {
+            symlinkat(target.as_slice(), directory, name)?;
+            change_owner(directory, name, uid, gid)?;
         }
-        Make::Hardlink(from) => {
+        EntryKind::Hardlink(from) => {
             let (parent, from) = split(from);
-            // Of a symbolic link this makes another name, and does not follow it.
-            linkat(open_folder(root, parent)?, from, folder, name, AtFlags::empty())?;
+            // If the source is a symlink, this links the symlink itself and does not follow it.
+            linkat(
+                open_directory(root, parent)?,
+                from,
+                directory,
+                name,
+                AtFlags::empty(),
+            )?;
         }
     }
     Ok(())
 }
 
-/// Makes the marks, each in folders of its own; what is below a hidden name is hidden with it.
+/// Creates the whiteouts and their parent directories. Paths below another whiteout are already hidden, and
+/// are skipped.
 fn write_masks(mask: BorrowedFd<'_>, masked: &BTreeSet<Vec<u8>>) -> io::Result<()> {
     for path in masked {
         let above = |(end, byte): (usize, &u8)| *byte == b'/' && masked.contains(&path[..end]);
@@ -115,27 +122,27 @@ fn write_masks(mask: BorrowedFd<'_>, masked: &BTreeSet<Vec<u8>>) -> io::Result<(
             continue;
         }
         let (parent, name) = split(path);
-        let mut folder = open_folder(mask, b"")?;
+        let mut directory = open_directory(mask, b"")?;
         for part in parent.split(|byte| *byte == b'/').filter(|part| !part.is_empty()) {
-            match mkdirat(&folder, part, FOLDER_MODE) {
-                Ok(()) | Err(Errno::EXIST) => folder = open_folder(folder.as_fd(), part)?,
+            match mkdirat(&directory, part, DIRECTORY_MODE) {
+                Ok(()) | Err(Errno::EXIST) => directory = open_directory(directory.as_fd(), part)?,
                 Err(error) => return Err(error.into()),
             }
         }
-        mknodat(&folder, name, FileType::CharacterDevice, Mode::empty(), 0)?;
+        mknodat(&directory, name, FileType::CharacterDevice, Mode::empty(), 0)?;
     }
     Ok(())
 }
 
-/// Opens a folder of the layer. There is no link on the way, whatever the archive says.
-fn open_folder(top: BorrowedFd<'_>, path: &[u8]) -> io::Result<OwnedFd> {
+/// Opens a directory of the layer without following symlinks, whatever the archive contains.
+fn open_directory(top: BorrowedFd<'_>, path: &[u8]) -> io::Result<OwnedFd> {
     let path: &[u8] = if path.is_empty() { b"." } else { path };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     Ok(openat2(top, path, flags, Mode::empty(), resolve)?)
 }
 
-fn id(id: u64) -> u32 {
+fn id_or_nobody(id: u64) -> u32 {
     let known = u32::try_from(id).ok().filter(|id| *id <= MAX_ID);
     known.unwrap_or(NOBODY)
 }

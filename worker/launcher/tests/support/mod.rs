@@ -1,18 +1,18 @@
 //! A real launcher with a real probe, driven through its socket as the worker drives it.
-#![allow(dead_code, reason = "each test program uses a part of this")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 #![allow(
     unreachable_pub,
-    reason = "shared by several test programs, each of which is a crate of its own"
+    reason = "shared by several test binaries, each of which is its own crate"
 )]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
 pub mod plain;
 
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::log_file::{Decoder, Stream};
 use bulkhead_launcher::message::{
-    Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, LayerRecord, Limits, NodeFacts, Refusal,
-    Reply, Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
+    Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, HostInfo, LauncherError, LayerRecord,
+    Limits, Reply, Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, listen, socket};
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-/// A worker's user that no other test's worker has need not exist; they share no folder.
+/// The uid of all test workers. It need not be unique, because they share no directory.
 const WORKER_UID: u32 = 0x6fff_fe00;
 
 /// Before this version (Linux 6.12), Landlock cannot hide the host's abstract sockets, so no task gets the host's network.
@@ -38,23 +38,23 @@ const HANG_TIMEOUT: Timespec = Timespec {
     tv_nsec: 0,
 };
 
-/// What the worker's user is outside.
+/// Returns the worker's uid on the host.
 pub fn worker_uid() -> u32 {
-    match plain::is_chosen() {
+    match plain::is_rootless() {
         true => plain::WORKER,
         false => WORKER_UID,
     }
 }
 
-/// Who owns what root owns in an image.
+/// Returns the host uid that owns an image's root-owned files.
 pub fn image_uid() -> u32 {
-    match plain::is_chosen() {
-        true => plain::FIRST,
+    match plain::is_rootless() {
+        true => plain::FIRST_SUBORDINATE_ID,
         false => 0x7000_0000,
     }
 }
 
-/// Whether this can run; says so when not.
+/// Returns whether the test runs as root, and prints a notice if not.
 pub fn is_root() -> bool {
     let root = rustix::process::geteuid().is_root();
     if !root {
@@ -63,11 +63,12 @@ pub fn is_root() -> bool {
     root
 }
 
-/// The probe's program, built on first use.
+/// Returns the probe binary, building it on first use.
 pub fn probe() -> Vec<u8> {
     static PROBE: OnceLock<Vec<u8>> = OnceLock::new();
     let build = || {
-        // As a part of the whole: alone it would have fewer features, and all below it be compiled again.
+        // Build with the whole workspace: alone it would enable fewer features, and its dependencies would be
+        // recompiled.
         cargo_build(&["--workspace", "--bin", "bulkhead-probe"]);
         fs::read(Path::new(env!("CARGO_BIN_EXE_bulkhead-launcher")).with_file_name("bulkhead-probe"))
             .expect("probe")
@@ -75,7 +76,7 @@ pub fn probe() -> Vec<u8> {
     PROBE.get_or_init(build).clone()
 }
 
-/// Builds something that cargo did not build along, in this program's own profile.
+/// Builds a target that cargo did not build with the test, in the test's own profile.
 pub fn cargo_build(what: &[&str]) {
     // The guest of tests/guest/kernel.sh has the binaries, but no cargo.
     if std::env::var_os("BULKHEAD_TEST_PREBUILT").is_some() {
@@ -94,7 +95,7 @@ pub fn cargo_build(what: &[&str]) {
     assert!(built.expect("cargo").success(), "{what:?} builds");
 }
 
-/// An archive in the making.
+/// A builder for a layer archive.
 pub struct Layer(pub tar::Builder<Vec<u8>>);
 
 impl Layer {
@@ -102,7 +103,7 @@ impl Layer {
         Layer(tar::Builder::new(Vec::new()))
     }
 
-    /// One file, the probe, as `/probe`.
+    /// Returns a layer that contains only the probe, as `/probe`.
     pub fn scratch() -> Layer {
         Layer::new().file("probe", &probe(), 0o755)
     }
@@ -114,7 +115,7 @@ impl Layer {
         self
     }
 
-    pub fn folder(mut self, path: &str, mode: u32) -> Layer {
+    pub fn directory(mut self, path: &str, mode: u32) -> Layer {
         let mut header = header(tar::EntryType::Directory, mode);
         self.0.append_data(&mut header, path, &[][..]).unwrap();
         self
@@ -132,7 +133,7 @@ impl Layer {
         self
     }
 
-    /// An entry with whatever name and header, unchecked.
+    /// Appends an entry with an arbitrary name and header, without validation.
     pub fn raw(mut self, path: &[u8], content: &[u8], change: impl FnOnce(&mut tar::Header)) -> Layer {
         let mut header = header(tar::EntryType::Regular, 0o644);
         header.set_size(content.len() as u64);
@@ -167,16 +168,17 @@ pub fn diff_id(tar: &[u8]) -> DiffId {
     DiffId::try_from(format!("sha256:{hex}")).unwrap()
 }
 
-/// A launcher with its data folder. Dropping it ends and removes everything, and checks that nothing is left.
+/// A launcher and its data directory. Dropping it stops and removes everything, and checks that nothing is
+/// left.
 pub struct Node {
     pub dir: tempfile::TempDir,
     launcher: Child,
     connection: Connection,
     next: u64,
-    replies: VecDeque<(u64, Result<Reply, Refusal>, Vec<OwnedFd>)>,
+    replies: VecDeque<(u64, Result<Reply, LauncherError>, Vec<OwnedFd>)>,
     events: VecDeque<Event>,
     pub worker_arguments: Vec<String>,
-    /// A byte of which the keys of volumes are made.
+    /// The byte that is repeated to form volume keys.
     pub volume_key: u8,
 }
 
@@ -185,7 +187,7 @@ impl Node {
         Node::start_with(&[])
     }
 
-    /// Starts the launcher through another program.
+    /// Starts the launcher through a wrapper command.
     pub fn start_with(wrapper: &[&str]) -> Node {
         let dir = tempfile::Builder::new()
             .prefix("bulkhead-test-")
@@ -213,19 +215,19 @@ impl Node {
         self.launcher.id()
     }
 
-    /// `kill -9`, then a new launcher on the same folder.
+    /// Kills the launcher with SIGKILL and starts a new one on the same directory.
     pub fn kill_and_restart(&mut self) {
         self.kill();
         self.start_again();
     }
 
-    /// `kill -9`.
+    /// Kills the launcher with SIGKILL.
     pub fn kill(&mut self) {
         self.launcher.kill().unwrap();
         self.launcher.wait().unwrap();
     }
 
-    /// SIGTERM, as a service manager ends it.
+    /// Stops the launcher with SIGTERM, as a service manager does.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
         rustix::process::kill_process(pid(self.launcher.id()), rustix::process::Signal::TERM).unwrap();
         self.launcher.wait().unwrap()
@@ -239,7 +241,7 @@ impl Node {
         self.events.clear();
     }
 
-    /// The worker is replaced: the next one's connection.
+    /// Kills the worker and switches to the connection of its replacement.
     pub fn replace_worker(&mut self, worker: u32) {
         let listener = listen_for_worker(&self.data().join("worker"));
         rustix::process::kill_process(pid(worker), rustix::process::Signal::KILL).unwrap();
@@ -269,7 +271,7 @@ impl Node {
             Some(&HANG_TIMEOUT),
         )
         .unwrap();
-        assert_eq!(ready, 1, "the launcher says something");
+        assert_eq!(ready, 1, "the launcher sends a message before the timeout");
         let (message, descriptors) = self.connection.receive().unwrap().expect("the launcher runs");
         match message {
             FromLauncher::Reply { id, result } => self.replies.push_back((id, result, descriptors)),
@@ -277,7 +279,7 @@ impl Node {
         }
     }
 
-    pub fn reply(&mut self, id: u64) -> Result<(Reply, Vec<OwnedFd>), Refusal> {
+    pub fn reply(&mut self, id: u64) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
         loop {
             if let Some(at) = self.replies.iter().position(|(other, _, _)| *other == id) {
                 let (_, result, descriptors) = self.replies.remove(at).unwrap();
@@ -287,7 +289,7 @@ impl Node {
         }
     }
 
-    pub fn ask(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), Refusal> {
+    pub fn request(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), LauncherError> {
         let id = self.send(request, &[]);
         self.reply(id)
     }
@@ -297,7 +299,7 @@ impl Node {
         blob: &[u8],
         diff_id: DiffId,
         compression: Compression,
-    ) -> Result<LayerRecord, Refusal> {
+    ) -> Result<LayerRecord, LauncherError> {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(blob).unwrap();
         file.rewind().unwrap();
@@ -313,12 +315,12 @@ impl Node {
         }
     }
 
-    pub fn unpack(&mut self, layer: Layer) -> Result<LayerRecord, Refusal> {
+    pub fn unpack(&mut self, layer: Layer) -> Result<LayerRecord, LauncherError> {
         let tar = layer.bytes();
         self.unpack_as(&tar, diff_id(&tar), Compression::None)
     }
 
-    /// A spec that runs the probe from these layers.
+    /// Unpacks `layers` and returns a spec that runs the probe from them.
     pub fn spec(&mut self, name: &str, layers: Vec<Layer>, arguments: &[&str]) -> TaskSpec {
         let layers = layers
             .into_iter()
@@ -341,7 +343,7 @@ impl Node {
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),
-            host_folders: Vec::new(),
+            bind_mounts: Vec::new(),
             host_network: false,
             options: Default::default(),
             limits: Limits {
@@ -356,7 +358,7 @@ impl Node {
         }
     }
 
-    pub fn start_task(&mut self, spec: &TaskSpec) -> Result<TaskStatus, Refusal> {
+    pub fn start_task(&mut self, spec: &TaskSpec) -> Result<TaskStatus, LauncherError> {
         self.start_with_secrets(spec, &[])
     }
 
@@ -364,7 +366,7 @@ impl Node {
         &mut self,
         spec: &TaskSpec,
         values: &[(&str, &[u8])],
-    ) -> Result<TaskStatus, Refusal> {
+    ) -> Result<TaskStatus, LauncherError> {
         let mut spec = spec.clone();
         let bytes: Vec<&[u8]> = values.iter().map(|(_, value)| *value).collect();
         spec.secrets = values
@@ -378,13 +380,17 @@ impl Node {
         self.start_with_values(&spec, &bytes)
     }
 
-    /// The same of a spec that says what the values are.
-    pub fn start_with_values(&mut self, spec: &TaskSpec, values: &[&[u8]]) -> Result<TaskStatus, Refusal> {
+    /// Starts a task whose spec already lists its secrets, and sends their values.
+    pub fn start_with_values(
+        &mut self,
+        spec: &TaskSpec,
+        values: &[&[u8]],
+    ) -> Result<TaskStatus, LauncherError> {
         let spec = spec.clone();
-        let id = if !spec.has_values() {
+        let id = if !spec.has_secret_stream() {
             self.send(Request::Start(Box::new(spec)), &[])
         } else {
-            let sized = spec.volumes.iter().filter(|it| it.bytes > 0).count();
+            let sized = spec.volumes.iter().filter(|volume| volume.bytes > 0).count();
             let (mut ours, theirs) = UnixStream::pair().unwrap();
             let id = self.send(Request::Start(Box::new(spec)), &[&theirs.into()]);
             (0..sized).for_each(|_| ours.write_all(&[self.volume_key; 64]).unwrap());
@@ -417,23 +423,23 @@ impl Node {
         }
     }
 
-    /// Starts, waits for the end, gives output and error stream.
+    /// Runs a task to completion and returns its exit record, stdout and stderr.
     pub fn run(&mut self, spec: &TaskSpec) -> (ExitRecord, String, String) {
         self.start_task(spec)
-            .unwrap_or_else(|refusal| panic!("start: {refusal}"));
+            .unwrap_or_else(|error| panic!("start: {error}"));
         let exit = self.wait_exit(&spec.task);
         let (output, error) = self.log(&spec.task);
         (exit, output, error)
     }
 
-    /// The probe's own view.
+    /// Runs the probe and returns its report from inside the sandbox.
     pub fn inspect_inside(&mut self, spec: &TaskSpec) -> serde_json::Value {
         let (exit, output, error) = self.run(spec);
         serde_json::from_str(&output).unwrap_or_else(|_| panic!("{exit:?} {output} {error}"))
     }
 
     pub fn log(&mut self, id: &TaskId) -> (String, String) {
-        let (reply, files) = self.ask(Request::Logs { task: id.clone() }).unwrap();
+        let (reply, files) = self.request(Request::Logs { task: id.clone() }).unwrap();
         assert_eq!(reply, Reply::Logs);
         let (mut output, mut error) = (Vec::new(), Vec::new());
         for file in files {
@@ -453,37 +459,37 @@ impl Node {
         )
     }
 
-    pub fn signal(&mut self, id: &TaskId, signal: TaskSignal) -> Result<(), Refusal> {
-        self.ask(Request::Signal {
+    pub fn signal(&mut self, id: &TaskId, signal: TaskSignal) -> Result<(), LauncherError> {
+        self.request(Request::Signal {
             task: id.clone(),
             signal,
         })
         .map(|_| ())
     }
 
-    pub fn facts(&mut self) -> NodeFacts {
-        match self.ask(Request::Probe).unwrap().0 {
+    pub fn facts(&mut self) -> HostInfo {
+        match self.request(Request::Probe).unwrap().0 {
             Reply::Node(facts) => facts,
             other => panic!("unexpected {other:?}"),
         }
     }
 
     pub fn tasks(&mut self) -> Vec<TaskStatus> {
-        match self.ask(Request::List { after: None }).unwrap().0 {
+        match self.request(Request::List { after: None }).unwrap().0 {
             Reply::Tasks { tasks, more: false } => tasks,
             other => panic!("unexpected {other:?}"),
         }
     }
 
-    pub fn remove(&mut self, id: &TaskId) -> Result<(), Refusal> {
-        self.ask(Request::Remove { task: id.clone() }).map(|_| ())
+    pub fn remove(&mut self, id: &TaskId) -> Result<(), LauncherError> {
+        self.request(Request::Remove { task: id.clone() }).map(|_| ())
     }
 
-    /// Ends and removes all tasks.
+    /// Kills and removes all tasks.
     pub fn clear(&mut self) {
         for status in self.tasks() {
             if !matches!(status.state, TaskState::Exited(_)) {
-                let _ = self.signal(&status.task, TaskSignal::Kill); // it may end by itself
+                let _ = self.signal(&status.task, TaskSignal::Kill); // the task may have just exited
                 self.wait_exit(&status.task);
             }
             self.remove(&status.task).unwrap();
@@ -494,7 +500,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Best effort: whatever is left, its groups know.
+            // Best effort: kill whatever is left in the task cgroups.
             for entry in groups_of(&self.data()) {
                 for pid in fs::read_to_string(entry.join("cgroup.procs"))
                     .unwrap_or_default()
@@ -515,16 +521,16 @@ impl Drop for Node {
                 .unwrap()
                 .next()
                 .is_none(),
-            "no task folder is left"
+            "no task directory is left"
         );
         let data = self.data();
-        assert_eq!(
-            groups_of(&data),
-            Vec::<PathBuf>::new(),
-            "no control group is left"
-        );
+        assert_eq!(groups_of(&data), Vec::<PathBuf>::new(), "no cgroup is left");
         self.terminate();
-        assert_eq!(traces_of(&data), Vec::<PathBuf>::new(), "nothing is left of it");
+        assert_eq!(
+            traces_of(&data),
+            Vec::<PathBuf>::new(),
+            "no cgroup or id claim is left"
+        );
         plain::clean(self.dir.path());
     }
 }
@@ -537,7 +543,7 @@ fn pid(number: u32) -> rustix::process::Pid {
     rustix::process::Pid::from_raw(number.cast_signed()).unwrap()
 }
 
-/// The launcher's folders in all hierarchies.
+/// Returns the launcher's parent cgroup for tasks in each hierarchy.
 pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
     use std::os::unix::ffi::OsStrExt;
     let hash = Sha256::digest(data.as_os_str().as_bytes());
@@ -546,14 +552,14 @@ pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
         hash[0], hash[1], hash[2], hash[3]
     );
     let mut found = Vec::new();
-    let mut look = vec![PathBuf::from("/sys/fs/cgroup")];
-    while let Some(folder) = look.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    let mut pending = vec![PathBuf::from("/sys/fs/cgroup")];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 if entry.file_name().to_str() == Some(&name) {
                     found.push(entry.path());
                 } else {
-                    look.push(entry.path());
+                    pending.push(entry.path());
                 }
             }
         }
@@ -561,7 +567,7 @@ pub fn launcher_groups(data: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What a launcher keeps outside of its folder: groups, and claims of ids.
+/// Returns the state that a launcher keeps outside its data directory: cgroups and id claims.
 pub fn traces_of(data: &Path) -> Vec<PathBuf> {
     let claims = fs::read_dir("/run/bulkhead/id-ranges")
         .into_iter()
@@ -573,7 +579,7 @@ pub fn traces_of(data: &Path) -> Vec<PathBuf> {
 }
 
 fn groups_of(data: &Path) -> Vec<PathBuf> {
-    let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let inside = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     launcher_groups(data)
         .into_iter()
         .flat_map(inside)
@@ -582,9 +588,9 @@ fn groups_of(data: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn listen_for_worker(folder: &Path) -> OwnedFd {
-    let path = folder.join("test.sock");
-    let _ = fs::remove_file(&path); // of an earlier worker
+fn listen_for_worker(directory: &Path) -> OwnedFd {
+    let path = directory.join("test.sock");
+    let _ = fs::remove_file(&path); // left by an earlier worker
     let listener = socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
     bind(&listener, &SocketAddrUnix::new(&path).unwrap()).unwrap();
     std::os::unix::fs::chown(&path, Some(worker_uid()), Some(worker_uid())).unwrap();
@@ -606,17 +612,17 @@ fn accept_worker(listener: &OwnedFd) -> (Connection, Vec<String>) {
     (Connection::from_descriptor(socket).unwrap(), arguments)
 }
 
-/// The command of a launcher for this folder.
+/// Returns the command that starts a launcher on this data directory.
 pub fn launcher_command(data: &Path) -> Command {
     let program = Path::new(env!("CARGO_BIN_EXE_bulkhead-launcher"));
     let worker = program.parent().unwrap().join("examples/hand_over");
     let mut command = Command::new(program);
     command.arg("--data").arg(data).arg("--worker").arg(worker);
-    command.arg("--offers").arg(data.with_file_name("offers"));
+    command.arg("--allowlist").arg(data.with_file_name("allowlist"));
     command
         .args(["--worker-uid", &WORKER_UID.to_string()])
         .stdin(Stdio::null());
-    match plain::is_chosen() {
+    match plain::is_rootless() {
         true => plain::command(data, &command),
         false => command,
     }
@@ -626,7 +632,8 @@ fn launch(dir: &Path, wrapper: &[&str]) -> (Child, Connection, Vec<String>) {
     use std::os::unix::fs::PermissionsExt;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     let data = dir.join("node");
-    // The launcher makes this folder itself; here the socket must be there before the worker is.
+    // The launcher would create this directory itself, but the test's socket must exist before the worker
+    // starts.
     let worker = data.join("worker");
     if !worker.exists() {
         fs::create_dir_all(&worker).unwrap();

@@ -1,56 +1,59 @@
-//! The same tests for a launcher that a plain user starts: with subordinate ids, and with control groups that it was given.
+//! Repeats tests with a rootless launcher, which has subordinate ids and delegated cgroups.
 //!
-//! `tests/as-plain-user.sh` makes the user.
+//! `tests/as-non-root.sh` creates the non-root user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Set for a test program that stands on a plain user's launcher.
-const CHOSEN: &str = "BULKHEAD_TEST_AS_PLAIN_USER";
-/// The user, and the first of its 65,536 subordinate ids, as the script has them.
+/// The environment variable that makes a test binary use rootless launchers.
+const ROOTLESS_ENV_VAR: &str = "BULKHEAD_TEST_AS_PLAIN_USER";
+/// The uid of the non-root user and the first of its 65,536 subordinate ids, as the script defines them.
 const USER: u32 = 77_300;
-pub const FIRST: u32 = 77_400_000;
-/// What the worker is outside: the last of them.
-pub const WORKER: u32 = FIRST + 65_535;
+pub const FIRST_SUBORDINATE_ID: u32 = 77_400_000;
+/// The worker's uid on the host, which is the last subordinate id.
+pub const WORKER: u32 = FIRST_SUBORDINATE_ID + 65_535;
 
-/// Whether launchers are a plain user's here.
-pub fn is_chosen() -> bool {
-    std::env::var_os(CHOSEN).is_some()
+/// Returns whether this process uses rootless launchers.
+pub fn is_rootless() -> bool {
+    std::env::var_os(ROOTLESS_ENV_VAR).is_some()
 }
 
-/// Runs tests of this program once more, with launchers that a plain user starts.
+/// Runs the named tests of this binary again with rootless launchers.
 pub fn repeat(tests: &[&str]) {
-    if is_chosen() || !super::is_root() {
+    if is_rootless() || !super::is_root() {
         return;
     }
     let program = std::env::current_exe().expect("a test has a path");
     let run = Command::new(program)
         .arg("--exact")
         .args(tests)
-        .env(CHOSEN, "1")
+        .env(ROOTLESS_ENV_VAR, "1")
         .output();
-    let run = run.expect("this program runs");
-    let said = String::from_utf8_lossy(&run.stdout);
+    let run = run.expect("the test binary runs");
+    let stdout = String::from_utf8_lossy(&run.stdout);
     let passed = format!("{} passed", tests.len());
     assert!(
-        run.status.success() && said.contains(&passed),
-        "{said}{}",
+        run.status.success() && stdout.contains(&passed),
+        "{stdout}{}",
         String::from_utf8_lossy(&run.stderr)
     );
 }
 
-/// The launcher's command, as the user. `data` is its folder, somewhere in the test's own.
+/// Wraps the launcher's command to run as the non-root user. `data` is its data directory, inside the test's
+/// temporary directory.
 pub fn command(data: &Path, launcher: &Command) -> Command {
     let is_tests = |path: &&Path| path.parent() == Some(&std::env::temp_dir());
-    let dir = data.ancestors().find(is_tests).expect("the test's folder");
-    if fs::metadata(data).is_ok_and(|facts| facts.uid() != USER) {
-        chown(data, Some(USER), Some(USER)).expect("root may");
+    let dir = data.ancestors().find(is_tests).expect("the test's directory");
+    if fs::metadata(data).is_ok_and(|metadata| metadata.uid() != USER) {
+        chown(data, Some(USER), Some(USER)).expect("running as root");
     }
-    let groups: Vec<String> = delegate(dir).iter().map(|it| it.display().to_string()).collect();
-    let mut command =
-        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/as-plain-user.sh"));
+    let groups: Vec<String> = delegate(dir)
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/as-non-root.sh"));
     command
         .env("GROUPS_OF_USER", groups.join(" "))
         .stdin(Stdio::null());
@@ -58,18 +61,18 @@ pub fn command(data: &Path, launcher: &Command) -> Command {
     command
 }
 
-/// Groups that the user may do with as it likes, in every hierarchy, as a service manager gives them to a session.
+/// Delegates a cgroup in every hierarchy to the user, as a service manager does for a session.
 fn delegate(dir: &Path) -> Vec<PathBuf> {
     let groups = groups(dir);
     for group in groups.iter().filter(|group| !group.exists()) {
-        fs::create_dir(group).expect("root may");
+        fs::create_dir(group).expect("running as root");
         for file in ["cpuset.cpus", "cpuset.mems"] {
             if let Ok(value) = fs::read_to_string(group.with_file_name(file)) {
-                let _ = fs::write(group.join(file), value); // version 2 has them from above
+                let _ = fs::write(group.join(file), value); // cgroup v2 inherits these
             }
         }
         for file in ["", "cgroup.procs", "cgroup.subtree_control", "cgroup.threads"] {
-            let _ = chown(group.join(file), Some(USER), Some(USER)); // version 1 has not all of them
+            let _ = chown(group.join(file), Some(USER), Some(USER)); // cgroup v1 lacks some of these files
         }
     }
     groups
@@ -90,10 +93,10 @@ fn groups(dir: &Path) -> Vec<PathBuf> {
     hierarchies.into_iter().map(|path| path.join(name)).collect()
 }
 
-/// Removes the groups, which are empty.
+/// Removes the delegated cgroups, which must be empty.
 pub fn clean(dir: &Path) {
     for group in groups(dir) {
-        let _ = fs::remove_dir(group.join("launcher")); // of the unified hierarchy
-        let _ = fs::remove_dir(group); // none of a launcher that was root's
+        let _ = fs::remove_dir(group.join("launcher")); // exists only in the unified hierarchy
+        let _ = fs::remove_dir(group); // does not exist for a root launcher
     }
 }

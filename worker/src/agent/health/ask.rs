@@ -1,10 +1,10 @@
 //! Runs one health check: a command in the task's sandbox, or an HTTP or TCP probe, which needs no tool in the image.
 
-use super::{Check, Probe};
+use super::{HealthCheckConfig, Probe};
 use crate::agent::{Assignment, Image};
-use crate::calls::inside::{Client, connect};
+use crate::calls::inside::{ClientKind, connect};
 use crate::exec;
-use crate::runtime::Runtime;
+use crate::runtime::LauncherClient;
 use bulkhead_launcher::message::{ExecSpec, ExitCause, Request};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::HttpCheck;
@@ -15,46 +15,52 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Bytes of what a program wrote that are told, the last ones.
-const SAID: usize = 200;
-/// Bytes of an answer's first line.
-const STATUS_LINE: u64 = 1_024;
+/// Maximum number of bytes reported from the end of a command's output.
+const MAX_OUTPUT_BYTES: usize = 200;
+/// Maximum length of an HTTP status line, in bytes.
+const MAX_STATUS_LINE_BYTES: u64 = 1_024;
 
-/// Asks a task whether it does its work.
-pub(in crate::agent) async fn ask(
-    runtime: &Runtime,
-    check: Check,
+/// Runs one health check against a task.
+pub(in crate::agent) async fn run_probe(
+    runtime: &LauncherClient,
+    check: HealthCheckConfig,
     assignment: &Assignment,
     image: &Image,
 ) -> Result<(), String> {
     let task = assignment.task;
-    let asked = async {
+    let probe = async {
         match check.probe {
-            Probe::Command(command) => run(runtime, command, assignment, image).await,
-            Probe::Http(HttpCheck { port, path }) => get(runtime, task, port, &path).await,
-            Probe::Tcp(port) => match reach(runtime, task, port).await {
+            Probe::Command(command) => run_command(runtime, command, assignment, image).await,
+            Probe::Http(HttpCheck { port, path }) => http_get(runtime, task, port, &path).await,
+            Probe::Tcp(port) => match connect_to_task(runtime, task, port).await {
                 Ok(_connected) => Ok(()),
                 Err(error) => Err(format!("port {port}: {error}")),
             },
         }
     };
-    let late = |_| Err(format!("no answer within {} ms", check.timeout.as_millis()));
-    timeout(check.timeout, asked).await.unwrap_or_else(late)
+    let timed_out = |_| Err(format!("timed out after {} ms", check.timeout.as_millis()));
+    timeout(check.timeout, probe).await.unwrap_or_else(timed_out)
 }
 
-async fn reach(runtime: &Runtime, task: TaskId, port: u32) -> io::Result<TcpStream> {
+async fn connect_to_task(runtime: &LauncherClient, task: TaskId, port: u32) -> io::Result<TcpStream> {
     let port = u16::try_from(port).map_err(io::Error::other)?;
-    connect(|| runtime.socket(task, false), task, port, Client::Check).await
+    connect(
+        || runtime.socket(task, false),
+        task,
+        port,
+        ClientKind::HealthCheck,
+    )
+    .await
 }
 
-/// Runs a program beside the task. It is ended where nobody waits for it any more.
-async fn run(
-    runtime: &Runtime,
+/// Executes a command in the task. The process is killed if this future is dropped.
+async fn run_command(
+    runtime: &LauncherClient,
     command: Vec<String>,
     assignment: &Assignment,
     image: &Image,
 ) -> Result<(), String> {
-    let mut program = exec::beside(assignment, image)?;
+    let mut program = exec::exec_base_spec(assignment, image)?;
     program.argv = command;
     let request = Request::Exec(Box::new(ExecSpec {
         program,
@@ -63,55 +69,55 @@ async fn run(
     }));
     let started = exec::start(runtime, (request, None)).await;
     let (mut input, program) = started.map_err(|error| error.to_string())?;
-    input.end();
+    input.close();
     let (to, mut parts) = mpsc::channel(1);
-    let ended = async move { program.written(&to).await };
+    let exited = async move { program.forward_output(&to).await };
     let last = async {
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         while let Some(part) = parts.recv().await {
             if let Some(Up::Output(part) | Up::ErrorOutput(part)) = part.message {
-                said.extend(part);
+                output.extend(part);
             }
-            said.drain(..said.len().saturating_sub(SAID));
+            output.drain(..output.len().saturating_sub(MAX_OUTPUT_BYTES));
         }
-        said
+        output
     };
-    let (cause, said) = tokio::join!(ended, last);
-    let how = match cause {
+    let (cause, output) = tokio::join!(exited, last);
+    let status = match cause {
         ExitCause::Code(0) => return Ok(()),
         ExitCause::Code(code) => format!("exit code {code}"),
         ExitCause::Signal(signal) => format!("signal {signal}"),
-        ExitCause::Lost => "its exit status is unknown".into(),
+        ExitCause::Lost => "unknown exit status".into(),
     };
-    Err(match String::from_utf8_lossy(&said).trim() {
-        "" => how,
-        said => format!("{how}, {said}"),
+    Err(match String::from_utf8_lossy(&output).trim() {
+        "" => status,
+        output => format!("{status}, {output}"),
     })
 }
 
-/// Asks an HTTP server for a page (RFC 9112), and reads the answer's first line.
-async fn get(runtime: &Runtime, task: TaskId, port: u32, path: &str) -> Result<(), String> {
+/// Sends an HTTP GET request (RFC 9112) and checks the status line of the response.
+async fn http_get(runtime: &LauncherClient, task: TaskId, port: u32, path: &str) -> Result<(), String> {
     let line = async {
-        let mut stream = reach(runtime, task, port).await?;
+        let mut stream = connect_to_task(runtime, task, port).await?;
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: localhost:{port}\r\nUser-Agent: bulkhead-health\r\nAccept: */*\r\nConnection: close\r\n\r\n"
         );
         stream.write_all(request.as_bytes()).await?;
         let mut line = String::new();
-        BufReader::new(stream.take(STATUS_LINE))
+        BufReader::new(stream.take(MAX_STATUS_LINE_BYTES))
             .read_line(&mut line)
             .await?;
         io::Result::Ok(line)
     };
     let line = line.await.map_err(|error| format!("port {port}: {error}"))?;
-    match status(&line) {
+    match parse_status_code(&line) {
         Some(200..=399) => Ok(()),
-        Some(status) => Err(format!("port {port} answers {path} with {status}")),
-        None => Err(format!("port {port} does not speak HTTP")),
+        Some(status) => Err(format!("GET {path} on port {port} returned status {status}")),
+        None => Err(format!("port {port} did not return an HTTP response")),
     }
 }
 
-fn status(line: &str) -> Option<u16> {
+fn parse_status_code(line: &str) -> Option<u16> {
     let (version, rest) = line.split_once(' ')?;
     version.strip_prefix("HTTP/1.")?;
     rest.split_whitespace().next()?.parse().ok()
@@ -119,10 +125,10 @@ fn status(line: &str) -> Option<u16> {
 
 #[cfg(test)]
 mod tests {
-    use super::status;
+    use super::parse_status_code;
 
     #[test]
-    fn the_first_line_has_the_status() {
+    fn status_code_is_parsed_from_status_line() {
         for (line, expected) in [
             ("HTTP/1.1 200 OK\r\n", Some(200)),
             ("HTTP/1.0 503\r\n", Some(503)),
@@ -130,7 +136,7 @@ mod tests {
             ("HTTP/1.1 OK", None),
             ("", None),
         ] {
-            assert_eq!(status(line), expected, "{line}");
+            assert_eq!(parse_status_code(line), expected, "{line}");
         }
     }
 }

@@ -4,24 +4,24 @@ use bulkhead_launcher::message::{ExitCause, ExitRecord};
 use bulkhead_proto::wire::DesiredState as Wanted;
 use proptest::prelude::*;
 
-impl World {
-    fn with(tasks: &[(u8, Wanted)]) -> World {
-        let mut world = World {
+impl AgentState {
+    fn with(tasks: &[(u8, Wanted)]) -> AgentState {
+        let mut world = AgentState {
             now_ms: 100,
-            ..World::default()
+            ..AgentState::default()
         };
         let tasks = tasks.iter().map(|(n, desired)| wire_task(*n, *desired)).collect();
         world.assignments.apply(complete(1, tasks)).expect("assignments");
         world
     }
 
-    fn ready(mut self) -> World {
+    fn ready(mut self) -> AgentState {
         self.blobs.insert(Digest::from_bytes([1; 32]));
         self.layers.insert(Digest::from_bytes([2; 32]));
         self
     }
 
-    fn seen(mut self, n: u8, state: State) -> World {
+    fn with_observed(mut self, n: u8, state: State) -> AgentState {
         let seen = Observed {
             state: state.into(),
             ..task::assigned(0)
@@ -30,7 +30,7 @@ impl World {
         self
     }
 
-    fn launched(mut self, n: u8, epoch: u64, state: TaskState) -> World {
+    fn launched(mut self, n: u8, epoch: u64, state: TaskState) -> AgentState {
         self.launched.push(TaskStatus {
             task: launch(n),
             epoch,
@@ -65,8 +65,8 @@ fn exited() -> TaskState {
 }
 
 #[test]
-fn a_task_is_fetched_unpacked_and_started() {
-    let mut world = World::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
+fn task_is_fetched_unpacked_and_started() {
+    let mut world = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
     let first = world.plan();
     let [Action::Fetch(layer)] = first.actions[..] else {
         panic!("one fetch for both: {first:?}")
@@ -76,10 +76,10 @@ fn a_task_is_fetched_unpacked_and_started() {
         [(id(1), Event::Preparing), (id(2), Event::Preparing)]
     );
 
-    world.under_way.insert(Action::Fetch(layer));
-    assert_eq!(world.plan().actions, [], "it is under way");
+    world.in_flight.insert(Action::Fetch(layer));
+    assert_eq!(world.plan().actions, [], "the fetch is in flight");
 
-    world.under_way.clear();
+    world.in_flight.clear();
     world.blobs.insert(layer.blob);
     assert_eq!(world.plan().actions, [Action::Unpack(layer)]);
 
@@ -89,29 +89,29 @@ fn a_task_is_fetched_unpacked_and_started() {
 
 #[test]
 fn no_task_starts_while_the_host_shuts_down() {
-    let mut world = World::with(&[(1, Wanted::Running)]).ready();
+    let mut world = AgentState::with(&[(1, Wanted::Running)]).ready();
     world.host_shutting_down = true;
     assert_eq!(world.plan(), Plan::default());
 }
 
 #[test]
-fn a_running_task_is_adopted() {
-    let world = World::with(&[(1, Wanted::Running)])
+fn running_task_is_adopted() {
+    let world = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 1, TaskState::Running);
     let plan = world.plan();
     assert_eq!(plan.actions, []);
     assert_eq!(plan.events, [(id(1), Event::Running { pid: 4 })]);
     assert_eq!(
-        world.seen(1, State::Running).plan(),
+        world.with_observed(1, State::Running).plan(),
         Plan::default(),
-        "and nothing more to say"
+        "nothing is left to report"
     );
 }
 
 #[test]
-fn strangers_end_before_anything_starts() {
-    let world = World::with(&[(1, Wanted::Running)]).ready();
+fn orphans_are_removed_before_any_task_starts() {
+    let world = AgentState::with(&[(1, Wanted::Running)]).ready();
     let running = world.launched(8, 1, TaskState::Running);
     assert_eq!(running.plan().actions, [Action::Kill(launch(8))]);
     let mut ended = running;
@@ -122,69 +122,72 @@ fn strangers_end_before_anything_starts() {
 }
 
 #[test]
-fn an_old_copy_of_a_task_is_a_stranger() {
-    let world = World::with(&[(1, Wanted::Running)])
+fn task_with_stale_fencing_epoch_is_killed() {
+    let world = AgentState::with(&[(1, Wanted::Running)])
         .ready()
         .launched(1, 77, TaskState::Running);
     assert_eq!(world.plan().actions, [Action::Kill(launch(1))]);
 }
 
 #[test]
-fn before_a_manager_has_spoken_nothing_is_a_stranger() {
-    let world = World::default().launched(1, 1, TaskState::Running);
+fn no_task_is_killed_before_first_assignments() {
+    let world = AgentState::default().launched(1, 1, TaskState::Running);
     assert_eq!(world.plan(), Plan::default());
 }
 
 #[test]
-fn a_stop_is_asked_once_and_its_exit_is_no_failure() {
-    let mut world = World::with(&[(1, Wanted::Shutdown)])
+fn stop_is_requested_once_and_exit_is_not_a_failure() {
+    let mut world = AgentState::with(&[(1, Wanted::Shutdown)])
         .ready()
-        .seen(1, State::Running)
+        .with_observed(1, State::Running)
         .launched(1, 1, TaskState::Running);
     assert_eq!(world.plan().actions, [Action::Stop(launch(1))]);
-    world.under_way.insert(Action::Stop(launch(1)));
+    world.in_flight.insert(Action::Stop(launch(1)));
     assert_eq!(world.plan().actions, []);
     world.launched[0].state = exited();
     let [(_, event)] = &world.plan().events[..] else {
         panic!("an exit")
     };
-    assert_eq!(task::next(State::Running, event), Some(State::Shutdown));
+    assert_eq!(task::next_state(State::Running, event), Some(State::Shutdown));
 }
 
 #[test]
-fn an_ended_task_keeps_its_log_for_as_long_as_it_is_the_nodes() {
-    let ended = |wanted: &[_]| World::with(wanted).ready().launched(1, 1, exited());
+fn exited_task_is_kept_while_assigned() {
+    let ended = |wanted: &[_]| AgentState::with(wanted).ready().launched(1, 1, exited());
     for given_up in [Wanted::Shutdown, Wanted::Remove] {
-        let plan = ended(&[(1, given_up)]).seen(1, State::Shutdown).plan();
+        let plan = ended(&[(1, given_up)]).with_observed(1, State::Shutdown).plan();
         assert_eq!((plan.actions, plan.events), (vec![], vec![]));
     }
     assert_eq!(ended(&[]).plan().actions, [Action::Remove(launch(1))]);
 }
 
 #[test]
-fn a_task_that_may_have_run_is_never_started_again() {
+fn task_that_may_have_run_is_never_started_again() {
     for state in [State::Starting, State::Running] {
-        let plan = World::with(&[(1, Wanted::Running)]).ready().seen(1, state).plan();
+        let plan = AgentState::with(&[(1, Wanted::Running)])
+            .ready()
+            .with_observed(1, state)
+            .plan();
         assert_eq!(
             (plan.actions, plan.events),
             (vec![], vec![(id(1), Event::Vanished)])
         );
     }
-    let mut world = World::with(&[(1, Wanted::Running)])
+    let mut world = AgentState::with(&[(1, Wanted::Running)])
         .ready()
-        .seen(1, State::Starting);
-    world.under_way.insert(Action::Start(id(1)));
-    assert_eq!(world.plan(), Plan::default(), "the launcher is still at it");
+        .with_observed(1, State::Starting);
+    world.in_flight.insert(Action::Start(id(1)));
+    assert_eq!(world.plan(), Plan::default(), "the start is still in flight");
 }
 
 #[test]
-fn what_is_not_due_waits() {
-    let ready = World::with(&[(1, Wanted::Ready)]).ready();
+fn start_waits_for_desired_state_delay_and_secrets() {
+    let ready = AgentState::with(&[(1, Wanted::Ready)]).ready();
     assert_eq!(ready.plan().actions, []);
 
     let mut later = wire_task(1, Wanted::Running);
     later.task.as_mut().expect("task").start_after = 101;
-    let mut world = World::default().ready();
+    let mut world = AgentState::default().ready();
     world
         .assignments
         .apply(complete(1, vec![later]))
@@ -199,21 +202,21 @@ fn what_is_not_due_waits() {
 
     let mut update = complete(1, vec![wire_task(1, Wanted::Running)]);
     update.secrets.clear();
-    let mut world = World::default().ready();
+    let mut world = AgentState::default().ready();
     world.assignments.apply(update).expect("assignments");
-    assert_eq!(world.plan().actions, [], "its secret is not here");
+    assert_eq!(world.plan().actions, [], "the secret is missing");
 }
 
 #[test]
-fn a_task_without_image_is_refused_with_the_reason() {
+fn task_without_image_is_rejected() {
     let mut update = complete(1, vec![wire_task(1, Wanted::Running)]);
     update.images.clear();
-    let mut world = World::default();
+    let mut world = AgentState::default();
     world.assignments.apply(update).expect("assignments");
-    assert!(matches!(&world.plan().events[..], [(_, Event::Refused { .. })]));
+    assert!(matches!(&world.plan().events[..], [(_, Event::Rejected { .. })]));
 }
 
-fn any_wanted() -> impl Strategy<Value = Wanted> {
+fn any_desired_state() -> impl Strategy<Value = Wanted> {
     prop::sample::select(vec![
         Wanted::Ready,
         Wanted::Running,
@@ -228,14 +231,15 @@ fn any_launched() -> impl Strategy<Value = (u8, u64, TaskState)> {
 }
 
 proptest! {
-    /// Carrying the plan out, over and over, comes to rest: what is left is wanted, and nothing ran beside a stranger.
+    /// Applying the plan repeatedly converges: only assigned tasks remain, and no task starts while an orphan
+    /// exists.
     #[test]
-    fn carrying_it_out_comes_to_rest(
-        wanted in prop::collection::btree_map(1..6u8, any_wanted(), 0..5),
+    fn repeated_planning_converges(
+        wanted in prop::collection::btree_map(1..6u8, any_desired_state(), 0..5),
         launched in prop::collection::btree_map(1..6u8, any_launched(), 0..5),
     ) {
         let wanted: Vec<_> = wanted.into_iter().collect();
-        let mut world = World::with(&wanted);
+        let mut world = AgentState::with(&wanted);
         for (n, (_, epoch, state)) in launched {
             world = world.launched(n, epoch, state);
         }
@@ -243,9 +247,9 @@ proptest! {
             let plan = world.plan();
             for (task, event) in plan.events {
                 let seen = world.observed.entry(task).or_insert_with(|| task::assigned(0));
-                *seen = task::after(seen, &event, 100).expect("a plan tells only news");
+                *seen = task::apply_event(seen, &event, 100).expect("a plan contains only events that change the state");
             }
-            let strangers = world.launched.iter().any(|status| owner(&world.assignments, status).is_none());
+            let has_orphans = world.launched.iter().any(|status| find_assignment(&world.assignments, status).is_none());
             for action in plan.actions {
                 match action {
                     Action::Kill(id) | Action::Stop(id) => {
@@ -258,13 +262,13 @@ proptest! {
                     }
                     Action::Fetch(layer) => { world.blobs.insert(layer.blob); }
                     Action::Unpack(layer) => { world.layers.insert(layer.diff); }
-                    Action::DropVolume(_) => unreachable!("none was removed"),
-                    Action::Check(_) => unreachable!("none has a health check"),
-                    Action::RemoveLayer(_) => unreachable!("that is the agent's"),
+                    Action::DropVolume(_) => unreachable!("no volume was removed"),
+                    Action::Check(_) => unreachable!("no task has a health check"),
+                    Action::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
                     Action::Start(id) => {
-                        prop_assert!(!strangers);
+                        prop_assert!(!has_orphans);
                         let seen = world.observed.entry(id).or_insert_with(|| task::assigned(0));
-                        *seen = task::after(seen, &Event::Starting, 100).expect("never started before");
+                        *seen = task::apply_event(seen, &Event::Starting, 100).expect("never started before");
                         let status = TaskStatus {
                             task: LaunchId::try_from(id.to_string()).expect("id"),
                             epoch: world.assignments.task(id).expect("assigned").fence,
@@ -279,7 +283,7 @@ proptest! {
         }
         prop_assert_eq!(world.plan(), Plan::default());
         for status in &world.launched {
-            let assignment = owner(&world.assignments, status).expect("no stranger is left");
+            let assignment = find_assignment(&world.assignments, status).expect("no orphan is left");
             let running = matches!(status.state, TaskState::Running);
             prop_assert!(!running || assignment.desired <= Wanted::Running);
         }
@@ -287,14 +291,14 @@ proptest! {
 }
 
 #[test]
-fn a_task_with_a_health_check_runs_once_it_passed_and_ends_when_it_fails() {
+fn health_check_gates_running_state_and_stops_unhealthy_task() {
     let mut assigned = wire_task(1, Wanted::Running);
     let spec = assigned.spec.as_mut().expect("a spec");
     spec.health = Some(bulkhead_proto::wire::HealthCheck {
         tcp_port: 80,
         ..Default::default()
     });
-    let mut world = World::default().ready().seen(1, State::Starting);
+    let mut world = AgentState::default().ready().with_observed(1, State::Starting);
     world
         .assignments
         .apply(complete(1, vec![assigned]))
@@ -308,11 +312,11 @@ fn a_task_with_a_health_check_runs_once_it_passed_and_ends_when_it_fails() {
     );
 
     let mut health = Health::default();
-    health.note(Ok(()));
+    health.record(Ok(()));
     world.health.insert(id(1), health.clone());
     assert_eq!(world.plan().events, [(id(1), Event::Running { pid: 4 })]);
     for _ in 0..3 {
-        health.note(Err("refused".into()));
+        health.record(Err("refused".into()));
     }
     world.health.insert(id(1), health);
     assert_eq!(world.plan().actions, [Action::Stop(launch(1))]);

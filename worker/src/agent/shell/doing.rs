@@ -1,99 +1,108 @@
-//! The actions that run beside the agent's loop (requests to the launcher, downloads), and the ways in which they end.
+//! The actions that run concurrently with the agent's loop (launcher requests, downloads), and their results.
 
-use super::Fetch;
+use super::BlobFetcher;
 use crate::agent::assignment::{Layer, diff_id};
 use crate::image::BlobStore;
-use crate::runtime::{Runtime, RuntimeError};
+use crate::runtime::{LauncherClient, RuntimeError};
 use bulkhead_identity::seam::blocking;
-use bulkhead_launcher::message::{RefusalCode, Request, TaskSpec, UnpackLayer};
+use bulkhead_launcher::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayer};
 use std::io;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// How an action ended.
-pub(super) enum Ended {
+/// The outcome of an action.
+pub(super) enum ActionOutcome {
     Done,
-    /// The task runs, in this sandbox (JSON).
+    /// The task is running. `profile` is its sandbox profile as JSON.
     Started {
         pid: u32,
         profile: Vec<u8>,
     },
-    /// A health check passed, or why not.
+    /// The result of a health check.
     Checked(Result<(), String>),
-    /// It failed for a passing reason a while ago.
-    Again,
+    /// The retry delay after a transient failure has expired.
+    RetryDue,
 }
 
-/// Why an action did not work, for the tasks that need it.
-pub(super) enum Failure {
-    /// It is tried again after a while.
-    Passing(String),
-    /// It will never work.
-    Never(String),
+/// An action's failure, with the reason to report for the tasks that depend on it.
+pub(super) enum ActionError {
+    /// The action is retried after a delay.
+    Transient(String),
+    /// The action cannot succeed.
+    Permanent(String),
 }
 
-impl From<RuntimeError> for Failure {
+impl From<RuntimeError> for ActionError {
     fn from(error: RuntimeError) -> Self {
-        use RefusalCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
+        use LauncherErrorCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
         let is_final = |code| matches!(code, Invalid | Unsupported | HostileLayer | DigestMismatch);
         match &error {
-            RuntimeError::Refused(refusal) if is_final(refusal.code) => Failure::Never(error.to_string()),
-            _ => Failure::Passing(error.to_string()),
+            RuntimeError::Rejected(refusal) if is_final(refusal.code) => {
+                ActionError::Permanent(error.to_string())
+            }
+            _ => ActionError::Transient(error.to_string()),
         }
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for ActionError {
     fn from(error: io::Error) -> Self {
-        Failure::Passing(error.to_string()) // another manager may send the right bytes, and space may be freed
+        ActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
     }
 }
 
-/// What the launcher does, or not.
-pub(super) async fn done(runtime: Runtime, request: Request) -> Result<Ended, Failure> {
-    runtime.done(request).await?;
-    Ok(Ended::Done)
+/// Sends a request to the launcher that returns no data.
+pub(super) async fn send_request(
+    runtime: LauncherClient,
+    request: Request,
+) -> Result<ActionOutcome, ActionError> {
+    runtime.execute(request).await?;
+    Ok(ActionOutcome::Done)
 }
 
 pub(super) async fn start_task(
-    runtime: Runtime,
+    runtime: LauncherClient,
     spec: TaskSpec,
     values: Vec<Zeroizing<Vec<u8>>>,
-) -> Result<Ended, Failure> {
+) -> Result<ActionOutcome, ActionError> {
     let started = runtime.start(spec, &values).await;
     let started = started.map_err(|error| match error {
-        // Not known whether it runs: the next listing tells.
-        RuntimeError::Closed | RuntimeError::Unfitting => Failure::Passing(error.to_string()),
-        RuntimeError::Refused(_) | RuntimeError::Secrets(_) => Failure::Never(error.to_string()),
+        // The task may or may not be running; the next task list shows which.
+        RuntimeError::Closed | RuntimeError::UnexpectedResponse => ActionError::Transient(error.to_string()),
+        RuntimeError::Rejected(_) | RuntimeError::Secrets(_) => ActionError::Permanent(error.to_string()),
     })?;
-    // For people only: a task that has ended already has none.
+    // The profile is informational. A task that has already exited has none.
     let profile = runtime.inspect(started.task).await.ok();
     let profile = profile.and_then(|profile| serde_json::to_vec(&profile).ok());
-    Ok(Ended::Started {
+    Ok(ActionOutcome::Started {
         pid: started.pid,
         profile: profile.unwrap_or_default(),
     })
 }
 
-pub(super) async fn fetch_blob<F: Fetch>(
+pub(super) async fn fetch_blob<F: BlobFetcher>(
     blobs: BlobStore,
     fetch: Arc<F>,
     layer: Layer,
-) -> Result<Ended, Failure> {
+) -> Result<ActionOutcome, ActionError> {
     let ingest = blobs.receive(layer.blob, layer.size)?;
     let ingest = fetch.fetch(layer, ingest).await?;
     let finished = blocking(|| ingest.finish()).await;
     finished.map_err(io::Error::other)??;
-    Ok(Ended::Done)
+    Ok(ActionOutcome::Done)
 }
 
-pub(super) async fn unpack(runtime: Runtime, blobs: BlobStore, layer: Layer) -> Result<Ended, Failure> {
+pub(super) async fn unpack(
+    runtime: LauncherClient,
+    blobs: BlobStore,
+    layer: Layer,
+) -> Result<ActionOutcome, ActionError> {
     let blob = blobs.read(layer.blob)?;
     let request = Request::UnpackLayer(UnpackLayer {
         diff_id: diff_id(layer.diff),
         compression: layer.compression,
         size: layer.size,
     });
-    runtime.done_with(request, vec![blob.into()]).await?;
-    Ok(Ended::Done)
+    runtime.execute_with_fds(request, vec![blob.into()]).await?;
+    Ok(ActionOutcome::Done)
 }

@@ -1,8 +1,9 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
-use crate::runtime::tests::{Far, connected};
+use crate::runtime::tests::{FakeLauncher, connected};
 use bulkhead_launcher::message::{
-    DiffId, ExitCause, ExitRecord, LayerRecord, Profile, Refusal, RefusalCode, Reply, Request, TaskStatus,
+    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LayerRecord, Profile, Reply, Request,
+    TaskStatus,
 };
 use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;
@@ -10,17 +11,17 @@ use std::collections::BTreeMap;
 
 const BLOB: &[u8] = b"ten bytes!";
 
-struct Managers;
+struct FakeFetcher;
 
-impl Fetch for Managers {
+impl BlobFetcher for FakeFetcher {
     async fn fetch(&self, _layer: Layer, mut ingest: Ingest) -> io::Result<Ingest> {
         ingest.write(BLOB).map_err(io::Error::other)?;
         Ok(ingest)
     }
 }
 
-/// Answers as a launcher does, from memory. A stopped task exits at once.
-async fn launcher(far: &Far, hostile: bool) {
+/// Serves requests as an in-memory launcher. A stopped task exits immediately.
+async fn fake_launcher(far: &FakeLauncher, hostile: bool) {
     let mut layers: BTreeMap<DiffId, LayerRecord> = BTreeMap::new();
     let mut tasks: BTreeMap<LaunchId, TaskStatus> = BTreeMap::new();
     loop {
@@ -34,9 +35,10 @@ async fn launcher(far: &Far, hostile: bool) {
                 layers: layers.values().cloned().collect(),
                 more: false,
             }),
-            Request::UnpackLayer(_) if hostile => {
-                Err(Refusal::new(RefusalCode::HostileLayer, "a link leads out"))
-            }
+            Request::UnpackLayer(_) if hostile => Err(LauncherError::new(
+                LauncherErrorCode::HostileLayer,
+                "a link escapes the layer",
+            )),
             Request::UnpackLayer(layer) => {
                 let diff_id = layer.diff_id;
                 let record = LayerRecord {
@@ -81,7 +83,7 @@ async fn launcher(far: &Far, hostile: bool) {
                 tasks.remove(&task);
                 Ok(Reply::Done)
             }
-            other => panic!("not expected: {other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         };
         far.reply(envelope.id, result, &[]);
     }
@@ -111,20 +113,20 @@ fn update(sequence: u64, desired: wire::DesiredState) -> wire::Assignments {
     }
 }
 
-/// Waits for the report of this state, acknowledging what comes before.
-async fn reported(
-    outputs: &mut mpsc::Receiver<Output>,
-    inputs: &mpsc::Sender<Input>,
+/// Waits for a report of the given state, acknowledging all earlier reports.
+async fn wait_for_report(
+    outputs: &mut mpsc::Receiver<AgentOutput>,
+    inputs: &mpsc::Sender<AgentInput>,
     wanted: wire::TaskState,
 ) -> wire::TaskStatus {
     loop {
         let batch = match outputs.recv().await.expect("the agent runs") {
             Ok(Up::Status(batch)) => batch,
             Ok(_) => continue,
-            Err(error) => panic!("a report, not {error}"),
+            Err(error) => panic!("expected a report, got {error}"),
         };
         inputs
-            .send(Input::Acknowledged(batch.sequence))
+            .send(AgentInput::Acknowledged(batch.sequence))
             .await
             .expect("the agent runs");
         let status = batch.reports[0].status.clone().expect("status");
@@ -134,94 +136,97 @@ async fn reported(
     }
 }
 
-fn no_ports() -> watch::Receiver<Unopened> {
-    watch::channel(Unopened::new()).1
+fn no_ports() -> watch::Receiver<PortErrors> {
+    watch::channel(PortErrors::new()).1
 }
 
-async fn play(hostile: bool, script: impl AsyncFnOnce(mpsc::Sender<Input>, mpsc::Receiver<Output>)) {
-    play_with(no_ports(), hostile, script).await;
-}
-
-async fn play_with(
-    unopened: watch::Receiver<Unopened>,
+async fn run_scenario(
     hostile: bool,
-    script: impl AsyncFnOnce(mpsc::Sender<Input>, mpsc::Receiver<Output>),
+    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
 ) {
-    let folder = tempfile::tempdir().expect("folder");
+    run_scenario_with(no_ports(), hostile, script).await;
+}
+
+async fn run_scenario_with(
+    unopened: watch::Receiver<PortErrors>,
+    hostile: bool,
+    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
+) {
+    let directory = tempfile::tempdir().expect("directory");
     let (runtime, far, events, _driver) = connected();
-    let blobs = BlobStore::open(&folder.path().join("image"), 1 << 20).expect("blobs");
-    let records = Records::open(&folder.path().join("records")).expect("records");
-    let agent = Agent::new(runtime, blobs, records, Managers, unopened, || 100).expect("agent");
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
+    let agent = Agent::new(runtime, blobs, records, FakeFetcher, unopened, || 100).expect("agent");
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, outputs) = mpsc::channel(16);
     tokio::select! {
         ended = async { tokio::join!(agent.run(from_session, to_session, events), script(inputs, outputs)).0 } => ended.expect("agent"),
-        () = launcher(&far, hostile) => unreachable!("it answers for ever"),
+        () = fake_launcher(&far, hostile) => unreachable!("the fake launcher never returns"),
     }
 }
 
 #[tokio::test]
-async fn a_task_lives_from_assignment_to_removal() {
-    play(false, async |inputs, mut outputs| {
+async fn assigned_task_runs_and_shuts_down() {
+    run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(Input::Welcome(Seen { epoch: 1, index: 1 })).await;
-        send(Input::Assignments(Box::new(update(
+        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
+        send(AgentInput::Assignments(Box::new(update(
             1,
             wire::DesiredState::Running,
         ))))
         .await;
-        let running = reported(&mut outputs, &inputs, wire::TaskState::Running).await;
+        let running = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
         assert_eq!(running.pid, 7);
         assert_eq!(running.profile, serde_json::to_vec(&profile()).expect("JSON"));
-        send(Input::Assignments(Box::new(update(
+        send(AgentInput::Assignments(Box::new(update(
             2,
             wire::DesiredState::Shutdown,
         ))))
         .await;
-        let ended = reported(&mut outputs, &inputs, wire::TaskState::Shutdown).await;
+        let ended = wait_for_report(&mut outputs, &inputs, wire::TaskState::Shutdown).await;
         assert_eq!(ended.signal, Some(15));
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_restored_cluster_hears_again_what_its_state_may_not_know() {
-    play(false, async |inputs, mut outputs| {
+async fn new_epoch_resends_task_statuses() {
+    run_scenario(false, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(Input::Welcome(Seen { epoch: 1, index: 1 })).await;
+        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
         let running = update(1, wire::DesiredState::Running);
-        send(Input::Assignments(Box::new(running.clone()))).await;
-        reported(&mut outputs, &inputs, wire::TaskState::Running).await;
-        // Acknowledged; but the state that the next epoch begins with may be from before.
-        send(Input::Welcome(Seen { epoch: 2, index: 1 })).await;
-        send(Input::Assignments(Box::new(running))).await;
-        reported(&mut outputs, &inputs, wire::TaskState::Running).await;
+        send(AgentInput::Assignments(Box::new(running.clone()))).await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        // The report was acknowledged, but the next epoch may start from an older state.
+        send(AgentInput::Welcome(ClusterPosition { epoch: 2, index: 1 })).await;
+        send(AgentInput::Assignments(Box::new(running))).await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_hostile_layer_rejects_its_task_with_the_reason() {
-    play(true, async |inputs, mut outputs| {
+async fn malicious_layer_rejects_task_with_reason() {
+    run_scenario(true, async |inputs, mut outputs| {
         inputs
-            .send(Input::Assignments(Box::new(update(
+            .send(AgentInput::Assignments(Box::new(update(
                 1,
                 wire::DesiredState::Running,
             ))))
             .await
             .expect("the agent runs");
-        let rejected = reported(&mut outputs, &inputs, wire::TaskState::Rejected).await;
-        assert_eq!(rejected.message, "a link leads out");
+        let rejected = wait_for_report(&mut outputs, &inputs, wire::TaskState::Rejected).await;
+        assert_eq!(rejected.message, "a link escapes the layer");
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_manager_that_is_behind_ends_its_session() {
-    play(false, async |inputs, mut outputs| {
+async fn stale_manager_closes_session() {
+    run_scenario(false, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs
-                .send(Input::Welcome(Seen { epoch: 1, index }))
+                .send(AgentInput::Welcome(ClusterPosition { epoch: 1, index }))
                 .await
                 .expect("the agent runs");
         }
@@ -234,9 +239,9 @@ async fn a_manager_that_is_behind_ends_its_session() {
 }
 
 #[tokio::test]
-async fn a_port_that_the_proxy_cannot_open_is_said_in_the_tasks_status() {
-    let (proxy, unopened) = watch::channel(Unopened::new());
-    play_with(unopened, false, async |inputs, mut outputs| {
+async fn port_bind_error_is_reported_in_task_status() {
+    let (proxy, unopened) = watch::channel(PortErrors::new());
+    run_scenario_with(unopened, false, async |inputs, mut outputs| {
         let mut update = update(1, wire::DesiredState::Running);
         let spec = update.put[0].spec.as_mut().expect("spec");
         spec.ports = vec![wire::PublishedPort {
@@ -245,20 +250,20 @@ async fn a_port_that_the_proxy_cannot_open_is_said_in_the_tasks_status() {
             ..Default::default()
         }];
         inputs
-            .send(Input::Assignments(Box::new(update)))
+            .send(AgentInput::Assignments(Box::new(update)))
             .await
             .expect("the agent runs");
-        let mut status = reported(&mut outputs, &inputs, wire::TaskState::Running).await;
-        for said in ["in use", ""] {
-            let ports = [(8_080, said), (9_090, "another's")].into_iter();
+        let mut status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        for expected in ["in use", ""] {
+            let ports = [(8_080, expected), (9_090, "another's")].into_iter();
             let ports = ports.filter(|(_, reason)| !reason.is_empty());
             proxy.send_replace(
                 ports
                     .map(|(port, reason)| (HostPort::new(port, false), reason.to_owned()))
                     .collect(),
             );
-            while status.message != said {
-                status = reported(&mut outputs, &inputs, wire::TaskState::Running).await;
+            while status.message != expected {
+                status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
             }
         }
     })
@@ -266,55 +271,62 @@ async fn a_port_that_the_proxy_cannot_open_is_said_in_the_tasks_status() {
 }
 
 #[tokio::test]
-async fn what_was_seen_before_a_restart_is_reported_again() {
-    let folder = tempfile::tempdir().expect("folder");
+async fn stored_statuses_are_reported_after_restart() {
+    let directory = tempfile::tempdir().expect("directory");
     let (runtime, far, events, _driver) = connected();
-    let records = Records::open(&folder.path().join("records")).expect("records");
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
     let id = TaskId::from_bytes([1; 16]);
     let running = Observed {
         state: State::Running.into(),
         ..task::assigned(5)
     };
     records.put(id, &running).expect("put");
-    let blobs = BlobStore::open(&folder.path().join("image"), 1 << 20).expect("blobs");
-    let agent = Agent::new(runtime, blobs, records, Managers, no_ports(), || 100).expect("agent");
-    assert_eq!(agent.known.borrow().tasks, [id]);
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
+    let agent = Agent::new(runtime, blobs, records, FakeFetcher, no_ports(), || 100).expect("agent");
+    assert_eq!(agent.summary.borrow().tasks, [id]);
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, mut outputs) = mpsc::channel(16);
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = launcher(&far, false) => unreachable!("it answers for ever"),
-        status = reported(&mut outputs, &inputs, wire::TaskState::Running) => assert_eq!(status.at, 5),
+        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
+        status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running) => assert_eq!(status.at, 5),
     }
 }
 
 #[tokio::test]
-async fn what_no_task_needs_is_deleted_after_its_time() {
-    let folder = tempfile::tempdir().expect("folder");
+async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
+    let directory = tempfile::tempdir().expect("directory");
     let (runtime, far, events, _driver) = connected();
-    let records = Records::open(&folder.path().join("records")).expect("records");
-    let blobs = BlobStore::open(&folder.path().join("image"), 1 << 20).expect("blobs");
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
     let clock = std::sync::atomic::AtomicI64::new(100);
     let now = || clock.load(std::sync::atomic::Ordering::Relaxed);
-    let agent =
-        Agent::new(runtime.clone(), blobs.clone(), records, Managers, no_ports(), now).expect("agent");
+    let agent = Agent::new(
+        runtime.clone(),
+        blobs.clone(),
+        records,
+        FakeFetcher,
+        no_ports(),
+        now,
+    )
+    .expect("agent");
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, mut outputs) = mpsc::channel(16);
     let script = async {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
-        send(Input::Assignments(Box::new(update(
+        send(AgentInput::Assignments(Box::new(update(
             1,
             wire::DesiredState::Running,
         ))))
         .await;
-        reported(&mut outputs, &inputs, wire::TaskState::Running).await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
         let gone = wire::Assignments {
             sequence: 2,
             index: 2,
             remove: vec![vec![1; 16]],
             ..Default::default()
         };
-        send(Input::Assignments(Box::new(gone))).await;
+        send(AgentInput::Assignments(Box::new(gone))).await;
         let here = async || {
             (
                 blobs.list().expect("list").len(),
@@ -325,12 +337,12 @@ async fn what_no_task_needs_is_deleted_after_its_time() {
         let grace = i64::try_from(bulkhead_proto::limits::BLOB_GRACE.as_millis()).expect("small");
         while here().await != (0, 0) {
             clock.fetch_add(grace, std::sync::atomic::Ordering::Relaxed);
-            send(Input::Acknowledged(0)).await; // wakes it
+            send(AgentInput::Acknowledged(0)).await; // wakes the agent
         }
     };
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = launcher(&far, false) => unreachable!("it answers for ever"),
+        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
         () = script => {}
     }
 }

@@ -16,18 +16,18 @@ use crate::testing;
 pub(super) const NOW: i64 = 1_700_000_000_000;
 pub(super) const DEADLINE: i64 = NOW + 60_000;
 
-/// How far a node is.
+/// A node's progress in a rotation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum At {
+pub(super) enum NodeProgress {
     Old,
     Trusts,
     Uses,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Here {
+pub(super) struct TestNode {
     pub(super) role: Role,
-    pub(super) at: At,
+    pub(super) at: NodeProgress,
     pub(super) down: bool,
 }
 
@@ -81,11 +81,11 @@ pub(super) fn cluster(roots: &Roots, rotation: Option<Rotation>) -> Cluster {
     }
 }
 
-pub(super) fn state(cluster: Cluster, nodes: &[Here], new_root: &[u8], old_root: &[u8]) -> State {
+pub(super) fn state(cluster: Cluster, nodes: &[TestNode], new_root: &[u8], old_root: &[u8]) -> State {
     let nodes = nodes.iter().zip(1u8..).map(|(here, n)| {
         let trusts = match here.at {
-            At::Old => vec![old_root.to_vec()],
-            At::Trusts | At::Uses => vec![old_root.to_vec(), new_root.to_vec()],
+            NodeProgress::Old => vec![old_root.to_vec()],
+            NodeProgress::Trusts | NodeProgress::Uses => vec![old_root.to_vec(), new_root.to_vec()],
         };
         Any::Node(Box::new(Node {
             id: vec![n; 16],
@@ -98,8 +98,8 @@ pub(super) fn state(cluster: Cluster, nodes: &[Here], new_root: &[u8], old_root:
             .into(),
             trusts,
             issuer: match here.at {
-                At::Uses => new_root.to_vec(),
-                At::Old | At::Trusts => old_root.to_vec(),
+                NodeProgress::Uses => new_root.to_vec(),
+                NodeProgress::Old | NodeProgress::Trusts => old_root.to_vec(),
             },
             ..Default::default()
         }))
@@ -111,14 +111,15 @@ fn holding(objects: impl IntoIterator<Item = Any>) -> State {
     testing::state(objects.into_iter().map(create))
 }
 
-fn no_signers() -> Signers {
+fn no_signers() -> SignerClient {
     let clock = std::sync::Arc::new(bulkhead_identity::seam::SystemClock::start());
-    Signers::new(crate::testing::stranger(), clock)
+    SignerClient::new(crate::testing::foreign_manager(), clock)
 }
 
-/// Every way in which three managers and two workers can stand, in both phases, before and after the deadline.
+/// Covers every combination of states of three managers and two workers, in both phases, before and after the
+/// deadline.
 #[test]
-fn a_phase_ends_when_all_who_are_up_are_through_or_late_and_a_majority_of_managers_is() {
+fn phase_ends_with_manager_majority_and_all_live_nodes_done_or_late() {
     let roots = roots();
     let (old, new) = (id(&roots.old), id(&roots.new));
     let roles = [
@@ -130,30 +131,30 @@ fn a_phase_ends_when_all_who_are_up_are_through_or_late_and_a_majority_of_manage
     ];
     let (mut moved, mut waited) = (0, 0);
     for code in 0..6_usize.pow(5) {
-        let here: Vec<Here> = (0..5)
+        let here: Vec<TestNode> = (0..5)
             .map(|n| {
                 let digit = code / 6_usize.pow(n) % 6;
-                Here {
+                TestNode {
                     role: roles[n as usize],
-                    at: [At::Old, At::Trusts, At::Uses][digit % 3],
+                    at: [NodeProgress::Old, NodeProgress::Trusts, NodeProgress::Uses][digit % 3],
                     down: digit >= 3,
                 }
             })
             .collect();
         for (phase, needs) in [
-            (RotationPhase::Bundle, At::Trusts),
-            (RotationPhase::Issue, At::Uses),
+            (RotationPhase::Bundle, NodeProgress::Trusts),
+            (RotationPhase::Issue, NodeProgress::Uses),
         ] {
             let cluster = cluster(&roots, Some(rotation(&roots, phase, b"cross")));
             let state = state(cluster.clone(), &here, &new, &old);
-            let through = |here: &&Here| here.at >= needs;
+            let through = |here: &&TestNode| here.at >= needs;
             let managers = here[..3].iter().filter(through).count();
-            let all = here.iter().filter(|it| !it.down).all(|it| it.at >= needs);
+            let all = here.iter().filter(|node| !node.down).all(|node| node.at >= needs);
             for late in [false, true] {
                 let now = if late { DEADLINE } else { DEADLINE - 1 };
-                // One that is down but was through before still counts for the majority: it has what it needs.
+                // A manager that finished before it went down still counts for the majority.
                 let due = managers >= 2 && (all || late);
-                let next = next(&state, &cluster, Signer::Signs, now);
+                let next = next_step(&state, &cluster, SignerReadiness::Ready, now);
                 assert_eq!(next.is_some(), due, "{here:?} {phase:?} late {late}");
                 *if due { &mut moved } else { &mut waited } += 1;
             }
@@ -163,12 +164,12 @@ fn a_phase_ends_when_all_who_are_up_are_through_or_late_and_a_majority_of_manage
 }
 
 #[test]
-fn a_rotation_ends_with_exactly_the_new_root_and_its_key() {
+fn finished_rotation_leaves_only_new_root_and_key() {
     let roots = roots();
     let (old, new) = (id(&roots.old), id(&roots.new));
-    let through = [Here {
+    let through = [TestNode {
         role: Role::Manager,
-        at: At::Uses,
+        at: NodeProgress::Uses,
         down: false,
     }];
     let begun = cluster(&roots, Some(rotation(&roots, RotationPhase::Bundle, b"cross")));
@@ -176,10 +177,10 @@ fn a_rotation_ends_with_exactly_the_new_root_and_its_key() {
     assert_eq!(trust::issuer(&begun).root, roots.old);
     assert!(trust::chain(&begun).is_empty());
 
-    let (issuing, _) = next(
+    let (issuing, _) = next_step(
         &state(begun.clone(), &through, &new, &old),
         &begun,
-        Signer::Signs,
+        SignerReadiness::Ready,
         NOW,
     )
     .expect("due");
@@ -187,34 +188,38 @@ fn a_rotation_ends_with_exactly_the_new_root_and_its_key() {
     assert_eq!(trust::issuer(&issuing).root, roots.new);
     assert_eq!(trust::issuer(&issuing).key.map(|sealed| sealed.epoch), Some(2));
     assert_eq!(trust::chain(&issuing), [b"cross".to_vec()]);
-    assert_eq!(trust::named(&issuing), roots.old);
+    assert_eq!(trust::join_token_root(&issuing), roots.old);
 
-    let (ended, _) = next(
+    let (ended, _) = next_step(
         &state(issuing.clone(), &through, &new, &old),
         &issuing,
-        Signer::Signs,
+        SignerReadiness::Ready,
         NOW,
     )
     .expect("due");
     assert_eq!(trust::roots(&ended), std::slice::from_ref(&roots.new));
     assert_eq!(trust::issuer(&ended).key.map(|sealed| sealed.epoch), Some(2));
-    assert_eq!(trust::chain(&ended), [b"cross".to_vec()], "for who was away");
-    assert_eq!(trust::named(&ended), roots.new);
-    let former = ended.former.first().expect("the old root");
+    assert_eq!(
+        trust::chain(&ended),
+        [b"cross".to_vec()],
+        "kept for nodes that were offline"
+    );
+    assert_eq!(trust::join_token_root(&ended), roots.new);
+    let former = ended.previous_roots.first().expect("the old root");
     assert_eq!((&former.root, ended.rotation.as_ref()), (&roots.old, None));
 
     let after = state(ended.clone(), &through, &new, &old);
-    assert!(next(&after, &ended, Signer::Signs, former.until - 1).is_none());
-    let (forgotten, _) = next(&after, &ended, Signer::Signs, former.until).expect("due");
+    assert!(next_step(&after, &ended, SignerReadiness::Ready, former.until - 1).is_none());
+    let (forgotten, _) = next_step(&after, &ended, SignerReadiness::Ready, former.until).expect("due");
     assert_eq!(
-        (trust::chain(&forgotten), forgotten.former.first()),
+        (trust::chain(&forgotten), forgotten.previous_roots.first()),
         (Vec::new(), None)
     );
     assert!(
-        next(
+        next_step(
             &state(forgotten.clone(), &through, &new, &old),
             &forgotten,
-            Signer::Signs,
+            SignerReadiness::Ready,
             i64::MAX
         )
         .is_none()
@@ -222,35 +227,35 @@ fn a_rotation_ends_with_exactly_the_new_root_and_its_key() {
 }
 
 #[test]
-fn nothing_leads_from_a_compromised_root_to_the_new_one() {
+fn compromised_root_does_not_cross_certify_new_root() {
     let roots = roots();
     let (old, new) = (id(&roots.old), id(&roots.new));
-    let through = [Here {
+    let through = [TestNode {
         role: Role::Manager,
-        at: At::Uses,
+        at: NodeProgress::Uses,
         down: false,
     }];
     let begun = cluster(&roots, Some(rotation(&roots, RotationPhase::Issue, b"")));
     assert!(trust::chain(&begun).is_empty());
-    assert_eq!(trust::named(&begun), roots.new);
-    let (ended, _) = next(
+    assert_eq!(trust::join_token_root(&begun), roots.new);
+    let (ended, _) = next_step(
         &state(begun.clone(), &through, &new, &old),
         &begun,
-        Signer::Signs,
+        SignerReadiness::Ready,
         NOW,
     )
     .expect("due");
     assert!(trust::chain(&ended).is_empty());
     let shown = status(&state(ended.clone(), &through, &new, &old), &no_signers(), NOW);
-    assert_eq!(shown.former_until, 0, "nobody comes back");
+    assert_eq!(shown.previous_root_expires_at, 0, "no node can re-enroll");
     assert_eq!(
-        ended.former.first().map(|former| &former.root),
+        ended.previous_roots.first().map(|former| &former.root),
         Some(&roots.old),
-        "what it proved is closed"
+        "its certificates are rejected"
     );
 }
 
-/// A manager's, by this root.
+/// Returns a manager certificate issued by `root`.
 fn certificate(root: &Authority) -> Certificate {
     pair(root).1
 }
@@ -269,31 +274,31 @@ fn pair(root: &Authority) -> (Key, Certificate) {
     (key, Certificate::from_der(&der).expect("of the profile"))
 }
 
-/// The cluster once a rotation to `next` has ended.
+/// Returns the cluster after a finished rotation to `next`.
 fn rotated(cluster: &Cluster, by: &Authority, next: &Authority, compromised: bool) -> Cluster {
     let next = Root::from_der(next.root_der()).expect("a root");
     let rotation = Rotation {
         root: next.der().to_vec(),
         cross: match compromised {
             true => Vec::new(),
-            false => by.cross(&next, NOW).expect("signed"),
+            false => by.cross_sign(&next, NOW).expect("signed"),
         },
         ..Default::default()
     };
     Cluster {
-        former: formers(cluster, &rotation, NOW),
+        previous_roots: previous_roots_after(cluster, &rotation, NOW),
         root_certificate: rotation.root,
         ..cluster.clone()
     }
 }
 
 #[test]
-fn who_missed_several_rotations_finds_back_over_all_of_them() {
+fn chain_covers_several_missed_rotations() {
     let all: Vec<Authority> = (0..8).map(|_| authority()).collect();
     let of = |root: &Authority| Bundle::from_ders(vec![root.root_der().to_vec()]).expect("a root");
     let leaf = |root: &Authority| CertificateDer::from(certificate(root).der().to_vec());
     let at = UnixTime::since_unix_epoch(Duration::from_millis(NOW as u64 + 500_000));
-    let believed = |cluster: &Cluster, by: &Authority, signs: &Authority| {
+    let verifies = |cluster: &Cluster, by: &Authority, signs: &Authority| {
         let chain: Vec<CertificateDer<'_>> = trust::chain(cluster).into_iter().map(Into::into).collect();
         of(by).verify_manager(&leaf(signs), &chain, at).is_ok()
     };
@@ -304,8 +309,8 @@ fn who_missed_several_rotations_finds_back_over_all_of_them() {
     for (number, pair) in all.windows(2).enumerate() {
         cluster = rotated(&cluster, &pair[0], &pair[1], false);
         for (missed, old) in all[..=number].iter().rev().enumerate() {
-            let finds = believed(&cluster, old, &pair[1]);
-            assert_eq!(finds, missed < limits::FORMER_ROOTS, "{number}: {missed}");
+            let finds = verifies(&cluster, old, &pair[1]);
+            assert_eq!(finds, missed < limits::MAX_PREVIOUS_ROOTS, "{number}: {missed}");
         }
     }
     let back = Rotation {
@@ -314,31 +319,35 @@ fn who_missed_several_rotations_finds_back_over_all_of_them() {
         cross: b"back".to_vec(),
         ..Default::default()
     };
-    let chain = trust::chain(&begun(&cluster, back));
-    let by_5 = &cluster.former[1];
+    let chain = trust::chain(&with_rotation(&cluster, back));
+    let by_5 = &cluster.previous_roots[1];
     assert_eq!((chain[0].as_slice(), chain.len()), (&b"back"[..], 4));
     assert!(
         !chain.contains(&by_5.cross),
-        "nothing leads away from the root that signs"
+        "the chain has no cross-certificate from the issuing root"
     );
     let back = rotated(&cluster, &all[7], &all[5], false);
-    let place = |former: &FormerRoot| all.iter().position(|it| it.root_der() == former.root);
-    let kept: Vec<_> = back.former.iter().map(place).collect();
-    assert_eq!(kept, [7, 6, 4, 3].map(Some), "not the one that it led back to");
+    let place = |former: &PreviousRoot| all.iter().position(|root| root.root_der() == former.root);
+    let kept: Vec<_> = back.previous_roots.iter().map(place).collect();
+    assert_eq!(
+        kept,
+        [7, 6, 4, 3].map(Some),
+        "the reused root is not a previous root"
+    );
     for old in &all[3..] {
-        assert!(believed(&back, old, &all[5]));
+        assert!(verifies(&back, old, &all[5]));
     }
-    // With a compromised root's key anybody could lead on from it.
+    // An attacker with a compromised root's key could forge a chain from it.
     let last = authority();
     let after = rotated(&rotated(&cluster, &all[7], &last, true), &last, &all[0], false);
-    assert!(believed(&after, &last, &all[0]));
+    assert!(verifies(&after, &last, &all[0]));
     for old in [&all[5], &all[6], &all[7]] {
-        assert!(!believed(&after, old, &all[0]));
+        assert!(!verifies(&after, old, &all[0]));
     }
 }
 
 #[test]
-fn a_certificate_of_a_root_that_was_rotated_away_opens_nothing() {
+fn certificate_from_retired_root_is_rejected() {
     let all: Vec<Authority> = (0..4).map(|_| authority()).collect();
     let mut cluster = Cluster {
         root_certificate: all[0].root_der().to_vec(),
@@ -348,13 +357,13 @@ fn a_certificate_of_a_root_that_was_rotated_away_opens_nothing() {
         cluster = rotated(&cluster, &pair[0], &pair[1], false);
     }
     let opens = |cluster: &Cluster| -> Vec<bool> {
-        let dropped = trust::dropped(cluster);
-        let opens = |root| !trust::is_dropped(&dropped, &certificate(root));
+        let dropped = trust::retired_roots(cluster);
+        let opens = |root| !trust::is_from_retired_root(&dropped, &certificate(root));
         all.iter().map(opens).collect()
     };
     assert_eq!(opens(&cluster), [false, false, false, true]);
     let back = |at: usize| {
-        begun(
+        with_rotation(
             &cluster,
             Rotation {
                 root: all[at].root_der().to_vec(),
@@ -366,9 +375,10 @@ fn a_certificate_of_a_root_that_was_rotated_away_opens_nothing() {
     assert_eq!(opens(&back(0)), [true, false, false, true]);
 }
 
-/// Else a second rotation could begin, after which the others would not meet it over Raft.
+/// Otherwise a second rotation could start, after which the other managers could not authenticate it for
+/// Raft.
 #[test]
-fn a_manager_that_trusts_the_new_root_and_still_uses_the_old_one_is_behind() {
+fn manager_with_certificate_from_old_root_is_lagging() {
     let (old, new) = (authority(), authority());
     let founded = Cluster {
         id: vec![9; 16],
@@ -376,18 +386,18 @@ fn a_manager_that_trusts_the_new_root_and_still_uses_the_old_one_is_behind() {
         ..Default::default()
     };
     let cluster = rotated(&founded, &old, &new, false);
-    let says = |cluster: &Cluster, key: Key, certificate: Certificate| {
+    let reported_issuer = |cluster: &Cluster, key: Key, certificate: Certificate| {
         let current = Credentials {
             key,
             certificate,
             chain: Vec::new(),
             bundle: Bundle::from_ders(trust::roots(cluster)).expect("a root"),
         };
-        trust::said(cluster, &Node::default(), &current, NOW).issuer
+        trust::with_trust_report(cluster, &Node::default(), &current, NOW).issuer
     };
     for (root, certified) in [(&old, &old), (&new, &new)] {
         let (key, certificate) = pair(certified);
-        assert_eq!(says(&cluster, key, certificate), id(root.root_der()));
+        assert_eq!(reported_issuer(&cluster, key, certificate), id(root.root_der()));
     }
     let state = |issuer: Vec<u8>| {
         let node = Node {
@@ -399,52 +409,52 @@ fn a_manager_that_trusts_the_new_root_and_still_uses_the_old_one_is_behind() {
         };
         holding([Any::Cluster(Box::new(cluster.clone())), Any::Node(Box::new(node))])
     };
-    assert!(behind(&state(id(old.root_der()))).is_some());
-    assert!(behind(&state(id(new.root_der()))).is_none());
+    assert!(find_lagging_manager(&state(id(old.root_der()))).is_some());
+    assert!(find_lagging_manager(&state(id(new.root_der()))).is_none());
 }
 
 #[test]
-fn the_status_says_of_each_node_why_it_lags() {
+fn status_gives_lag_reason_for_each_node() {
     let roots = roots();
     let (old, new) = (id(&roots.old), id(&roots.new));
-    let node = |role, at, down| Here { role, at, down };
+    let node = |role, at, down| TestNode { role, at, down };
     let nodes = [
-        node(Role::Manager, At::Uses, false),
-        node(Role::Worker, At::Trusts, false),
-        node(Role::Worker, At::Trusts, true),
-        node(Role::Operator, At::Old, false),
+        node(Role::Manager, NodeProgress::Uses, false),
+        node(Role::Worker, NodeProgress::Trusts, false),
+        node(Role::Worker, NodeProgress::Trusts, true),
+        node(Role::Operator, NodeProgress::Old, false),
     ];
     let cluster = cluster(&roots, Some(rotation(&roots, RotationPhase::Issue, b"cross")));
     let status = status(&state(cluster, &nodes, &new, &old), &no_signers(), NOW);
-    let said: Vec<(&str, bool)> = status
+    let reasons: Vec<(&str, bool)> = status
         .nodes
         .iter()
-        .map(|node| (node.lags.as_str(), node.waited_for))
+        .map(|node| (node.lag_reason.as_str(), node.waited_for))
         .collect();
     assert_eq!(
-        said,
+        reasons,
         [
             ("", true),
-            ("has no certificate of the new root yet", true),
-            ("is down; it comes back by its key", false),
+            ("has no certificate from the new root yet", true),
+            ("is down; it will re-enroll with its key", false),
             ("renews with its next command", false),
         ]
     );
     assert_eq!((status.issuer, status.next), (new.clone(), new));
 }
 
-/// Both ways to a root whose key is outside of the cluster, and what becomes of its signer.
+/// Rotates to an external root and back, and checks what happens to its signer.
 #[test]
-fn a_new_root_outside_signs_once_its_signer_does_and_takes_its_place_in_the_cluster() {
+fn rotation_to_external_root_waits_for_signer() {
     let roots = roots();
     let (old, new) = (id(&roots.old), id(&roots.new));
     let signer = ExternalSigner {
         url: "https://signer.example:8443".into(),
         ca: vec![1],
     };
-    let through = [Here {
+    let through = [TestNode {
         role: Role::Manager,
-        at: At::Uses,
+        at: NodeProgress::Uses,
         down: false,
     }];
     let outside = Rotation {
@@ -458,35 +468,41 @@ fn a_new_root_outside_signs_once_its_signer_does_and_takes_its_place_in_the_clus
     };
     let step = |from: &Cluster, signer, now| {
         let state = state(from.clone(), &through, &new, &old);
-        next(&state, from, signer, now).map(|(next, _)| next)
+        next_step(&state, from, signer, now).map(|(next, _)| next)
     };
-    // However late it is, and then it can still be taken back.
+    // The rotation waits even past the deadline, and can still be cancelled.
     for now in [NOW, DEADLINE, DEADLINE + 1_000_000] {
-        assert_eq!(step(&begun, Signer::Fails, now), None);
+        assert_eq!(step(&begun, SignerReadiness::NotReady, now), None);
     }
-    let back = cancelled(&begun, || true).expect("nothing was signed");
+    let back = cancel_rotation(&begun, || true).expect("nothing was signed");
     assert!(back.rotation.is_none() && back.root_exposed && back.external_signer.is_none());
 
-    let issuing = step(&begun, Signer::Signs, NOW).expect("due");
-    assert_eq!(trust::issuer(&issuing).outside, Some(&signer));
-    // It may never sign again: then there is a way back until most managers went on.
-    let back = cancelled(&issuing, || false).expect("most managers stayed");
+    let issuing = step(&begun, SignerReadiness::Ready, NOW).expect("due");
+    assert_eq!(trust::issuer(&issuing).external_signer, Some(&signer));
+    // The signer may fail permanently, so cancelling is possible until most managers have renewed.
+    let back = cancel_rotation(&issuing, || false).expect("most managers stayed");
     assert_eq!(trust::issuer(&back).root, roots.old);
-    assert_eq!(cancelled(&issuing, || true), Err(NoWayBack::Issuing));
+    assert_eq!(
+        cancel_rotation(&issuing, || true),
+        Err(CancelRotationError::Issuing)
+    );
     assert!(most_renewed(&state(issuing.clone(), &through, &new, &old)));
-    let stays = [Here {
-        at: At::Trusts,
+    let stays = [TestNode {
+        at: NodeProgress::Trusts,
         ..through[0]
     }];
     assert!(!most_renewed(&state(issuing.clone(), &stays, &new, &old)));
     let mut compromised = issuing.clone();
     compromised.rotation.get_or_insert_default().cross.clear();
-    assert_eq!(cancelled(&compromised, || false), Err(NoWayBack::Issuing));
-    // From here on a signer that fails keeps nodes from renewing, and those that did are through.
-    let ended = step(&issuing, Signer::Fails, NOW).expect("due");
+    assert_eq!(
+        cancel_rotation(&compromised, || false),
+        Err(CancelRotationError::Issuing)
+    );
+    // From here on, a failing signer only blocks renewals; nodes that have renewed are done.
+    let ended = step(&issuing, SignerReadiness::NotReady, NOW).expect("due");
     assert_eq!(ended.root_certificate, roots.new);
     assert_eq!((&ended.root_key, &ended.external_signer), (&None, &Some(signer)));
-    assert!(!ended.root_exposed, "nobody in the cluster ever had its key");
+    assert!(!ended.root_exposed, "the cluster never held its key");
     assert!(!is_exposed(&Cluster {
         root_exposed: true,
         ..ended.clone()
@@ -499,11 +515,13 @@ fn a_new_root_outside_signs_once_its_signer_does_and_takes_its_place_in_the_clus
         }),
         ..ended
     };
-    let back = cancelled(&away, || true).expect("nothing was signed");
+    let back = cancel_rotation(&away, || true).expect("nothing was signed");
     assert!(back.external_signer.is_some() && back.root_key.is_none());
     let step = |from: &Cluster| {
         let state = state(from.clone(), &through, &old, &new);
-        next(&state, from, Signer::Signs, NOW).expect("due").0
+        next_step(&state, from, SignerReadiness::Ready, NOW)
+            .expect("due")
+            .0
     };
     let ended = step(&step(&away));
     assert_eq!(ended.root_certificate, roots.old);
@@ -511,7 +529,7 @@ fn a_new_root_outside_signs_once_its_signer_does_and_takes_its_place_in_the_clus
 }
 
 #[test]
-fn a_rotation_says_what_it_waits_for() {
+fn paused_rotation_reports_reason() {
     let roots = roots();
     let rotation = rotation(&roots, RotationPhase::Bundle, b"cross");
     let signer = |root: &[u8], failing_since, worked_at| SignerStatus {
@@ -521,11 +539,12 @@ fn a_rotation_says_what_it_waits_for() {
         worked_at,
         ..Default::default()
     };
-    let said =
-        |signers: &[SignerStatus]| paused(&trust::key_id(&rotation.root).expect("a root").to_wire(), signers);
-    assert_eq!(said(&[]), "", "its key is in the cluster");
-    assert_eq!(said(&[signer(&roots.old, NOW, 0)]), "", "another root's");
-    assert_eq!(said(&[signer(&roots.new, 0, NOW)]), "");
-    assert!(said(&[signer(&roots.new, 0, 0)]).contains("not asked yet"));
-    assert!(said(&[signer(&roots.new, NOW, NOW)]).contains("it does not answer"));
+    let reason_for = |signers: &[SignerStatus]| {
+        pause_reason(&trust::key_id(&rotation.root).expect("a root").to_wire(), signers)
+    };
+    assert_eq!(reason_for(&[]), "", "its key is in the cluster");
+    assert_eq!(reason_for(&[signer(&roots.old, NOW, 0)]), "", "another root's");
+    assert_eq!(reason_for(&[signer(&roots.new, 0, NOW)]), "");
+    assert!(reason_for(&[signer(&roots.new, 0, 0)]).contains("not been probed yet"));
+    assert!(reason_for(&[signer(&roots.new, NOW, NOW)]).contains("it does not answer"));
 }

@@ -1,77 +1,80 @@
-//! Every order in which one rotation of three managers and two workers can go: what each node hears, does and says may be
-//! late or lost, and whoever leads may die after each step that is kept.
+//! Model check of one rotation with three managers and two workers. Every update and report may be delayed or
+//! lost, and the leader may crash after each committed step.
 //!
-//! The steps are those of the real code: [`next`] decides, [`due`] says what a node does, and whether two nodes meet is
-//! for their bundles to say. The rules hold in each state, and from each the rotation comes to its end.
+//! The transitions use the real code: [`next_step`] decides for the leader, [`next_action`] for a node, and the trust
+//! bundles decide whether two nodes can connect. The invariants must hold in every state, and the rotation
+//! must be able to finish from every state.
 
 use std::collections::BTreeMap;
 
 use bulkhead_identity::authority::Authority;
 use bulkhead_identity::bundle::Root;
-use bulkhead_identity::follow::{self, Due};
+use bulkhead_identity::follow::{self, RotationAction};
 use bulkhead_identity::tls::{ALPN_ENROL, ALPN_H2};
 use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject, csr};
 use bulkhead_proto::{ClusterId, NodeId, Role as NodeRole};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::{At, DEADLINE, Here, NOW, cluster, id, rotation, state};
+use super::{DEADLINE, NOW, NodeProgress, TestNode, cluster, id, rotation, state};
 use crate::ca::rotation::*;
 
-/// What a node trusts.
+/// The roots that a node trusts.
 const OLD: u8 = 0;
 const BOTH: u8 = 1;
 const NEW: u8 = 2;
-/// The phases; the last one is the end.
+/// The phases; the last one means that the rotation has finished.
 const BUNDLE: u8 = 0;
 const ENDED: u8 = 2;
-/// Ways to stand: what is trusted, and whether the certificate is of the new root.
-const STANDS: usize = 6;
+/// Number of credential states: the trusted roots, times whether the certificate is from the new root.
+const CREDENTIAL_STATES: usize = 6;
 
-/// Which of two roles.
+/// Index of the manager role in the tables; workers are 0.
 const MANAGER: usize = 1;
 
-/// One node: what it has, and what its record says. A record never says more than is so, and what it says only grows.
+/// A node's actual state and its reported progress. The report never runs ahead of the actual state and never
+/// goes back.
 #[derive(Clone, Copy, Debug)]
-struct One {
+struct ModelNode {
     trusts: u8,
     renewed: bool,
-    said: At,
+    reported: NodeProgress,
     up: bool,
 }
 
-impl One {
-    fn at(self) -> At {
+impl ModelNode {
+    fn at(self) -> NodeProgress {
         match (self.renewed, self.trusts) {
-            (true, _) => At::Uses,
-            (false, OLD) => At::Old,
-            (false, _) => At::Trusts,
+            (true, _) => NodeProgress::Uses,
+            (false, OLD) => NodeProgress::Old,
+            (false, _) => NodeProgress::Trusts,
         }
     }
 
-    fn stand(self) -> usize {
+    fn credential_state(self) -> usize {
         usize::from(self.trusts) * 2 + usize::from(self.renewed)
     }
 
     fn packed(self) -> u64 {
-        (self.stand() as u64) << 3 | (self.said as u64) << 1 | u64::from(self.up)
+        (self.credential_state() as u64) << 3 | (self.reported as u64) << 1 | u64::from(self.up)
     }
 }
 
-/// The deadline is over from the beginning: a leader that need not wait can do all that one which waits can.
+/// A state of the model. The deadline has always passed, because a leader that need not wait can do
+/// everything that a waiting one can.
 #[derive(Clone, Copy, Debug)]
 struct World {
     phase: u8,
-    /// Sorted, as one manager is like the other.
-    managers: [One; 3],
-    workers: [One; 2],
+    /// Sorted, because managers are interchangeable.
+    managers: [ModelNode; 3],
+    workers: [ModelNode; 2],
 }
 
 impl World {
     fn new() -> Self {
-        let one = One {
+        let one = ModelNode {
             trusts: OLD,
             renewed: false,
-            said: At::Old,
+            reported: NodeProgress::Old,
             up: true,
         };
         Self {
@@ -81,19 +84,19 @@ impl World {
         }
     }
 
-    /// Equal for equal worlds, and for no others.
+    /// Returns a unique encoding of this state.
     fn packed(&self) -> u64 {
         let nodes = self.nodes().fold(0, |sum, (_, one)| sum << 6 | one.packed());
         nodes << 2 | u64::from(self.phase)
     }
 
-    fn nodes(&self) -> impl Iterator<Item = (usize, One)> {
+    fn nodes(&self) -> impl Iterator<Item = (usize, ModelNode)> {
         let all = self.managers.iter().chain(&self.workers);
         all.copied().enumerate()
     }
 
-    /// The same with one node changed.
-    fn with(&self, at: usize, change: impl FnOnce(&mut One)) -> Self {
+    /// Returns a copy with one node changed.
+    fn with(&self, at: usize, change: impl FnOnce(&mut ModelNode)) -> Self {
         let mut new = *self;
         match at.checked_sub(3) {
             None => change(&mut new.managers[at]),
@@ -109,45 +112,48 @@ impl World {
     }
 
     fn is_final(&self) -> bool {
-        let done = |one: One| one.up && one.renewed && one.trusts == NEW;
+        let done = |one: ModelNode| one.up && one.renewed && one.trusts == NEW;
         self.phase == ENDED && self.nodes().all(|(_, one)| done(one))
     }
 }
 
-/// What the real code says of each way to stand.
-struct Facts {
+/// The real code's results, precomputed for each credential state.
+struct TransitionTables {
     old: Vec<u8>,
     new: Vec<u8>,
     /// The cluster object in each phase.
     clusters: [Cluster; 3],
-    /// What a manager or worker does when it is told of a phase.
-    due: [[[Option<Due>; 3]; STANDS]; 2],
-    /// Of a worker or a manager that calls a manager: by the ordinary protocol, and by the other one.
-    meets: [[[[bool; 2]; STANDS]; STANDS]; 2],
-    /// Whether the leader has a step to make, by phase and what the records say.
-    steps: BTreeMap<(u8, [At; 5]), bool>,
+    /// What a worker or manager does when it learns of a phase.
+    due: [[[Option<RotationAction>; 3]; CREDENTIAL_STATES]; 2],
+    /// Whether a worker or manager can connect to a manager, by the enrollment protocol and by the ordinary
+    /// one.
+    connects: [[[[bool; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2],
+    /// Whether the leader has a step to commit, by phase and reported progress.
+    steps: BTreeMap<(u8, [NodeProgress; 5]), bool>,
 }
 
-impl Facts {
+impl TransitionTables {
     fn new() -> Self {
         let cluster_id = ClusterId::from_bytes([9; 16]);
         let authority = || Authority::generate(cluster_id, NOW).expect("a root");
         let (old, new) = (authority(), authority());
         let next_root = Root::from_der(new.root_der()).expect("a root");
-        let cross = old.cross(&next_root, NOW).expect("certified");
+        let cross = old.cross_sign(&next_root, NOW).expect("certified");
         let roots = super::tests::Roots {
             old: old.root_der().to_vec(),
             new: new.root_der().to_vec(),
         };
         let ids = (id(&roots.old), id(&roots.new));
-        let through = [Here {
+        let through = [TestNode {
             role: Role::Manager,
-            at: At::Uses,
+            at: NodeProgress::Uses,
             down: false,
         }];
         let step = |from: &Cluster| {
             let state = state(from.clone(), &through, &ids.1, &ids.0);
-            next(&state, from, Signer::Signs, NOW).expect("all are through").0
+            next_step(&state, from, SignerReadiness::Ready, NOW)
+                .expect("all are through")
+                .0
         };
         let begun = cluster(&roots, Some(rotation(&roots, RotationPhase::Bundle, &cross)));
         let issuing = step(&begun);
@@ -171,9 +177,9 @@ impl Facts {
                 BOTH => vec![roots.old.clone(), roots.new.clone()],
                 _ => vec![roots.new.clone()],
             };
-            let former = trust::former(&clusters[usize::from(ENDED)]);
+            let former = trust::latest_previous_root(&clusters[usize::from(ENDED)]);
             let former = former.filter(|_| trusts == NEW && role == NodeRole::Manager);
-            let bundle = Bundle::from_ders(ders).and_then(|it| it.with_former(former));
+            let bundle = Bundle::from_ders(ders).and_then(|bundle| bundle.with_previous_root(former));
             Credentials {
                 key,
                 certificate: Certificate::from_der(&der).expect("our own"),
@@ -188,21 +194,21 @@ impl Facts {
                 .collect()
         };
         let (managers, workers) = (all(NodeRole::Manager), all(NodeRole::Worker));
-        let mut due = [[[None; 3]; STANDS]; 2];
-        let mut meets = [[[[false; 2]; STANDS]; STANDS]; 2];
+        let mut due = [[[None; 3]; CREDENTIAL_STATES]; 2];
+        let mut meets = [[[[false; 2]; CREDENTIAL_STATES]; CREDENTIAL_STATES]; 2];
         for (role, own) in [&workers, &managers].into_iter().enumerate() {
             for (has, credentials) in own.iter().enumerate() {
                 for (phase, cluster) in clusters.iter().enumerate() {
-                    let says = trust::told(cluster, |told| {
+                    let says = trust::with_trust_config(cluster, |told| {
                         let former = told.former.filter(|_| role == MANAGER);
-                        follow::due(credentials, &follow::Told { former, ..*told })
+                        follow::next_action(credentials, &follow::AnnouncedRoots { former, ..*told })
                     });
                     due[role][has][phase] = says.expect("a root");
                 }
                 for (serves, manager) in managers.iter().enumerate() {
                     for ordinary in [false, true] {
                         meets[role][has][serves][usize::from(ordinary)] =
-                            meet(credentials, manager, ordinary);
+                            handshake_succeeds(credentials, manager, ordinary);
                     }
                 }
             }
@@ -212,22 +218,22 @@ impl Facts {
             new: ids.1,
             clusters,
             due,
-            meets,
+            connects: meets,
             steps: BTreeMap::new(),
         }
     }
 
-    /// Whether the leader has a step to make.
+    /// Returns whether the leader has a step to commit.
     fn step(&mut self, world: &World) -> bool {
-        let mut said = [At::Old; 5];
+        let mut reports = [NodeProgress::Old; 5];
         for (at, one) in world.nodes() {
-            said[at] = one.said;
+            reports[at] = one.reported;
         }
-        let key = (world.phase, said);
+        let key = (world.phase, reports);
         if let Some(known) = self.steps.get(&key) {
             return *known;
         }
-        let here = |(at, at_most): (usize, At)| Here {
+        let here = |(at, at_most): (usize, NodeProgress)| TestNode {
             role: match World::is_manager(at) {
                 true => Role::Manager,
                 false => Role::Worker,
@@ -235,21 +241,21 @@ impl Facts {
             at: at_most,
             down: false,
         };
-        let here: Vec<Here> = said.into_iter().enumerate().map(here).collect();
+        let here: Vec<TestNode> = reports.into_iter().enumerate().map(here).collect();
         let cluster = &self.clusters[usize::from(world.phase)];
         let state = state(cluster.clone(), &here, &self.new, &self.old);
-        let next = next(&state, cluster, Signer::Signs, DEADLINE);
+        let next = next_step(&state, cluster, SignerReadiness::Ready, DEADLINE);
         let found = next.is_some_and(|(next, _)| next.rotation != cluster.rotation);
         self.steps.insert(key, found);
         found
     }
 
-    fn meets(&self, (caller, one): (usize, One), manager: One, ordinary: bool) -> bool {
+    fn can_connect(&self, (caller, one): (usize, ModelNode), manager: ModelNode, ordinary: bool) -> bool {
         let role = usize::from(World::is_manager(caller));
-        self.meets[role][one.stand()][manager.stand()][usize::from(ordinary)]
+        self.connects[role][one.credential_state()][manager.credential_state()][usize::from(ordinary)]
     }
 
-    /// All that can happen next.
+    /// Returns all successor states.
     fn moves(&mut self, world: &World) -> Vec<World> {
         let mut moves = Vec::new();
         for (at, one) in world.nodes() {
@@ -258,28 +264,31 @@ impl Facts {
                 moves.push(world.with(at, |one| one.up = true));
                 continue;
             }
-            // At most one manager and one worker at a time: more, and nobody decides or nothing is left to see.
+            // At most one manager and one worker are down at a time. More would lose quorum or leave nothing
+            // to check.
             let mut others = world
                 .nodes()
                 .filter(|(other, _)| World::is_manager(*other) == manages);
             if others.all(|(_, other)| other.up) {
                 moves.push(world.with(at, |one| one.up = false));
             }
-            if one.said != one.at() {
-                moves.push(world.with(at, |one| one.said = one.at()));
+            if one.reported != one.at() {
+                moves.push(world.with(at, |one| one.reported = one.at()));
             }
-            // Of this phase, or of the one before: whom it hears may lag.
+            // The node may learn of this phase or the previous one, because its manager may lag.
             for phase in world.phase.saturating_sub(1)..=world.phase {
-                match self.due[usize::from(manages)][one.stand()][usize::from(phase)] {
-                    Some(Due::Trust) => moves.push(world.with(at, |one| one.trusts = trusted(phase))),
-                    // What is signed is committed only while the cluster is as the signer saw it; and what a dropped
-                    // certificate opened is closed.
-                    Some(Due::Renew) if phase == world.phase && phase != ENDED => {
+                match self.due[usize::from(manages)][one.credential_state()][usize::from(phase)] {
+                    Some(RotationAction::Trust) => {
+                        moves.push(world.with(at, |one| one.trusts = trusted(phase)))
+                    }
+                    // A certificate is only committed if the cluster is unchanged since signing, and
+                    // certificates from a retired root cannot renew.
+                    Some(RotationAction::Renew) if phase == world.phase && phase != ENDED => {
                         if self.reaches(world, at, one, true) {
                             moves.push(world.with(at, |one| one.renewed = true));
                         }
                     }
-                    Some(Due::Renew) | None => {}
+                    Some(RotationAction::Renew) | None => {}
                 }
             }
             if world.phase == ENDED && !one.renewed && self.reaches(world, at, one, false) {
@@ -289,8 +298,8 @@ impl Facts {
                 }));
             }
         }
-        // What a leader planned earlier, or one that died since, is committed only if the cluster is as it was: then it is
-        // this same step, since what records say only grows.
+        // A step planned earlier, or by a crashed leader, is only committed if the cluster is unchanged. It
+        // is then this same step, because reported progress never goes back.
         if world.phase != ENDED && self.step(world) {
             moves.push(World {
                 phase: world.phase + 1,
@@ -300,12 +309,12 @@ impl Facts {
         moves
     }
 
-    /// Whether a manager is there that this node meets; a manager asks itself first.
-    fn reaches(&self, world: &World, at: usize, one: One, ordinary: bool) -> bool {
+    /// Returns whether this node can connect to a running manager. A manager tries itself first.
+    fn reaches(&self, world: &World, at: usize, one: ModelNode, ordinary: bool) -> bool {
         let mut managers = world.managers.iter().enumerate();
         managers.any(|(other, manager)| {
             let own = other == at && ordinary;
-            manager.up && (own || other != at && self.meets((at, one), *manager, ordinary))
+            manager.up && (own || other != at && self.can_connect((at, one), *manager, ordinary))
         })
     }
 
@@ -317,25 +326,27 @@ impl Facts {
                 }
                 let who = || format!("{one:?} and {manager:?} in {world:#?}");
                 if World::is_manager(at) {
-                    // Whatever each of them missed: else nobody would be left to decide.
-                    assert!(self.meets((at, one), manager, false), "Raft: {}", who());
+                    // Managers must always connect to each other, whatever they missed; otherwise quorum
+                    // would be lost.
+                    assert!(self.can_connect((at, one), manager, false), "Raft: {}", who());
                 }
-                // What the last phase was for.
-                let needs = [At::Old, At::Trusts, At::Uses][usize::from(world.phase)];
-                if one.said >= needs && manager.said >= needs {
+                // The guarantee of the previous phase.
+                let needs =
+                    [NodeProgress::Old, NodeProgress::Trusts, NodeProgress::Uses][usize::from(world.phase)];
+                if one.reported >= needs && manager.reported >= needs {
                     assert!(
-                        self.meets((at, one), manager, true),
+                        self.can_connect((at, one), manager, true),
                         "both are through: {}",
                         who()
                     );
                 }
-                let current = |one: One| {
+                let current = |one: ModelNode| {
                     let known = one.renewed || world.phase != ENDED;
                     one.trusts == trusted(world.phase) && known
                 };
                 if current(one) && current(manager) {
                     assert!(
-                        self.meets((at, one), manager, true),
+                        self.can_connect((at, one), manager, true),
                         "both are current: {}",
                         who()
                     );
@@ -345,13 +356,13 @@ impl Facts {
     }
 }
 
-/// What a node trusts that heard of this phase.
+/// Returns the roots that a node trusts after it learns of this phase.
 fn trusted(phase: u8) -> u8 {
     if phase == ENDED { NEW } else { BOTH }
 }
 
-/// Whether a caller and a manager believe each other.
-fn meet(caller: &Credentials, manager: &Credentials, ordinary: bool) -> bool {
+/// Returns whether a client and a manager accept each other's certificates.
+fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: bool) -> bool {
     let protocol = if ordinary { ALPN_H2 } else { ALPN_ENROL };
     let chain = |of: &Credentials| -> Vec<CertificateDer<'static>> {
         let ders = of.presented(protocol);
@@ -364,14 +375,14 @@ fn meet(caller: &Credentials, manager: &Credentials, ordinary: bool) -> bool {
         false => caller.bundle.verify_member(&shows[0], &shows[1..], now),
     };
     let admitted = manager.bundle.verify_client(&presents[0], &presents[1..], now);
-    // Who comes back shows no certificate; only managers show one by that protocol.
+    // A re-enrolling worker presents no certificate; only managers do with that protocol.
     let anonymous = !ordinary && caller.certificate.subject().role == NodeRole::Worker;
     believed.is_ok() && (anonymous || admitted.is_ok())
 }
 
 #[test]
-fn in_every_order_a_rotation_ends_with_one_root_and_nodes_that_are_through_meet() {
-    let mut facts = Facts::new();
+fn rotation_finishes_and_keeps_nodes_connected_in_every_interleaving() {
+    let mut facts = TransitionTables::new();
     let first = World::new();
     let mut numbers = BTreeMap::from([(first.packed(), 0_u32)]);
     let mut worlds = vec![first];
@@ -391,7 +402,7 @@ fn in_every_order_a_rotation_ends_with_one_root_and_nodes_that_are_through_meet(
         }
         at += 1;
     }
-    // Backwards from the ends: no state leads nowhere.
+    // Search backwards from the final states: every state must reach one.
     let finals = (0_u32..).zip(&worlds).filter(|(_, world)| world.is_final());
     let mut ends: Vec<u32> = finals.map(|(number, _)| number).collect();
     assert!(!ends.is_empty());
@@ -407,7 +418,7 @@ fn in_every_order_a_rotation_ends_with_one_root_and_nodes_that_are_through_meet(
         }
     }
     let stuck = good.iter().position(|good| !good).map(|at| worlds[at]);
-    assert!(stuck.is_none(), "it never ends from {stuck:#?}");
+    assert!(stuck.is_none(), "the rotation cannot finish from {stuck:#?}");
     println!("{} states", worlds.len());
     assert!(worlds.len() > 5_000, "{} states", worlds.len());
 }

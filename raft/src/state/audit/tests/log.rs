@@ -1,11 +1,11 @@
-//! The log as a whole: its length, snapshots of it, and that every replica has the same.
+//! Tests of the whole audit log: retention, snapshots, and consistency between replicas.
 
 use super::*;
 
-fn followed(state: &State) -> Head {
+fn verify_chain(state: &State) -> Head {
     let mut head = state.audit().anchor();
     for record in state.audit().records() {
-        head.follow(record).expect("the next");
+        head.verify_next(record).expect("the record continues the chain");
     }
     head
 }
@@ -19,21 +19,21 @@ fn restored(state: &State) -> Result<State, crate::state::SnapshotError> {
     decoder.finish()
 }
 
-/// Notes of one transaction.
-const OF_ONE: usize = 1_000;
+/// Number of notes in each transaction.
+const NOTES_PER_TRANSACTION: usize = 1_000;
 
 #[test]
-fn the_oldest_go_first_and_the_rest_still_begins_somewhere() {
-    let mut state = given();
+fn oldest_records_are_evicted_and_chain_still_verifies() {
+    let mut state = initial_state();
     let mut request = 100;
-    while state.audit().head().sequence < u64::try_from(limits::AUDIT_RECORDS).expect("small") + 50 {
+    while state.audit().head().sequence < u64::try_from(limits::MAX_AUDIT_RECORDS).expect("small") + 50 {
         let note = || Change {
             change: Some(note(Action::Refuse, 1)),
         };
-        let notes = (0..OF_ONE).map(|_| note()).collect();
+        let notes = (0..NOTES_PER_TRANSACTION).map(|_| note()).collect();
         request += 1;
         let transaction = Transaction {
-            level: 1,
+            feature_version: 1,
             request_id: vec![request; 16],
             changes: notes,
             ..Default::default()
@@ -43,10 +43,10 @@ fn the_oldest_go_first_and_the_rest_still_begins_somewhere() {
             .apply(index, 1, &transaction.encode_to_vec())
             .expect("a known level");
     }
-    assert_eq!(state.audit().records().len(), limits::AUDIT_RECORDS);
+    assert_eq!(state.audit().records().len(), limits::MAX_AUDIT_RECORDS);
     let anchor = state.audit().anchor();
     assert!(anchor.sequence >= 50);
-    assert_eq!(followed(&state), state.audit().head());
+    assert_eq!(verify_chain(&state), state.audit().head());
     let first = state.audit().since(0).next().expect("one").sequence;
     assert_eq!(first, anchor.sequence + 1);
     assert_eq!(
@@ -63,22 +63,22 @@ fn the_oldest_go_first_and_the_rest_still_begins_somewhere() {
 }
 
 #[test]
-fn a_damaged_record_of_a_snapshot_is_found() {
-    let state = given();
+fn corrupt_record_in_snapshot_is_detected() {
+    let state = initial_state();
     let parts: Vec<Vec<u8>> = chunks(&state).collect();
     let records = parts.last().expect("records");
     for bit in 0..records.len() * 8 {
-        let mut damaged = records.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
+        let mut corrupt = records.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
         let mut decoder = Decoder::new(&parts[0]).expect("a header");
         let taken = parts[1..parts.len() - 1]
             .iter()
             .map(Vec::as_slice)
-            .chain([damaged.as_slice()])
+            .chain([corrupt.as_slice()])
             .try_for_each(|part| decoder.push(part))
             .and_then(|()| decoder.finish());
         if let Ok(taken) = taken {
-            // A flip that the decoding passes over.
+            // The decoder ignored the flipped bit.
             let same = taken
                 .audit()
                 .records()
@@ -100,29 +100,29 @@ fn any_step() -> impl Strategy<Value = Step> {
     let any_object = prop_oneof![
         (small(), small(), roles).prop_map(|(n, k, role)| Any::Node(Box::new(Node {
             keys: vec![key(k)],
-            ..a_node(n, role)
+            ..test_node(n, role)
         }))),
-        small().prop_map(|n| Any::Secret(Box::new(a_secret(n)))),
-        (small(), small()).prop_map(|(one, two)| Any::Service(Box::new(a_service(&[one, two])))),
-        (small(), prop::option::of(small())).prop_map(|(n, node)| Any::Task(Box::new(a_task(n, node)))),
+        small().prop_map(|n| Any::Secret(Box::new(test_secret(n)))),
+        (small(), small()).prop_map(|(one, two)| Any::Service(Box::new(test_service(&[one, two])))),
+        (small(), prop::option::of(small())).prop_map(|(n, node)| Any::Task(Box::new(test_task(n, node)))),
         (any::<bool>(), small()).prop_map(|(lab, voter)| Any::Cluster(Box::new(Cluster {
-            lab,
+            allow_fault_injection: lab,
             desired_voters: vec![u64::from(voter)],
-            ..a_cluster()
+            ..test_cluster()
         }))),
-        Just(Any::Ticket(Box::new(a_ticket()))),
+        Just(Any::JoinToken(Box::new(test_join_token()))),
     ];
     prop_oneof![
         4 => any_object.clone().prop_map(create),
         3 => any_object.prop_map(replace),
         2 => (1..8i32, small()).prop_map(|(kind, n)| Step::Delete(bulkhead_proto::wire::ObjectRef { kind, id: id(n) })),
         1 => Just(note(Action::Refuse, 1)),
-        1 => Just(Step::UseTicket(TicketUse { ticket_id: id(TICKET), waiting: None })),
+        1 => Just(Step::UseJoinToken(JoinTokenUse { join_token_id: id(JOIN_TOKEN), waiting: None })),
     ]
 }
 
 proptest! {
-    /// Wherever a replica got its state from, it goes on to the same head.
+    /// Replicas reach the same head, whether they replayed the log or started from a snapshot.
     #[test]
     fn replicas_and_one_from_a_snapshot_have_the_same_log(
         log in prop::collection::vec((0..30u8, 0..3 * HOUR, prop::collection::vec(any_step(), 0..4)), 1..40),
@@ -141,13 +141,14 @@ proptest! {
             }
             prop_assert_eq!(one.audit().head(), other.audit().head());
             prop_assert_eq!(one.digest(), other.digest());
-            prop_assert_eq!(followed(&one), one.audit().head());
+            prop_assert_eq!(verify_chain(&one), one.audit().head());
         }
     }
 }
 
-/// One task on each of so many nodes, with so many secrets. Gives each record's name, node and count.
-fn placed_at_once(state: &mut State, nodes: u16, secrets: u16) -> Vec<(String, String, u64)> {
+/// Assigns one task with `secrets` secrets to each of `nodes` nodes in one transaction. Returns each record's
+/// name, node and count.
+fn assign_in_one_transaction(state: &mut State, nodes: u16, secrets: u16) -> Vec<(String, String, u64)> {
     let wide = |n: u16| {
         let mut id = id(200);
         id[14..].copy_from_slice(&n.to_be_bytes());
@@ -158,14 +159,14 @@ fn placed_at_once(state: &mut State, nodes: u16, secrets: u16) -> Vec<(String, S
         name: String::new(),
         ..Default::default()
     });
-    let mut service = a_service(&[]);
+    let mut service = test_service(&[]);
     service.versions[0].spec.as_mut().expect("has one").secrets = references.collect();
     let mut steps: Vec<Step> = (0..secrets)
         .map(|n| {
             create(Secret {
                 id: wide(n),
                 name: format!("s{n}"),
-                ..a_secret(0)
+                ..test_secret(0)
             })
         })
         .collect();
@@ -176,27 +177,29 @@ fn placed_at_once(state: &mut State, nodes: u16, secrets: u16) -> Vec<(String, S
             ..Default::default()
         })
     }));
-    must(state, steps);
-    must(state, vec![replace(service)]);
+    apply_ok(state, steps);
+    apply_ok(state, vec![replace(service)]);
     let place = |task: u16, node: u16| {
         create(Task {
             id: wide(task),
             node_id: wide(node),
-            ..a_task(0, None)
+            ..test_task(0, None)
         })
     };
     let before = state.audit().head().sequence;
-    must(state, (0..nodes).map(|n| place(n, n)).collect());
-    let of = |it: &AuditRecord| (it.name.clone(), it.related_name.clone(), it.count);
-    state.audit().since(before).map(|it| of(it)).collect()
+    apply_ok(state, (0..nodes).map(|n| place(n, n)).collect());
+    let of = |record: &AuditRecord| (record.name.clone(), record.related_name.clone(), record.count);
+    state.audit().since(before).map(|record| of(record)).collect()
 }
 
 #[test]
-fn many_accesses_at_once_do_not_flush_the_log_and_each_is_counted() {
+fn bulk_accesses_are_summarized_and_all_counted() {
     let check = |nodes: u16, secrets: u16, named: usize, by_secret: usize, rest: usize| {
-        let records = placed_at_once(&mut given(), nodes, secrets);
+        let records = assign_in_one_transaction(&mut initial_state(), nodes, secrets);
         let count = |secret: bool, node: bool| {
-            let alike = |it: &&(String, String, u64)| it.0.is_empty() != secret && it.1.is_empty() != node;
+            let alike = |record: &&(String, String, u64)| {
+                record.0.is_empty() != secret && record.1.is_empty() != node
+            };
             records.iter().filter(alike).count()
         };
         assert_eq!(
@@ -204,7 +207,7 @@ fn many_accesses_at_once_do_not_flush_the_log_and_each_is_counted() {
             (named, by_secret, rest),
             "{nodes} nodes, {secrets} secrets"
         );
-        let counted: u64 = records.iter().map(|it| it.2).sum();
+        let counted: u64 = records.iter().map(|record| record.2).sum();
         assert_eq!(counted, u64::from(nodes) * u64::from(secrets));
         assert_eq!(records.len(), named + by_secret + rest);
     };
@@ -215,17 +218,18 @@ fn many_accesses_at_once_do_not_flush_the_log_and_each_is_counted() {
     check(2, 300, 256, 256, 1);
 }
 
-/// All managers must write the same, whatever version they run: a test that fails here means another command level.
+/// All managers must write identical records, whatever version they run. If this test fails, the change needs
+/// a new feature version.
 #[test]
-fn the_records_of_these_transactions_stay_what_they_are() {
-    let mut state = given();
+fn audit_records_match_golden_hash() {
+    let mut state = initial_state();
     let worker = |edit: fn(&mut Node)| {
-        let mut node = a_node(WORKER, Role::Worker);
+        let mut node = test_node(WORKER, Role::Worker);
         edit(&mut node);
         vec![replace(node)]
     };
     let cluster = |edit: fn(&mut Cluster)| {
-        let mut cluster = a_cluster();
+        let mut cluster = test_cluster();
         edit(&mut cluster);
         vec![replace(cluster)]
     };
@@ -238,11 +242,11 @@ fn the_records_of_these_transactions_stay_what_they_are() {
         })
     };
     let joiner = Node {
-        ticket_id: id(TICKET),
-        ..a_node(3, Role::Worker)
+        join_token_id: id(JOIN_TOKEN),
+        ..test_node(3, Role::Worker)
     };
-    let ticket_use = Step::UseTicket(TicketUse {
-        ticket_id: id(TICKET),
+    let join_token_use = Step::UseJoinToken(JoinTokenUse {
+        join_token_id: id(JOIN_TOKEN),
         waiting: None,
     });
     let resealed = Secret {
@@ -251,56 +255,59 @@ fn the_records_of_these_transactions_stay_what_they_are() {
             nonce: vec![1],
             ciphertext: vec![2],
         }),
-        ..a_secret(SECRET)
+        ..test_secret(SECRET)
     };
     let rotating = |phase| {
         vec![replace(Cluster {
             rotation: rotation(phase),
-            ..a_cluster()
+            ..test_cluster()
         })]
     };
     let transactions = [
-        vec![ticket_use.clone(), create(joiner)],
-        vec![ticket_use],
-        vec![create(a_node(4, Role::Operator))],
-        worker(|it| it.keys.push(key(40))),
-        worker(|it| it.wanted_role = Role::Manager.into()),
-        worker(|it| {
-            it.labels = vec![Label {
+        vec![join_token_use.clone(), create(joiner)],
+        vec![join_token_use],
+        vec![create(test_node(4, Role::Operator))],
+        worker(|node| node.keys.push(key(40))),
+        worker(|node| node.wanted_role = Role::Manager.into()),
+        worker(|node| {
+            node.labels = vec![Label {
                 key: "zone".into(),
                 value: "eu".into(),
             }];
         }),
-        worker(|it| it.opened_epoch = 1),
-        cluster(|it| it.desired_voters = vec![1, 7]),
-        cluster(|it| it.settings = Some(ClusterSettings::default())),
-        cluster(|it| {
-            it.autolock = Some(Autolock {
+        worker(|node| node.opened_epoch = 1),
+        cluster(|cluster| cluster.desired_voters = vec![1, 7]),
+        cluster(|cluster| cluster.settings = Some(ClusterSettings::default())),
+        cluster(|cluster| {
+            cluster.autolock = Some(Autolock {
                 on: true,
                 generation: 2,
                 ..Default::default()
             });
         }),
-        cluster(|it| {
-            it.key_ring = vec![KeyRingEpoch {
+        cluster(|cluster| {
+            cluster.key_ring = vec![KeyRingEpoch {
                 epoch: 2,
                 ..Default::default()
             }];
         }),
         rotating(RotationPhase::Bundle),
         rotating(RotationPhase::Issue),
-        cluster(|it| it.root_certificate = b"new".to_vec()),
+        cluster(|cluster| cluster.root_certificate = b"new".to_vec()),
         vec![replace(resealed)],
-        vec![create(a_task(80, Some(WORKER))), create(a_task(81, Some(3)))],
+        vec![
+            create(test_task(80, Some(WORKER))),
+            create(test_task(81, Some(3))),
+        ],
         vec![note(Action::Refuse, 3)],
-        worker(|it| it.quarantined_at = 1_000),
-        vec![delete(Kind::Ticket, TICKET)],
+        worker(|node| node.quarantined_at = 1_000),
+        vec![delete(Kind::JoinToken, JOIN_TOKEN)],
         vec![delete(Kind::Node, 4)],
     ];
     for steps in transactions {
-        must(&mut state, steps);
+        apply_ok(&mut state, steps);
     }
-    placed_at_once(&mut state, 2, 300);
+    assign_in_one_transaction(&mut state, 2, 300);
     assert_eq!(
         state.audit().head().to_string(),
         "1145:67ed11a97a4a0f49ba20d32caccf8e5664d3aa1b07a74db0a0dca271ac71b715"

@@ -1,28 +1,28 @@
-//! Which control groups this process is in. Pure: works on the texts of `/proc`.
+//! Finds the cgroups of a process by parsing files from `/proc`. It does no I/O.
 
 use super::Version;
 use std::path::{Path, PathBuf};
 
-/// Controllers that limits need.
-pub(crate) const WANTED: [&str; 3] = ["memory", "pids", "cpu"];
-/// Controllers of version 1 that limit nothing here: a Java program that misses one of them believes none of the limits.
-const ACCOMPANYING: [&str; 2] = ["cpuset", "cpuacct"];
+/// The controllers that enforce limits.
+pub(crate) const LIMIT_CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
+/// Version 1 controllers that enforce no limit here. The JVM ignores all limits if one of them is missing.
+const AUXILIARY_CONTROLLERS: [&str; 2] = ["cpuset", "cpuacct"];
 
-/// A mounted hierarchy, and the launcher's place in it.
+/// A mounted cgroup hierarchy, and the launcher's cgroup in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hierarchy {
-    /// Its interface.
+    /// The cgroup version.
     pub version: Version,
-    /// The wanted controllers that it has.
+    /// The relevant controllers of this hierarchy.
     pub controllers: Vec<String>,
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
-    /// The folder of the launcher's own group.
+    /// The directory of the launcher's own cgroup.
     pub own: PathBuf,
 }
 
-/// Finds the hierarchies that limits need, and the unified one for killing, from the texts of
-/// `/proc/self/cgroup` and `/proc/self/mountinfo`. `controllers_of` reads a unified group's list.
+/// Finds the hierarchies needed for limits, and the unified one for killing, given the contents of
+/// `/proc/self/cgroup` and `/proc/self/mountinfo`. `controllers_of` reads the controllers of a v2 cgroup.
 pub(crate) fn discover(
     cgroup: &str,
     mountinfo: &str,
@@ -38,17 +38,19 @@ pub(crate) fn discover(
             "" => Version::V2,
             _ => Version::V1,
         };
-        let Some((root, mount)) = mount_of(mountinfo, version, names) else {
+        let Some((root, mount)) = find_mount(mountinfo, version, names) else {
             continue;
         };
-        // In a container, the mount shows a part of the hierarchy only.
+        // In a container, the mount exposes only a subtree of the hierarchy.
         let below = path.strip_prefix(root).unwrap_or(path).trim_start_matches('/');
         let own: PathBuf = mount.join(below).components().collect();
         let listed = match version {
             Version::V1 => names.replace(',', " "),
             Version::V2 => controllers_of(&own),
         };
-        let is_used = |it: &&str| WANTED.contains(it) || version == Version::V1 && ACCOMPANYING.contains(it);
+        let is_used = |name: &&str| {
+            LIMIT_CONTROLLERS.contains(name) || version == Version::V1 && AUXILIARY_CONTROLLERS.contains(name)
+        };
         let used = listed.split_whitespace().filter(is_used);
         let controllers: Vec<String> = used.map(str::to_owned).collect();
         if version == Version::V1 && controllers.is_empty() {
@@ -64,8 +66,8 @@ pub(crate) fn discover(
     found
 }
 
-/// The root and the mount point of the hierarchy that has the first of `names`.
-fn mount_of<'a>(mountinfo: &'a str, version: Version, names: &str) -> Option<(&'a str, PathBuf)> {
+/// Returns the root and the mount point of the hierarchy that has the first controller in `names`.
+fn find_mount<'a>(mountinfo: &'a str, version: Version, names: &str) -> Option<(&'a str, PathBuf)> {
     let first = names.split(',').next()?;
     mountinfo.lines().find_map(|line| {
         let (left, right) = line.split_once(" - ")?;
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hybrid_host_limits_by_v1_and_kills_by_v2() {
+    fn hybrid_host_uses_v1_for_limits_and_v2_for_killing() {
         let found = discover(HYBRID, HYBRID_MOUNTS, |_| "hugetlb".into());
         assert_eq!(
             own(&found),
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_container_the_mount_is_its_own_part() {
+    fn container_cgroup_is_root_of_its_mount() {
         let cgroup = "4:cpu,cpuacct:/docker/abc\n0::/docker/abc\n";
         let mounts = "\
 50 40 0:26 /docker/abc /sys/fs/cgroup/cpu,cpuacct ro - cgroup cgroup rw,cpu,cpuacct
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unified_host_uses_only_v2() {
+    fn unified_host_uses_only_v2() {
         let mounts = "30 20 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw,nsdelegate\n";
         let found = discover("0::/system.slice/bulkhead.service\n", mounts, |_| {
             "cpuset cpu io memory pids\n".into()

@@ -1,19 +1,18 @@
-//! Control groups, version 1 and 2. They limit a task's resources, and are the last resort for killing its
-//! processes.
+//! cgroups v1 and v2. They limit a task's resources, and are the last resort for killing its processes.
 //!
-//! A task's groups are below the launcher's own, so that whoever confines the launcher confines
-//! its tasks, and carry the data folder's name, so that launchers side by side do not meet.
-//! What is written where is decided by pure functions; the rest works on any tree of folders.
+//! A task's cgroups are below the launcher's own, so limits on the launcher also apply to its tasks. Their
+//! parent is named after the data directory, so that several launchers on one host do not conflict. Pure
+//! functions decide which files get which values; the rest works on any directory tree.
 
 mod discover;
 mod settings;
 
-pub(crate) use discover::{Hierarchy, WANTED, discover};
+pub(crate) use discover::{Hierarchy, LIMIT_CONTROLLERS, discover};
 
-use super::Step;
+use super::StepContext;
 use super::process::Process;
-use crate::message::{Limits, Refusal};
-use crate::place::if_there;
+use crate::message::{LauncherError, Limits};
+use crate::place::ignore_not_found;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -23,13 +22,13 @@ use std::path::{Path, PathBuf};
 
 use settings::settings;
 
-/// Where programs look for their limits, from the root.
-const SHOWN_AT: &str = "sys/fs/cgroup";
+/// The path, relative to the task's root, at which applications look for their cgroup limits.
+const CGROUP_MOUNT_PATH: &str = "sys/fs/cgroup";
 
 /// The child of a delegated v2 cgroup that contains the processes that belong to no task.
 const LEAF: &str = "launcher";
 
-/// Which interface a hierarchy speaks.
+/// The cgroup version of a hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Version {
     /// One hierarchy per controller.
@@ -38,50 +37,50 @@ pub(crate) enum Version {
     V2,
 }
 
-/// A group in one hierarchy.
+/// A cgroup in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Group {
+struct Cgroup {
     version: Version,
     controllers: Vec<String>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
-/// The same group in every hierarchy: a task's, or the one that a launcher keeps those of its tasks in.
+/// The same cgroup in every hierarchy: either a task's, or the parent of all task cgroups of a launcher.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Groups(Vec<Group>);
+pub(crate) struct CgroupSet(Vec<Cgroup>);
 
-impl Groups {
-    /// Makes this launcher's part, `name`, below its own groups.
-    pub(crate) fn prepare(hierarchies: &[Hierarchy], name: &str) -> io::Result<Groups> {
+impl CgroupSet {
+    /// Creates the launcher's parent cgroup for tasks, `name`, below its own cgroups.
+    pub(crate) fn prepare(hierarchies: &[Hierarchy], name: &str) -> io::Result<CgroupSet> {
         let mut groups = Vec::new();
-        for one in hierarchies {
-            let limits = |controller: &String| WANTED.contains(&controller.as_str());
-            let only_shown = !one.controllers.is_empty() && !one.controllers.iter().any(limits);
-            match place(one, name) {
-                Ok(folder) => groups.push(Group {
-                    version: one.version,
-                    controllers: one.controllers.clone(),
-                    folder,
+        for hierarchy in hierarchies {
+            let limits = |controller: &String| LIMIT_CONTROLLERS.contains(&controller.as_str());
+            let is_auxiliary = !hierarchy.controllers.is_empty() && !hierarchy.controllers.iter().any(limits);
+            match create_parent_cgroup(hierarchy, name) {
+                Ok(directory) => groups.push(Cgroup {
+                    version: hierarchy.version,
+                    controllers: hierarchy.controllers.clone(),
+                    directory,
                 }),
-                Err(error) if only_shown => {
-                    let controllers = one.controllers.join(", ");
-                    tracing::warn!(controllers, %error, "Java programs in tasks will not see their limits");
+                Err(error) if is_auxiliary => {
+                    let controllers = hierarchy.controllers.join(", ");
+                    tracing::warn!(controllers, %error, "Java applications in tasks will not detect their limits");
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(Groups(groups))
+        Ok(CgroupSet(groups))
     }
 
-    /// The controllers that limits are enforced with.
+    /// Returns the controllers that enforce limits.
     pub(crate) fn controllers(&self) -> Vec<String> {
         let all = self.0.iter().flat_map(|group| &group.controllers);
-        all.filter(|name| WANTED.contains(&name.as_str()))
+        all.filter(|name| LIMIT_CONTROLLERS.contains(&name.as_str()))
             .cloned()
             .collect()
     }
 
-    /// `v1`, `v2`, or `hybrid` when the unified hierarchy only kills.
+    /// Returns `v1`, `v2`, `none`, or `hybrid` if the unified hierarchy is used only for killing.
     pub(crate) fn kind(&self) -> &'static str {
         let of = |version| self.0.iter().find(|group| group.version == version);
         match (of(Version::V1), of(Version::V2)) {
@@ -92,38 +91,38 @@ impl Groups {
         }
     }
 
-    /// Those of a task, not made yet.
-    pub(crate) fn of_task(&self, task: &str) -> Groups {
+    /// Returns the cgroups of a task, without creating them.
+    pub(crate) fn for_task(&self, task: &str) -> CgroupSet {
         let mut groups = self.clone();
         for group in &mut groups.0 {
-            group.folder.push(task);
+            group.directory.push(task);
         }
         groups
     }
 
-    /// Their folders.
-    pub(crate) fn folders(&self) -> impl Iterator<Item = &Path> {
-        self.0.iter().map(|group| group.folder.as_path())
+    /// Returns the directories of the cgroups.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|group| group.directory.as_path())
     }
 
-    /// Names of the groups in them, whether or not anyone remembers their task.
-    pub(crate) fn existing(&self) -> io::Result<BTreeSet<String>> {
+    /// Returns the names of the child cgroups, including those without a task record.
+    pub(crate) fn child_names(&self) -> io::Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
-        for folder in self.folders() {
-            for group in inner(folder)? {
-                names.extend(group.file_name().map(|it| it.to_string_lossy().into_owned()));
+        for directory in self.directories() {
+            for group in child_cgroups(directory)? {
+                names.extend(group.file_name().map(|name| name.to_string_lossy().into_owned()));
             }
         }
         Ok(names)
     }
 
-    /// Makes the groups and sets the limits. A limit that cannot be set is an error, swap excepted where
-    /// the kernel does not account for it.
+    /// Creates the cgroups and sets the limits. Fails if a limit cannot be set, except for the swap limit on
+    /// a kernel without swap accounting.
     pub(crate) fn create(&self, limits: &Limits) -> io::Result<()> {
         for group in &self.0 {
-            make_group(&group.folder, &group.controllers)?;
+            create_cgroup(&group.directory, &group.controllers)?;
             for setting in settings(group.version, &group.controllers, limits) {
-                match fs::write(group.folder.join(setting.file), &setting.value) {
+                match fs::write(group.directory.join(setting.file), &setting.value) {
                     Err(error) if setting.optional && error.kind() == io::ErrorKind::NotFound => {}
                     result => result?,
                 }
@@ -132,61 +131,69 @@ impl Groups {
         Ok(())
     }
 
-    /// Opens the groups, and gives a function that moves a waiting child into them. That works after the host's tree was left, too.
-    pub(crate) fn entrance(&self) -> Result<impl Fn(&Process) -> Result<(), Refusal>, Refusal> {
-        let open = |folder: &Path| File::options().write(true).open(folder.join("cgroup.procs"));
-        let lists: io::Result<Vec<File>> = self.folders().map(open).collect();
-        let lists = lists.step("open its control groups")?;
+    /// Opens the cgroups and returns a function that moves a waiting child into them. The function still
+    /// works after the caller has left the host's mount namespace.
+    pub(crate) fn open_for_attach(
+        &self,
+    ) -> Result<impl Fn(&Process) -> Result<(), LauncherError>, LauncherError> {
+        let open = |directory: &Path| File::options().write(true).open(directory.join("cgroup.procs"));
+        let lists: io::Result<Vec<File>> = self.directories().map(open).collect();
+        let lists = lists.step("open the task's cgroups")?;
         Ok(move |process: &Process| {
             let enter = |mut list: &File| list.write_all(process.pid.to_string().as_bytes());
             let moved = lists.iter().try_for_each(enter);
-            moved.step("move it into its control groups")
+            moved.step("move the process into its cgroups")
         })
     }
 
-    /// What a task sees of its groups, and where programs look for it: the unified group itself, or a folder for each controller.
-    pub(crate) fn shown(&self) -> Vec<(String, &Path)> {
+    /// Returns the mount points and sources of the cgroup directories that a task sees: the unified cgroup
+    /// itself, or one directory per controller.
+    pub(crate) fn task_mounts(&self) -> Vec<(String, &Path)> {
         let several = self.0.iter().any(|group| group.version == Version::V1);
-        let mut shown = Vec::new();
+        let mut mounts = Vec::new();
         for group in self.0.iter().filter(|group| !group.controllers.is_empty()) {
-            let places = match group.version {
-                Version::V2 if several => vec![format!("{SHOWN_AT}/unified")],
-                Version::V2 => vec![SHOWN_AT.to_owned()],
+            let mount_points = match group.version {
+                Version::V2 if several => vec![format!("{CGROUP_MOUNT_PATH}/unified")],
+                Version::V2 => vec![CGROUP_MOUNT_PATH.to_owned()],
                 Version::V1 => {
                     let each = group.controllers.iter();
-                    each.map(|name| format!("{SHOWN_AT}/{name}")).collect()
+                    each.map(|name| format!("{CGROUP_MOUNT_PATH}/{name}")).collect()
                 }
             };
-            shown.extend(places.into_iter().map(|place| (place, group.folder.as_path())));
+            mounts.extend(
+                mount_points
+                    .into_iter()
+                    .map(|mount_point| (mount_point, group.directory.as_path())),
+            );
         }
-        shown
+        mounts
     }
 
-    /// The file that counts kills for want of memory.
+    /// Returns the path of the file that counts OOM kills.
     pub(crate) fn memory_events(&self) -> Option<PathBuf> {
-        let group = self.with("memory")?;
-        Some(group.folder.join(match group.version {
+        let group = self.find_by_controller("memory")?;
+        Some(group.directory.join(match group.version {
             Version::V1 => "memory.oom_control",
             Version::V2 => "memory.events",
         }))
     }
 
-    /// The file that counts refused processes.
+    /// Returns the path of the file that counts forks denied by the pids limit.
     pub(crate) fn pids_events(&self) -> Option<PathBuf> {
-        Some(self.with("pids")?.folder.join("pids.events"))
+        Some(self.find_by_controller("pids")?.directory.join("pids.events"))
     }
 
-    fn with(&self, controller: &str) -> Option<&Group> {
+    fn find_by_controller(&self, controller: &str) -> Option<&Cgroup> {
         let mut groups = self.0.iter();
-        groups.find(|group| group.controllers.iter().any(|it| it == controller))
+        groups.find(|group| group.controllers.iter().any(|name| name == controller))
     }
 
-    /// File and value of each limit, as the kernel has them.
+    /// Reads the file name and current value of each limit.
     pub(crate) fn limits(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for group in &self.0 {
             for setting in settings(group.version, &group.controllers, &Limits::default()) {
-                if let Ok(value) = fs::read_to_string(group.folder.join(setting.file)) {
+                if let Ok(value) = fs::read_to_string(group.directory.join(setting.file)) {
                     found.push((setting.file.to_owned(), value.trim().to_owned()));
                 }
             }
@@ -194,23 +201,23 @@ impl Groups {
         found
     }
 
-    /// Kills every process in the groups. Returns whether there was none.
+    /// Kills every process in the cgroups. Returns whether they were already empty.
     pub(crate) fn kill(&self) -> io::Result<bool> {
-        self.folders()
-            .try_fold(true, |empty, folder| Ok(kill_members(folder)? && empty))
+        self.directories()
+            .try_fold(true, |empty, directory| Ok(kill_members(directory)? && empty))
     }
 
-    /// Removes the groups. `false` while a process is still in one.
+    /// Removes the cgroups. Returns `false` if one still contains a process.
     pub(crate) fn remove(&self) -> io::Result<bool> {
-        self.folders()
-            .try_fold(true, |gone, folder| Ok(remove_empty(folder)? && gone))
+        self.directories()
+            .try_fold(true, |gone, directory| Ok(remove_empty(directory)? && gone))
     }
 }
 
-/// The groups in a folder.
-fn inner(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the child cgroups of a cgroup.
+fn child_cgroups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut groups = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             groups.push(entry.path());
@@ -219,48 +226,48 @@ fn inner(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(groups)
 }
 
-/// Kills every process of one group. Returns whether there was none.
-fn kill_members(folder: &Path) -> io::Result<bool> {
-    let members = if_there(fs::read_to_string(folder.join("cgroup.procs")))?.unwrap_or_default();
+/// Kills every process in one cgroup. Returns whether it was already empty.
+fn kill_members(directory: &Path) -> io::Result<bool> {
+    let members = ignore_not_found(fs::read_to_string(directory.join("cgroup.procs")))?.unwrap_or_default();
     if members.trim().is_empty() {
         return Ok(true);
     }
     // Version 1 has no such file.
-    let kill_file = folder.join("cgroup.kill");
+    let kill_file = directory.join("cgroup.kill");
     if kill_file.exists() && fs::write(kill_file, "1").is_ok() {
         return Ok(false);
     }
     let members = members.lines().filter_map(|line| line.parse().ok());
-    // One that is gone meanwhile is as it should be.
+    // Skip processes that have already exited.
     for process in members.filter_map(|pid| Process::open(pid).ok()) {
         process.signal(Signal::KILL);
     }
     Ok(false)
 }
 
-/// Kills whatever is in the groups below a launcher's folder, and removes them with it. `false` while a process is
-/// still in one.
+/// Kills all processes in the children of `parent`, and removes the children and `parent`. Returns `false` if
+/// one still contains a process.
 pub(crate) fn remove_with_members(parent: &Path) -> io::Result<bool> {
     if !parent.exists() {
         return Ok(true);
     }
     let mut gone = true;
-    for group in inner(parent)? {
+    for group in child_cgroups(parent)? {
         kill_members(&group)?;
         gone &= remove_empty(&group)?;
     }
     Ok(gone && remove_empty(parent)?)
 }
 
-/// Removes a group. `false` while something is in it.
-pub(crate) fn remove_empty(folder: &Path) -> io::Result<bool> {
-    match if_there(fs::remove_dir(folder)) {
+/// Removes a cgroup. Returns `false` if it is not empty.
+pub(crate) fn remove_empty(directory: &Path) -> io::Result<bool> {
+    match ignore_not_found(fs::remove_dir(directory)) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(false),
         removed => removed.map(|_| true),
     }
 }
 
-/// The value of a counter in a file of `name value` lines.
+/// Parses the value of a counter from `name value` lines.
 pub(crate) fn counter(text: &str, name: &str) -> u64 {
     let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
     text.lines().find_map(value).unwrap_or(0)
@@ -275,7 +282,7 @@ pub(crate) fn prepare_leaves(hierarchies: &[Hierarchy]) -> io::Result<Vec<PathBu
             return Ok(hierarchy.own.clone());
         }
         let leaf = delegate(hierarchy)?.join(LEAF);
-        make(&leaf)?;
+        ensure_dir(&leaf)?;
         Ok(leaf)
     };
     hierarchies.iter().map(prepare_leaf).collect()
@@ -287,62 +294,62 @@ pub(crate) fn move_process(pid: u32, cgroups: &[PathBuf]) -> io::Result<()> {
     cgroups.iter().try_for_each(move_into)
 }
 
-/// Makes a launcher's part of one hierarchy.
-fn place(one: &Hierarchy, name: &str) -> io::Result<PathBuf> {
-    let enforces = one.version == Version::V2 && !one.controllers.is_empty();
+/// Creates a launcher's parent cgroup for tasks in one hierarchy.
+fn create_parent_cgroup(hierarchy: &Hierarchy, name: &str) -> io::Result<PathBuf> {
+    let enforces = hierarchy.version == Version::V2 && !hierarchy.controllers.is_empty();
     let parent = match enforces {
-        true => delegate(one)?,
-        false => one.own.clone(),
+        true => delegate(hierarchy)?,
+        false => hierarchy.own.clone(),
     };
-    let folder = parent.join(name);
-    make_group(&folder, &one.controllers)?;
+    let directory = parent.join(name);
+    create_cgroup(&directory, &hierarchy.controllers)?;
     if enforces {
-        enable(&folder, &one.controllers)?;
+        enable_controllers(&directory, &hierarchy.controllers)?;
     }
-    Ok(folder)
+    Ok(directory)
 }
 
-fn make(folder: &Path) -> io::Result<()> {
-    match fs::create_dir(folder) {
+fn ensure_dir(directory: &Path) -> io::Result<()> {
+    match fs::create_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Makes a group. One of version 1 has no processors and no memory of its own until somebody says so, and takes no process: it gets
-/// those of the group above.
-fn make_group(folder: &Path, controllers: &[String]) -> io::Result<()> {
-    make(folder)?;
+/// Creates a cgroup. A new v1 cpuset has no CPUs or memory nodes and accepts no process, so it gets those of
+/// its parent.
+fn create_cgroup(directory: &Path, controllers: &[String]) -> io::Result<()> {
+    ensure_dir(directory)?;
     if controllers.iter().any(|name| name == "cpuset") {
         for file in ["cpuset.mems", "cpuset.cpus"] {
-            let above = fs::read_to_string(folder.with_file_name(file))?;
-            fs::write(folder.join(file), above)?;
+            let above = fs::read_to_string(directory.with_file_name(file))?;
+            fs::write(directory.join(file), above)?;
         }
     }
     Ok(())
 }
 
-fn enable(folder: &Path, controllers: &[String]) -> io::Result<()> {
+fn enable_controllers(directory: &Path, controllers: &[String]) -> io::Result<()> {
     let list: Vec<String> = controllers.iter().map(|c| format!("+{c}")).collect();
-    fs::write(folder.join("cgroup.subtree_control"), list.join(" "))
+    fs::write(directory.join("cgroup.subtree_control"), list.join(" "))
 }
 
-/// Makes the launcher's unified group one that may have children with controllers: such a
-/// group must not have processes of its own, so they move to a leaf. The root is exempt.
-fn delegate(one: &Hierarchy) -> io::Result<PathBuf> {
-    // Started again by a launcher that had moved to its leaf: the delegated group is the one above.
-    let own = match one.own.file_name() {
-        Some(name) if name == LEAF => one.own.parent().unwrap_or(&one.own).to_owned(),
-        _ => one.own.clone(),
+/// Enables controllers for the children of the launcher's v2 cgroup. Such a cgroup must not contain
+/// processes, so they move to a leaf. The root cgroup is exempt.
+fn delegate(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
+    // If an earlier launcher has already moved to the leaf, the delegated cgroup is the parent.
+    let own = match hierarchy.own.file_name() {
+        Some(name) if name == LEAF => hierarchy.own.parent().unwrap_or(&hierarchy.own).to_owned(),
+        _ => hierarchy.own.clone(),
     };
-    if own != one.mount || own.join("cgroup.type").exists() {
+    if own != hierarchy.mount || own.join("cgroup.type").exists() {
         let leaf = own.join(LEAF);
-        make(&leaf)?;
+        ensure_dir(&leaf)?;
         for pid in fs::read_to_string(own.join("cgroup.procs"))?.lines() {
             fs::write(leaf.join("cgroup.procs"), pid)?;
         }
     }
-    enable(&own, &one.controllers)?;
+    enable_controllers(&own, &hierarchy.controllers)?;
     Ok(own)
 }
 
@@ -350,27 +357,27 @@ fn delegate(one: &Hierarchy) -> io::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    /// A v2 tree made of plain folders, as on a host where this cannot run for real.
+    /// Simulates a v2 tree with plain directories, so that the test runs on any host.
     #[test]
-    fn a_unified_tree_is_delegated_and_limited() {
-        let tree = tempfile::tempdir().expect("folder");
+    fn unified_tree_is_delegated_and_limited() {
+        let tree = tempfile::tempdir().expect("directory");
         let own = tree.path().join("bulkhead.service");
         fs::create_dir(&own).expect("own");
         fs::write(own.join("cgroup.procs"), "41\n42\n").expect("procs");
         let one = Hierarchy {
             version: Version::V2,
-            controllers: WANTED.map(str::to_owned).to_vec(),
+            controllers: LIMIT_CONTROLLERS.map(str::to_owned).to_vec(),
             mount: tree.path().to_owned(),
             own: own.clone(),
         };
-        let groups = Groups::prepare(&[one], "bulkhead-0").expect("prepare");
+        let groups = CgroupSet::prepare(&[one], "bulkhead-0").expect("prepare");
         let read = |path: &str| fs::read_to_string(own.join(path)).expect("written");
-        assert_eq!(read("launcher/cgroup.procs"), "42"); // a plain file keeps the last of the moves
+        assert_eq!(read("launcher/cgroup.procs"), "42"); // a regular file keeps only the last write
         assert_eq!(read("cgroup.subtree_control"), "+memory +pids +cpu");
         assert_eq!(read("bulkhead-0/cgroup.subtree_control"), "+memory +pids +cpu");
         assert_eq!(groups.kind(), "v2");
 
-        let task = groups.of_task("t1");
+        let task = groups.for_task("t1");
         task.create(&Limits::default()).expect("create");
         assert_eq!(read("bulkhead-0/t1/memory.max"), "268435456");
         assert_eq!(read("bulkhead-0/t1/cpu.max"), "max 100000");
@@ -379,7 +386,7 @@ mod tests {
                 .expect("memory")
                 .ends_with("t1/memory.events")
         );
-        assert_eq!(groups.existing().expect("list"), ["t1".to_owned()].into());
+        assert_eq!(groups.child_names().expect("list"), ["t1".to_owned()].into());
 
         fs::write(own.join("bulkhead-0/t1/cgroup.procs"), "1999999999\n").expect("member");
         fs::write(own.join("bulkhead-0/t1/cgroup.kill"), "").expect("kill file");

@@ -1,10 +1,10 @@
-//! Translates a task's limits into the files and values of control groups, version 1 and 2. It does no I/O.
+//! Translates a task's limits into the files and values of cgroups v1 and v2. It does no I/O.
 
 use super::Version;
 use crate::message::Limits;
 
-/// A processor's time is dealt out in slices of this length: the kernel's default. Shorter ones
-/// smooth latency and cost more switches.
+/// The CFS bandwidth period, which is the kernel's default. A shorter period smooths latency but costs more
+/// context switches.
 const PERIOD_US: u64 = 100_000;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -21,11 +21,14 @@ pub(super) fn settings(version: Version, controllers: &[String], limits: &Limits
         optional,
     };
     let memory = limits.memory_bytes.to_string();
-    let quota = limits.cpu_millis.map(|it| u64::from(it) * PERIOD_US / 1_000);
+    let quota = limits
+        .cpu_millis
+        .map(|millis| u64::from(millis) * PERIOD_US / 1_000);
     let mut all = Vec::new();
     for controller in controllers {
         match (version, controller.as_str()) {
-            // Memory before memory with swap: the kernel keeps the first below the second.
+            // Set memory before memory plus swap: the kernel requires that the first does not exceed the
+            // second.
             (Version::V1, "memory") => all.extend([
                 set("memory.limit_in_bytes", memory.clone(), false),
                 set("memory.memsw.limit_in_bytes", memory.clone(), true),
@@ -73,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_in_both_languages() {
+    fn limits_translate_to_v1_and_v2() {
         let limits = Limits {
             cpu_millis: Some(1_500),
             cpu_weight: 200,

@@ -1,21 +1,21 @@
-//! The file tree of a task.
+//! Builds the file system tree of a task.
 //!
-//! [`Stage::build`] runs in the supervisor, as host root in a mount namespace of its own: only there
-//! can layers be id-mapped and secrets be kept from swap. It ends inside a small memory
-//! file system that holds nothing of the host. [`Stage::assemble`] runs in the task's own process
-//! and namespaces: it mounts the overlay with the task's ids, so that the kernel's overlay acts
-//! with no power over host files. Everything in between travels as descriptors, and every
-//! place inside the image is opened below the image's root, without following links: nothing
-//! that an image brings can move a mount elsewhere.
+//! [`StagedMounts::build`] runs in the supervisor, as host root in its own mount namespace, because only
+//! there can layers be id-mapped and secrets be kept out of swap. It finishes inside the *stage*, a small
+//! tmpfs that contains nothing from the host. [`StagedMounts::assemble`] runs in the task's own process and
+//! namespaces. It mounts the overlay with the task's ids, so that overlayfs has no privileges over host
+//! files. Everything is passed between the two as descriptors, and every mount point is resolved within the
+//! image's root, so nothing in an image can redirect a mount outside it.
 
-use super::Step;
+use super::StepContext;
 use super::sys::mount_setattr;
-use super::user::Identity;
-use crate::disk::{CONTENT, Disk};
+use super::user::ResolvedUser;
+use crate::disk::{CONTENT_DIR, EncryptedDisk};
 use crate::message::{
-    FileOwner, HostFolder, Offer, Refusal, RefusalCode, Sandbox, TaskSpec, Tmpfs, WORKLOAD_API,
+    AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
+    WORKLOAD_API_PATH,
 };
-use crate::place::{create_file, give, open_folder};
+use crate::place::{change_owner, create_file, open_directory};
 use crate::supervisor::protocol::Assignment;
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
@@ -44,16 +44,19 @@ mod skeleton;
 mod volumes;
 mod writable;
 
-use host::HostPlaces;
+use host::HostMounts;
 use primitive::*;
-pub(crate) use primitive::{NO_GAIN, Owner, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
-pub(crate) use skeleton::is_every_tasks;
+pub(crate) use primitive::{
+    FsIdGuard, NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap,
+};
+pub(crate) use skeleton::is_standard_device;
 use skeleton::*;
-pub(crate) use volumes::NEW;
+pub(crate) use volumes::UNINITIALIZED_MODE;
 pub(crate) use writable::{WritableLayer, tmpfs_supports_xattrs};
 
-/// Files of procfs that tell about the host, its boot or its other users; hidden by an empty one of ours.
-const HIDDEN_FILES: [&str; 13] = [
+/// procfs files that leak information about the host, its boot or its other users. They are masked with an
+/// empty file.
+const MASKED_PROC_FILES: [&str; 13] = [
     "cmdline",
     "interrupts",
     "kallsyms",
@@ -68,82 +71,89 @@ const HIDDEN_FILES: [&str; 13] = [
     "timer_list",
     "timer_stats",
 ];
-/// The same for folders.
-const HIDDEN_FOLDERS: [&str; 3] = ["acpi", "asound", "scsi"];
-/// `/dev/shm`, which also counts towards the task's memory limit.
+/// procfs directories that are masked with an empty directory, for the same reason.
+const MASKED_PROC_DIRS: [&str; 3] = ["acpi", "asound", "scsi"];
+/// The default size of `/dev/shm`, which also counts toward the task's memory limit.
 const SHM_BYTES: u64 = 64 << 20;
-/// `/tmp` unless the spec says otherwise.
+/// The default size of `/tmp`.
 const TMP_BYTES: u64 = 64 << 20;
 
-/// Mounts that wait for the task's process.
+/// The mounts that the supervisor has prepared for the task's process to attach.
 #[derive(Debug)]
-pub(crate) struct Stage {
+pub(crate) struct StagedMounts {
     lower: String,
     writable: bool,
     dev: OwnedFd,
-    /// Outer before inner, so that neither hides the other.
-    placed: Vec<Placed>,
-    /// Where all mounts go: one that lies inside of another needs a place there.
-    places: Vec<Place>,
-    /// Listens where programs may ask for certificates of their own.
+    /// Sorted with parents before children, so that no mount hides another.
+    mounts: Vec<PendingMount>,
+    /// All mount points. One that is nested in another mount must be created inside that mount.
+    mount_points: Vec<MountPoint>,
+    /// The listener of the Workload API socket.
     pub workload_api: Option<OwnedFd>,
 }
 
-/// A path that something is mounted at, and the mode of what has to be there before: [`FILE`] is a file, and [`NEW`] a folder on disk.
-type Place = (String, u32);
+/// The path of a mount point and the mode to create it with. [`FILE_MOUNT_MODE`] means a file, and
+/// [`UNINITIALIZED_MODE`] a directory for a volume or bind mount.
+type MountPoint = (String, u32);
 
-/// A mount and its place below the root.
+/// A detached mount and its target path in the task.
 #[derive(Debug)]
-struct Placed {
+struct PendingMount {
     path: String,
     mount: OwnedFd,
-    kind: Kind,
+    kind: MountKind,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Kind {
-    /// Something that goes over a place of our own, whatever the image has there.
-    Ours,
-    /// `/run/secrets`, which is such a place, too.
+enum MountKind {
+    /// A mount of the sandbox itself. Its mount point comes from the skeleton, regardless of what the image
+    /// has there.
+    Internal,
+    /// `/run/secrets`, whose mount point also comes from the skeleton.
     Secrets,
-    /// A folder or file of the host, and the mode of its [`Place`].
+    /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
     Host(u32),
-    /// A secret or config, and whose it is if that was said.
+    /// A secret or config, with its owner if the spec sets one.
     File(Option<FileOwner>),
     Volume {
         read_only: bool,
     },
 }
 
-impl Stage {
-    /// Leaves the host's mounts and prepares the task's. `state` is the launcher's folder, `mapping` says how the ids of layers and volumes
-    /// appear, `disks` are the file systems of volumes that have one of their own, and `values` yields the secrets' bytes.
+impl StagedMounts {
+    /// Leaves the host's mount namespace and prepares the task's mounts. `state` is the launcher's state
+    /// directory, `mapping` is the id mapping for layers and volumes, `disks` are the file systems of
+    /// size-limited volumes, and `values` yields the secret values.
     pub(crate) fn build(
         task: &Assignment,
         state: OwnedFd,
         mapping: Option<OwnedFd>,
-        disks: &[Disk],
+        disks: &[EncryptedDisk],
         values: Option<impl Read>,
-    ) -> Result<Stage, Refusal> {
+    ) -> Result<StagedMounts, LauncherError> {
         let spec = &task.spec;
         let base = task.record.range.base();
         let mapping = mapping.as_ref().map(AsFd::as_fd);
-        let host = HostPlaces::open(&task.offers, spec, base)?;
-        // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
-        rustix::process::fchdir(&state).step("enter the launcher's folder")?;
-        leave_mounts()?;
+        let host = HostMounts::open(&task.offers, spec, base)?;
+        // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
+        rustix::process::fchdir(&state).step("enter the launcher's state directory")?;
+        unshare_mounts()?;
         for disk in disks {
-            disk.unlock().step("open a volume with its key")?;
-            attach(&disk.mount, &disk.folder).step("mount a volume")?;
+            disk.unlock().step("unlock a volume")?;
+            attach(&disk.mount, &disk.directory).step("mount a volume")?;
         }
-        let in_memory = in_memory(spec);
-        let places = places(spec, &in_memory, &host);
-        let groups = task.record.groups.shown();
+        let in_memory = tmpfs_mounts(spec);
+        let places = collect_mount_points(spec, &in_memory, &host);
+        let groups = task.record.groups.task_mounts();
         let mut placed = open_volumes(task, mapping)?;
         placed.extend(open_devices()?);
         for (place, group) in &groups {
-            let shown = clone_read_only(&group.to_string_lossy()).step("show its control groups")?;
-            placed.push(Placed::new(&format!("/{place}"), shown, Kind::Ours));
+            let cgroup_mount = clone_read_only(&group.to_string_lossy()).step("mount the task's cgroups")?;
+            placed.push(PendingMount::new(
+                &format!("/{place}"),
+                cgroup_mount,
+                MountKind::Internal,
+            ));
         }
         let layers = task.layers.iter().map(|layer| open_layer(layer, mapping));
         let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
@@ -152,36 +162,46 @@ impl Stage {
             .as_ref()
             .map(|layer| layer.mount(spec, base, mapping));
         let upper = upper.transpose().step("create the writable layer")?;
-        let names = names(spec);
+        let names = resolver_files(spec);
 
         enter_stage(base)?;
-        // As root, who alone may make devices, while nothing is there that could lead elsewhere.
-        let dev = new_dev(base, &host).step("make /dev")?;
-        let secrets = values.is_some().then(|| secrets::memory(spec, base));
-        let secrets = secrets.transpose().step("make a place for secrets")?;
+        // Only root can create device nodes. Do it now, while the tree contains nothing that could redirect a
+        // path.
+        let dev = new_dev(base, &host).step("create /dev")?;
+        let secrets = values.is_some().then(|| secrets::create_fs(spec, base));
+        let secrets = secrets.transpose().step("create the file system for secrets")?;
         placed.extend(host.mounts);
 
-        let owner = Owner::become_id(base);
-        build_skeleton(spec, &places, &groups, &names).step("make the skeleton of the root")?;
-        fill_dev(dev.as_fd()).step("fill /dev")?;
+        let owner = FsIdGuard::become_id(base);
+        build_skeleton(spec, &places, &groups, &names).step("create the skeleton of the root file system")?;
+        fill_dev(dev.as_fd()).step("populate /dev")?;
         let mut workload_api = None;
-        if spec.network.as_ref().is_some_and(|it| it.workload_api) {
-            let (listener, place) = open_workload_api().step("open the Workload API")?;
+        if spec.network.as_ref().is_some_and(|network| network.workload_api) {
+            let (listener, socket_mount) = open_workload_api().step("open the Workload API")?;
             workload_api = Some(listener);
-            placed.push(Placed::new(WORKLOAD_API, place, Kind::Ours));
+            placed.push(PendingMount::new(
+                WORKLOAD_API_PATH,
+                socket_mount,
+                MountKind::Internal,
+            ));
         }
         if let Some(upper) = &upper {
             writable::attach_to_stage(upper).step("attach the writable layer")?;
         }
         for (number, layer) in layers.iter().enumerate() {
-            let place = format!("l/{number}");
-            make_folder(&place).step("place a layer")?;
-            attach(layer, &place).step("place a layer")?;
+            let target = format!("l/{number}");
+            create_dirs(&target).step("attach a layer")?;
+            attach(layer, &target).step("attach a layer")?;
         }
-        for place in &in_memory {
-            let made = tmpfs(base, place.size_bytes, "1777", DATA_ONLY).step("make a tmpfs")?;
-            make_places(made.as_fd(), &place.path, &places).step("make a place inside a tmpfs")?;
-            placed.push(Placed::new(&place.path, made, Kind::Ours));
+        for tmpfs_spec in &in_memory {
+            let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
+            create_nested_mount_points(tmpfs_mount.as_fd(), &tmpfs_spec.path, &places)
+                .step("create a mount point inside a tmpfs")?;
+            placed.push(PendingMount::new(
+                &tmpfs_spec.path,
+                tmpfs_mount,
+                MountKind::Internal,
+            ));
         }
         if let Some((memory, values)) = secrets.zip(values) {
             placed.extend(secrets::fill(&memory, spec, values)?);
@@ -189,59 +209,68 @@ impl Stage {
         drop(owner);
 
         placed.sort_by(|a, b| a.path.cmp(&b.path));
-        let stage = openat(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).step("seal the stage")?;
-        mount_setattr(stage.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None).step("seal the stage")?;
+        let stage = openat(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+            .step("make the staging root read-only")?;
+        mount_setattr(stage.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)
+            .step("make the staging root read-only")?;
         let layers = (0..layers.len()).map(|number| format!("/l/{number}:"));
-        Ok(Stage {
+        Ok(StagedMounts {
             lower: format!("/s:{}/b", layers.collect::<String>()),
             writable: spec.writable,
             dev,
-            placed,
-            places,
+            mounts: placed,
+            mount_points: places,
             workload_api,
         })
     }
 
-    /// Puts the task's root together and makes it the root of this process, which is in the
-    /// task's namespaces and has their privileges. `proc_is_there` runs while procfs is writable.
+    /// Assembles the task's root file system and pivots into it. The calling process must be privileged in
+    /// the task's namespaces. `configure_proc` runs while procfs is writable.
     pub(crate) fn assemble(
         &self,
-        proc_is_there: impl FnOnce(BorrowedFd<'_>) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        configure_proc: impl FnOnce(BorrowedFd<'_>) -> Result<(), LauncherError>,
+    ) -> Result<(), LauncherError> {
         let mut root = self.mount_root("")?;
-        let is_missing = |(path, mode): &Place| match *mode {
-            NEW => open_in(&root, path, OFlags::DIRECTORY).is_err(),
-            FILE => !is_covered(path, &self.places) && open_in(&root, path, OFlags::empty()).is_err(),
+        let is_missing = |(path, mode): &MountPoint| match *mode {
+            UNINITIALIZED_MODE => open_in(&root, path, OFlags::DIRECTORY).is_err(),
+            FILE_MOUNT_MODE => {
+                !is_inside_disk_mount(path, &self.mount_points)
+                    && open_in(&root, path, OFlags::empty()).is_err()
+            }
             _ => false,
         };
-        if self.places.iter().any(is_missing) {
-            // The image deletes the place, or has a link to nowhere there: ours goes over it.
+        if self.mount_points.iter().any(is_missing) {
+            // The image has a whiteout or a dangling symlink at a mount point, so put our own mount points on
+            // top.
             drop(root);
-            unmount("/r", UnmountFlags::DETACH).step("mount the image's layers again")?;
+            unmount("/r", UnmountFlags::DETACH).step("remount the image's layers")?;
             root = self.mount_root("/v:")?;
         }
 
         attach_below(&root, &self.dev, "dev").step("attach /dev")?;
-        let terminals = new_terminals().step("make its terminals")?;
-        attach_below(&root, &terminals, "dev/pts").step("make its terminals")?;
-        for placed in &self.placed {
-            placed.attach(&root, &self.places)?;
+        let terminals = new_devpts().step("mount /dev/pts")?;
+        attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
+        for placed in &self.mounts {
+            placed.attach(&root, &self.mount_points)?;
         }
-        seal(&self.dev).step("seal /dev")?;
+        make_read_only(&self.dev).step("make /dev read-only")?;
 
         let proc = new_proc().step("mount /proc")?;
         attach_below(&root, &proc, "proc").step("attach /proc")?;
-        proc_is_there(proc.as_fd())?;
-        for (names, cover) in [(&HIDDEN_FILES[..], "/empty"), (&HIDDEN_FOLDERS[..], "/void")] {
+        configure_proc(proc.as_fd())?;
+        for (names, cover) in [
+            (&MASKED_PROC_FILES[..], "/empty"),
+            (&MASKED_PROC_DIRS[..], "/void"),
+        ] {
             for name in names {
-                cover_below(&proc, name, cover).step("hide a part of /proc")?;
+                mask_proc_path(&proc, name, cover).step("mask a path in /proc")?;
             }
         }
-        seal(&proc).step("seal /proc")?;
+        make_read_only(&proc).step("make /proc read-only")?;
         change_root(&root).step("change the root")
     }
 
-    fn mount_root(&self, above: &str) -> Result<OwnedFd, Refusal> {
+    fn mount_root(&self, above: &str) -> Result<OwnedFd, LauncherError> {
         let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
         let mut options = format!(
             "lowerdir={above}{},redirect_dir=nofollow,metacopy=off",
@@ -258,23 +287,24 @@ impl Stage {
         openat(CWD, "/r", flags, Mode::empty()).step(step)
     }
 
-    /// Gives files, and new volumes of which the image says nothing, to the users that they are for. From here on nobody can change the files, nor
-    /// volumes that are only to be read.
-    pub(crate) fn hand_over(&self, spec: &TaskSpec, who: &Identity) -> Result<(), Refusal> {
-        for Placed { mount, kind, .. } in &self.placed {
+    /// Sets the owners of secrets and configs, and of new volumes for which the image has no directory. Then
+    /// makes the files and the read-only volumes read-only.
+    pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
+        for PendingMount { mount, kind, .. } in &self.mounts {
             match kind {
-                Kind::Ours | Kind::Host(_) => {}
-                Kind::Secrets => secrets::hand_over(mount, spec, who)?,
-                Kind::File(owner) => {
+                MountKind::Internal | MountKind::Host(_) => {}
+                MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
+                MountKind::File(owner) => {
                     if let Some(owner) = owner {
-                        give(mount, "", owner.uid, owner.gid).step("give a file to the task's user")?;
+                        change_owner(mount, "", owner.uid, owner.gid)
+                            .step("change the owner of a secret or config")?;
                     }
-                    seal(mount).step("seal a file")?;
+                    make_read_only(mount).step("make a secret or config read-only")?;
                 }
-                Kind::Volume { read_only } => {
-                    volumes::hand_over(mount, who).step("give a volume to the task's user")?;
+                MountKind::Volume { read_only } => {
+                    volumes::apply_ownership(mount, user).step("change the owner of a volume")?;
                     if *read_only {
-                        seal(mount).step("seal a volume")?;
+                        make_read_only(mount).step("make a volume read-only")?;
                     }
                 }
             }
@@ -283,30 +313,33 @@ impl Stage {
     }
 }
 
-impl Placed {
-    fn new(path: &str, mount: OwnedFd, kind: Kind) -> Placed {
+impl PendingMount {
+    fn new(path: &str, mount: OwnedFd, kind: MountKind) -> PendingMount {
         let path = path.to_owned();
-        Placed { path, mount, kind }
+        PendingMount { path, mount, kind }
     }
 
-    fn attach(&self, root: &OwnedFd, places: &[Place]) -> Result<(), Refusal> {
-        let Placed { path, mount, kind } = self;
+    fn attach(&self, root: &OwnedFd, mount_points: &[MountPoint]) -> Result<(), LauncherError> {
+        let PendingMount { path, mount, kind } = self;
         match kind {
-            Kind::Ours | Kind::Secrets => {
+            MountKind::Internal | MountKind::Secrets => {
                 attach_below(root, mount, path).step("attach a mount of the sandbox")
             }
-            Kind::File(_) | Kind::Host(_) => {
-                let place = open_in(root, path, OFlags::empty()).map_err(io::Error::from);
-                let attached = place.and_then(|place| attach_to(mount, &place));
-                attached.step("put a file or folder over what the image has there")
+            MountKind::File(_) | MountKind::Host(_) => {
+                let target = open_in(root, path, OFlags::empty()).map_err(io::Error::from);
+                let attached = target.and_then(|target| attach_to(mount, &target));
+                attached.step("attach a bind mount, secret or config")
             }
-            Kind::Volume { .. } => volumes::attach(mount, root, path, places).step("attach a volume"),
+            MountKind::Volume { .. } => {
+                volumes::attach(mount, root, path, mount_points).step("attach a volume")
+            }
         }
     }
 }
 
-/// The writable places in memory: `/tmp` is one, unless something else is there.
-fn in_memory(spec: &TaskSpec) -> Vec<Tmpfs> {
+/// Returns the task's tmpfs mounts. They include `/dev/shm`, and `/tmp` unless something else is mounted
+/// there.
+fn tmpfs_mounts(spec: &TaskSpec) -> Vec<Tmpfs> {
     let mut all = spec.tmpfs.clone();
     if !spec.mount_points().any(|path| path == "/tmp") {
         all.push(Tmpfs {
@@ -318,79 +351,93 @@ fn in_memory(spec: &TaskSpec) -> Vec<Tmpfs> {
         path: "/dev/shm".to_owned(),
         size_bytes: match spec.options.shm_bytes {
             0 => SHM_BYTES,
-            said => said,
+            bytes => bytes,
         },
     });
     all
 }
 
-fn places(spec: &TaskSpec, in_memory: &[Tmpfs], host: &HostPlaces) -> Vec<Place> {
-    let mut places = vec![("/run/secrets".to_owned(), 0o755)];
-    places.extend(in_memory.iter().map(|it| (it.path.clone(), 0o755)));
-    places.extend(spec.volumes.iter().map(|it| (it.path.clone(), NEW)));
-    places.extend(host.mounts.iter().filter_map(|it| match it.kind {
-        Kind::Host(mode) => Some((it.path.clone(), mode)),
+fn collect_mount_points(spec: &TaskSpec, in_memory: &[Tmpfs], host: &HostMounts) -> Vec<MountPoint> {
+    let mut mount_points = vec![("/run/secrets".to_owned(), 0o755)];
+    mount_points.extend(in_memory.iter().map(|mount| (mount.path.clone(), 0o755)));
+    mount_points.extend(
+        spec.volumes
+            .iter()
+            .map(|volume| (volume.path.clone(), UNINITIALIZED_MODE)),
+    );
+    mount_points.extend(host.mounts.iter().filter_map(|bind| match bind.kind {
+        MountKind::Host(mode) => Some((bind.path.clone(), mode)),
         _ => None,
     }));
-    let files = spec.secrets.iter().filter(|it| !it.path.is_empty());
-    places.extend(files.map(|it| (it.path.clone(), FILE)));
-    places
+    let files = spec.secrets.iter().filter(|secret| !secret.path.is_empty());
+    mount_points.extend(files.map(|secret| (secret.path.clone(), FILE_MOUNT_MODE)));
+    mount_points
 }
 
-/// Whether a place is in a folder that something on disk is mounted at.
-fn is_covered(path: &str, places: &[Place]) -> bool {
-    with_mode(places, NEW).any(|folder| folder != path && Path::new(path).starts_with(folder))
+/// Returns whether `path` is inside a volume or a bind-mounted directory.
+fn is_inside_disk_mount(path: &str, mount_points: &[MountPoint]) -> bool {
+    with_mode(mount_points, UNINITIALIZED_MODE)
+        .any(|directory| directory != path && Path::new(path).starts_with(directory))
 }
 
-/// The paths of the places that have this mode.
-fn with_mode(places: &[Place], wanted: u32) -> impl Iterator<Item = &String> {
-    let found = places.iter().filter(move |(_, mode)| *mode == wanted);
+/// Returns the paths of the mount points that have this mode.
+fn with_mode(mount_points: &[MountPoint], wanted: u32) -> impl Iterator<Item = &String> {
+    let found = mount_points.iter().filter(move |(_, mode)| *mode == wanted);
     found.map(|(path, _)| path)
 }
 
-/// The task's volumes. `mapping` says how their ids appear, where not as they are.
-fn open_volumes(task: &Assignment, mapping: Option<BorrowedFd<'_>>) -> Result<Vec<Placed>, Refusal> {
+/// Returns detached mounts of the task's volumes, id-mapped with `mapping` if it is set.
+fn open_volumes(
+    task: &Assignment,
+    mapping: Option<BorrowedFd<'_>>,
+) -> Result<Vec<PendingMount>, LauncherError> {
     let mut placed = Vec::new();
     for (volume, name) in task.spec.volumes.iter().zip(&task.record.volumes) {
-        let content = if volume.bytes > 0 { CONTENT } else { "." };
+        let content = if volume.bytes > 0 { CONTENT_DIR } else { "." };
         let mount = clone_tree(&format!("volumes/{name}/root/{content}")).step("open a volume")?;
-        mount_setattr(mount.as_fd(), NO_GAIN, mapping)
-            .step_as(RefusalCode::Unsupported, "map the ids of a volume")?;
+        mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)
+            .step_as(LauncherErrorCode::Unsupported, "map the ids of a volume")?;
         let read_only = volume.read_only;
-        placed.push(Placed::new(&volume.path, mount, Kind::Volume { read_only }));
+        placed.push(PendingMount::new(
+            &volume.path,
+            mount,
+            MountKind::Volume { read_only },
+        ));
     }
     Ok(placed)
 }
 
-fn open_layer(folder: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, Refusal> {
-    let mount = clone_tree(folder).step_as(RefusalCode::UnknownLayer, "open a layer")?;
-    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NO_GAIN, mapping)
-        .step_as(RefusalCode::Unsupported, "map the ids of a layer")?;
+fn open_layer(directory: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, LauncherError> {
+    let mount = clone_tree(directory).step_as(LauncherErrorCode::UnknownLayer, "open a layer")?;
+    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NOSUID_NODEV, mapping)
+        .step_as(LauncherErrorCode::Unsupported, "map the ids of a layer")?;
     Ok(mount)
 }
 
-/// From here on nobody else sees what this process mounts, nor it what others do.
-pub(crate) fn leave_mounts() -> Result<(), Refusal> {
-    unshare(CloneFlags::CLONE_NEWNS).step("leave the host's mounts")?;
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).step("separate the mounts")
+/// Moves this process into a new mount namespace without propagation in either direction.
+pub(crate) fn unshare_mounts() -> Result<(), LauncherError> {
+    unshare(CloneFlags::CLONE_NEWNS).step("unshare the mount namespace")?;
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+        .step("make the mounts private")
 }
 
-/// Enters what is on a volume, whose folder is the current one: `root`, with the file system over it that the volume may have.
-pub(crate) fn enter_volume(disk: Option<&Disk>) -> Result<(), Refusal> {
+/// Changes from a volume's directory to its content: `root`, or the content of the volume's own file system,
+/// which is mounted there first.
+pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherError> {
     let Some(disk) = disk else {
         return rustix::process::chdir("root").step("enter the volume");
     };
-    disk.unlock().step("open the volume with its key")?;
-    leave_mounts()?;
-    attach(&disk.mount, &disk.folder).step("mount the volume")?;
-    rustix::process::chdir(format!("{}/{CONTENT}", disk.folder)).step("enter the volume")
+    disk.unlock().step("unlock the volume")?;
+    unshare_mounts()?;
+    attach(&disk.mount, &disk.directory).step("mount the volume")?;
+    rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume")
 }
 
-/// Covers a place of procfs, when there is such a one, with a read-only piece of the stage.
-fn cover_below(proc: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
+/// Masks a path in procfs, if it exists, with an empty read-only file or directory from the stage.
+fn mask_proc_path(proc: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
     match open_below(proc, name) {
         Err(Errno::NOENT) => Ok(()),
         Err(error) => Err(error.into()),
-        Ok(place) => attach_to(&clone_tree(cover)?, &place),
+        Ok(target) => attach_to(&clone_tree(cover)?, &target),
     }
 }

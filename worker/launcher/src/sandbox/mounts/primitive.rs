@@ -1,13 +1,13 @@
-//! Single mounts, made and placed through descriptors.
+//! Primitives that create and attach single mounts through descriptors.
 
 use super::*;
 
-pub(crate) const NO_GAIN: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
-pub(super) const DATA_ONLY: u64 = NO_GAIN | MOUNT_ATTR_NOEXEC;
-/// Files in one tmpfs: kernel memory that its size does not count.
-const TMPFS_FILES: &str = "65536";
+pub(crate) const NOSUID_NODEV: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
+pub(super) const DATA_ONLY: u64 = NOSUID_NODEV | MOUNT_ATTR_NOEXEC;
+/// Maximum number of inodes in one tmpfs. Inodes use kernel memory that the size limit does not cover.
+const MAX_TMPFS_INODES: &str = "65536";
 
-/// A new file system, attached nowhere. An option without a value is a flag.
+/// Creates a detached mount of a new file system. An option with an empty value is a flag.
 pub(crate) fn new_mount(kind: &str, options: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     for (key, value) in options {
@@ -26,9 +26,9 @@ pub(super) fn new_proc() -> io::Result<OwnedFd> {
     new_mount("proc", &[], DATA_ONLY)
 }
 
-/// New terminals, of which nobody outside of this mount knows. The host has 4,096 for everybody. Their group is `tty`, as every distribution
-/// numbers it.
-pub(super) fn new_terminals() -> io::Result<OwnedFd> {
+/// Creates a private devpts instance. Its size is limited because the whole host has only 4,096 terminals.
+/// The gid is that of `tty` in every distribution.
+pub(super) fn new_devpts() -> io::Result<OwnedFd> {
     let options = [
         ("ptmxmode", "0666"),
         ("mode", "0620"),
@@ -38,7 +38,7 @@ pub(super) fn new_terminals() -> io::Result<OwnedFd> {
     new_mount("devpts", &options, DATA_ONLY & !MOUNT_ATTR_NODEV)
 }
 
-/// Whether tmpfs can be kept from swap here.
+/// Returns whether this kernel's tmpfs supports `noswap`.
 pub(crate) fn tmpfs_noswap() -> bool {
     unswapped_tmpfs(0, 4_096).is_ok()
 }
@@ -51,67 +51,68 @@ fn unswapped_tmpfs(owner: u32, size: u64) -> io::Result<OwnedFd> {
     tmpfs_with(owner, size, &[("mode", "0755"), ("noswap", "")], DATA_ONLY)
 }
 
-fn tmpfs_with(owner: u32, size: u64, further: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
+fn tmpfs_with(owner: u32, size: u64, extra: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
     let (owner, size) = (owner.to_string(), size.to_string());
     let options = [
         ("uid", &owner[..]),
         ("gid", &owner),
         ("size", &size),
-        ("nr_inodes", TMPFS_FILES),
+        ("nr_inodes", MAX_TMPFS_INODES),
     ];
-    new_mount("tmpfs", &[&options, further].concat(), attributes)
+    new_mount("tmpfs", &[&options, extra].concat(), attributes)
 }
 
-/// Memory that is never swapped. Before Linux 6.4 it has no limit, but what goes in is known, and it is sealed after.
-pub(super) fn unswapped(owner: u32, size: u64) -> io::Result<OwnedFd> {
+/// Creates an in-memory file system that is never swapped. Before Linux 6.4 it has no size limit, but its
+/// content has a known size and it is made read-only afterward.
+pub(super) fn new_noswap_fs(owner: u32, size: u64) -> io::Result<OwnedFd> {
     unswapped_tmpfs(owner, size).or_else(|_| {
         // ramfs has no uid option, and a launcher in a container lacks CAP_CHOWN. Its root belongs to the user who creates it.
-        let _owner = Owner::become_id(owner);
+        let _owner = FsIdGuard::become_id(owner);
         new_mount("ramfs", &[("mode", "0755")], DATA_ONLY)
     })
 }
 
-const CLONED: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE
+const CLONE_FLAGS: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE
     .union(OpenTreeFlags::OPEN_TREE_CLOEXEC)
     .union(OpenTreeFlags::AT_SYMLINK_NOFOLLOW);
 
-/// What is at a place, without what is mounted below it.
+/// Returns a detached, non-recursive bind mount of `path`.
 pub(crate) fn clone_tree(path: &str) -> io::Result<OwnedFd> {
-    Ok(open_tree(CWD, path, CLONED)?)
+    Ok(open_tree(CWD, path, CLONE_FLAGS)?)
 }
 
-/// The same as data that can only be read.
+/// Like [`clone_tree`], but read-only, `nosuid`, `nodev` and `noexec`.
 pub(super) fn clone_read_only(path: &str) -> io::Result<OwnedFd> {
     let mount = clone_tree(path)?;
     mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)?;
     Ok(mount)
 }
 
-/// What is at a place, with what is mounted below it.
+/// Returns a detached, recursive bind mount of `path`.
 pub(super) fn clone_whole_tree(path: &str) -> io::Result<OwnedFd> {
-    Ok(open_tree(CWD, path, CLONED | OpenTreeFlags::AT_RECURSIVE)?)
+    Ok(open_tree(CWD, path, CLONE_FLAGS | OpenTreeFlags::AT_RECURSIVE)?)
 }
 
-/// Puts a mount over a place of the current tree.
+/// Attaches a mount at `path` in the current tree.
 pub(crate) fn attach(mount: &OwnedFd, path: &str) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
     Ok(move_mount(mount, "", CWD, path, flags)?)
 }
 
-pub(super) fn attach_to(mount: &OwnedFd, place: &OwnedFd) -> io::Result<()> {
+pub(super) fn attach_to(mount: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(move_mount(mount, "", place, "", flags)?)
+    Ok(move_mount(mount, "", target, "", flags)?)
 }
 
-/// Opens a place below `root`, following no link whatsoever.
+/// Opens a path under `root` without following any symlink.
 pub(super) fn open_below(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     openat2(root, path, flags, Mode::empty(), resolve)
 }
 
-/// Opens a place below `root`, which is a folder or whatever else `kind` says. The image may have a link on the way, as `/var/run` often is: it
-/// leads to somewhere in the task's own tree.
+/// Opens a path under `root` with the additional flags `kind`. Symlinks in the image, such as `/var/run`, are
+/// resolved within `root`.
 pub(super) fn open_in(root: &OwnedFd, path: &str, kind: OFlags) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::PATH | OFlags::CLOEXEC | kind;
@@ -122,40 +123,40 @@ pub(super) fn attach_below(root: &OwnedFd, mount: &OwnedFd, path: &str) -> io::R
     attach_to(mount, &open_below(root, path)?)
 }
 
-/// From here on nobody can write to a mount.
-pub(super) fn seal(mount: &OwnedFd) -> io::Result<()> {
+/// Makes a mount read-only.
+pub(super) fn make_read_only(mount: &OwnedFd) -> io::Result<()> {
     mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY, None)
 }
 
-/// Makes a folder the root of this process, and leaves the one that was.
-pub(crate) fn change_root(folder: &OwnedFd) -> io::Result<()> {
-    rustix::process::fchdir(folder)?;
+/// Pivots into a new root directory and detaches the old root.
+pub(crate) fn change_root(directory: &OwnedFd) -> io::Result<()> {
+    rustix::process::fchdir(directory)?;
     pivot_root(".", ".")?;
     unmount(".", UnmountFlags::DETACH)?;
     Ok(rustix::process::chdir("/")?)
 }
 
-/// While it lives, files are made as another id: a launcher in a container may not change owners
-/// afterwards, but may be someone else.
+/// A guard that changes the file system uid and gid while it lives. A launcher in a container may be unable
+/// to change owners afterward, but can create files as another user.
 #[derive(Debug)]
-pub(crate) struct Owner(());
+pub(crate) struct FsIdGuard(());
 
-impl Owner {
-    /// Makes files as `id` until dropped.
-    pub(crate) fn become_id(id: u32) -> Owner {
-        let owner = Owner::become_group(id);
+impl FsIdGuard {
+    /// Creates files as the user and group `id` until dropped.
+    pub(crate) fn become_id(id: u32) -> FsIdGuard {
+        let owner = FsIdGuard::become_group(id);
         nix::unistd::setfsuid(nix::unistd::Uid::from_raw(id));
         owner
     }
 
-    /// Stays this user, and makes files as the group `id` until dropped.
-    pub(crate) fn become_group(id: u32) -> Owner {
+    /// Creates files as the current user and the group `id` until dropped.
+    pub(crate) fn become_group(id: u32) -> FsIdGuard {
         nix::unistd::setfsgid(nix::unistd::Gid::from_raw(id));
-        Owner(())
+        FsIdGuard(())
     }
 }
 
-impl Drop for Owner {
+impl Drop for FsIdGuard {
     fn drop(&mut self) {
         nix::unistd::setfsuid(nix::unistd::geteuid());
         nix::unistd::setfsgid(nix::unistd::getegid());

@@ -2,66 +2,81 @@
 
 use super::*;
 
-/// Rights of a file unless they are said: in `/run/secrets`, and elsewhere.
-const RIGHTS: (u32, u32) = (0o400, 0o444);
+/// The default file modes: in `/run/secrets`, and elsewhere.
+const DEFAULT_MODES: (u32, u32) = (0o400, 0o444);
 
-/// Memory for all of them, which belongs to `owner`.
-pub(super) fn memory(spec: &TaskSpec, owner: u32) -> io::Result<OwnedFd> {
-    let sizes = spec.secrets.iter().map(|it| u64::from(it.size));
+/// Creates a file system that is owned by `owner` and large enough for all secrets and configs.
+pub(super) fn create_fs(spec: &TaskSpec, owner: u32) -> io::Result<OwnedFd> {
+    let sizes = spec.secrets.iter().map(|secret| u64::from(secret.size));
     let pages: u64 = sizes.map(|size| size.next_multiple_of(4_096)).sum();
-    unswapped(owner, pages + 65_536)
+    new_noswap_fs(owner, pages + 65_536)
 }
 
-/// Moves the values from the stream into that memory; the buffer between is wiped. Gives the folder that is to be `/run/secrets`, and the
-/// files that are to be elsewhere.
-pub(super) fn fill(memory: &OwnedFd, spec: &TaskSpec, mut values: impl Read) -> Result<Vec<Placed>, Refusal> {
-    attach(memory, "f").step("make a place for secrets")?;
-    make_folder("f/s").step("make a place for secrets")?;
+/// Copies the values from the stream into files in `memory`, and zeroizes the buffer. Returns the mounts for
+/// `/run/secrets` and for the files with other paths.
+pub(super) fn fill(
+    memory: &OwnedFd,
+    spec: &TaskSpec,
+    mut values: impl Read,
+) -> Result<Vec<PendingMount>, LauncherError> {
+    attach(memory, "f").step("prepare the file system for secrets")?;
+    create_dirs("f/s").step("prepare the file system for secrets")?;
     let mut buffer = Zeroizing::new([0; 8192]);
     let mut placed = Vec::new();
     for (number, secret) in spec.secrets.iter().enumerate() {
-        let (place, rights) = match secret.path.is_empty() {
-            true => (format!("f/s/{}", secret.name), RIGHTS.0),
-            false => (format!("f/{number}"), RIGHTS.1),
+        let (file_path, file_mode) = match secret.path.is_empty() {
+            true => (format!("f/s/{}", secret.name), DEFAULT_MODES.0),
+            false => (format!("f/{number}"), DEFAULT_MODES.1),
         };
-        let rights = secret.owner.map_or(rights, |it| it.mode);
-        let mut file = create_file(CWD, &place, rights).step("make a secret's file")?;
-        let mut left = secret.size as usize;
-        while left > 0 {
-            let wanted = left.min(buffer.len());
+        let file_mode = secret.owner.map_or(file_mode, |owner| owner.mode);
+        let mut file = create_file(CWD, &file_path, file_mode).step("create a secret's file")?;
+        let mut remaining = secret.size as usize;
+        while remaining > 0 {
+            let wanted = remaining.min(buffer.len());
             let read = values.read(&mut buffer[..wanted]).step("receive a secret")?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof).step("receive a secret");
             }
             file.write_all(&buffer[..read]).step("store a secret")?;
-            left -= read;
+            remaining -= read;
         }
         if !secret.path.is_empty() {
-            let mount = clone_tree(&place).step("show a file")?;
-            placed.push(Placed::new(&secret.path, mount, Kind::File(secret.owner)));
+            let mount = clone_tree(&file_path).step("bind-mount a secret or config")?;
+            placed.push(PendingMount::new(
+                &secret.path,
+                mount,
+                MountKind::File(secret.owner),
+            ));
         }
     }
     let surplus = values.read(&mut buffer[..1]);
     if surplus.step("receive the end of the secrets")? != 0 {
         return Err(io::Error::other("more bytes than declared")).step("receive the secrets");
     }
-    let folder = clone_tree("f/s").step("show the secrets")?;
-    placed.push(Placed::new("/run/secrets", folder, Kind::Secrets));
+    let directory = clone_tree("f/s").step("bind-mount the secrets")?;
+    placed.push(PendingMount::new("/run/secrets", directory, MountKind::Secrets));
     Ok(placed)
 }
 
-/// Gives the files in `/run/secrets` to the users that they are for; from here on nobody can change them. A program that starts as root to become
-/// another user often reads its secrets after that, so they are everybody's in its task, as container engines have them.
-pub(super) fn hand_over(folder: &OwnedFd, spec: &TaskSpec, who: &Identity) -> Result<(), Refusal> {
-    let changes_user = spec.sandbox == Sandbox::Baseline && who.uid == 0;
-    for file in spec.secrets.iter().filter(|it| it.path.is_empty()) {
-        let (uid, gid) = file.owner.map_or((who.uid, who.gid), |it| (it.uid, it.gid));
-        give(folder, &file.name, uid, gid).step("give a file to the task's user")?;
+/// Sets the owners of the files in `/run/secrets`, and makes the mount read-only. An application that starts
+/// as root and switches user often reads its secrets afterward. In that case the files are readable by every
+/// user in the task, as in other container engines.
+pub(super) fn apply_ownership(
+    directory: &OwnedFd,
+    spec: &TaskSpec,
+    user: &ResolvedUser,
+) -> Result<(), LauncherError> {
+    let changes_user = spec.sandbox == Sandbox::Baseline && user.uid == 0;
+    for file in spec.secrets.iter().filter(|secret| secret.path.is_empty()) {
+        let (uid, gid) = file
+            .owner
+            .map_or((user.uid, user.gid), |owner| (owner.uid, owner.gid));
+        change_owner(directory, &file.name, uid, gid).step("change the owner of a secret or config")?;
         if changes_user && file.owner.is_none() {
-            let readable = Mode::from_raw_mode(RIGHTS.1);
-            chmodat(folder, &file.name, readable, AtFlags::empty())
-                .step("give a secret to the task's users")?;
+            let readable = Mode::from_raw_mode(DEFAULT_MODES.1);
+            chmodat(directory, &file.name, readable, AtFlags::empty())
+                .step("make a secret readable by the task's users")?;
         }
     }
-    seal(folder).step("seal the secrets")
+    make_read_only(directory).step("make the secrets read-only")
 }

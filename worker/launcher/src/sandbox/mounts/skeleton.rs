@@ -5,7 +5,8 @@ use crate::connection::listen;
 use rustix::fs::mknodat;
 use rustix::net::SocketType;
 
-/// What a program may expect in `/dev`: (name, major, minor). No disk, no memory. `tty` is the terminal that a program has, if any.
+/// The standard devices in `/dev`, as (name, major, minor). There are no disk or memory devices. `tty` is the
+/// process's controlling terminal, if any.
 const DEVICES: [(&str, u32, u32); 6] = [
     ("null", 1, 3),
     ("zero", 1, 5),
@@ -23,88 +24,100 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Bytes of the host's names that a task in its network is given.
-const MAX_NAMES_BYTES: u64 = 1 << 20;
-/// The mode of a place that is a file.
-pub(super) const FILE: u32 = libc::S_IFREG | 0o644;
+/// Maximum size of the host's `/etc/hosts` and `/etc/resolv.conf` for a task on the host network.
+const MAX_RESOLVER_FILE_BYTES: u64 = 1 << 20;
+/// The mode of a mount point that is a file.
+pub(super) const FILE_MOUNT_MODE: u32 = libc::S_IFREG | 0o644;
 
-/// Folders there, which have mounts of their own.
-const DEVICE_FOLDERS: [&str; 2] = ["shm", "pts"];
+/// The directories in `/dev` that have their own mounts.
+const DEVICE_DIRECTORIES: [&str; 2] = ["shm", "pts"];
 
-/// Whether this path in `/dev` is, or lies in, what every task has there.
-pub(crate) fn is_every_tasks(path: &str) -> bool {
+/// Returns whether `path` is, or is inside, one of the entries that every task has in `/dev`.
+pub(crate) fn is_standard_device(path: &str) -> bool {
     let name = path.trim_start_matches("/dev/").split('/').next();
-    let mut all = DEVICES.map(|it| it.0).to_vec();
-    all.extend(DEVICE_LINKS.map(|it| it.0));
-    all.extend(DEVICE_FOLDERS);
-    all.into_iter().any(|it| Some(it) == name)
+    let mut all = DEVICES.map(|device| device.0).to_vec();
+    all.extend(DEVICE_LINKS.map(|link| link.0));
+    all.extend(DEVICE_DIRECTORIES);
+    all.into_iter().any(|entry| Some(entry) == name)
 }
 
-/// A folder, with those above it.
-pub(super) fn make_folder(path: impl AsRef<Path>) -> io::Result<()> {
+/// Creates a directory and any missing parents.
+pub(super) fn create_dirs(path: impl AsRef<Path>) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(path)
 }
 
-/// Exchanges the host's tree for a small one of ours, with a complete procfs in it: without one, the
-/// kernel refuses the task's own.
-pub(super) fn enter_stage(base: u32) -> Result<(), Refusal> {
-    let stage = tmpfs(base, 8 << 20, "0755", NO_GAIN).step("make the stage")?;
-    attach(&stage, "stage").step("enter the stage")?;
-    rustix::process::fchdir(&stage).step("enter the stage")?;
-    let owner = Owner::become_id(base);
-    for folder in ["proc", "b", "f", "l", "r", "s", "u", "v", "void"] {
-        make_folder(folder).step("make the stage")?;
+/// Pivots from the host's tree into the stage, a small tmpfs. The stage contains a full procfs mount, without
+/// which the kernel does not let the task mount its own.
+pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
+    let stage = tmpfs(base, 8 << 20, "0755", NOSUID_NODEV).step("create the staging root")?;
+    attach(&stage, "stage").step("enter the staging root")?;
+    rustix::process::fchdir(&stage).step("enter the staging root")?;
+    let owner = FsIdGuard::become_id(base);
+    for directory in ["proc", "b", "f", "l", "r", "s", "u", "v", "void"] {
+        create_dirs(directory).step("create the staging root")?;
     }
-    File::create("empty").step("make the stage")?;
+    File::create("empty").step("create the staging root")?;
     drop(owner);
-    // A plain user's launcher may not make one, as it has its processes among the host's. The one that is there does as well.
+    // A rootless launcher cannot mount a new procfs, because it is in the host's PID namespace. The existing
+    // one works too.
     let proc = new_proc().or_else(|_| clone_whole_tree("/proc"));
-    let shown = proc.and_then(|proc| attach(&proc, "proc"));
-    shown.step("show a complete /proc")?;
+    let attached = proc.and_then(|proc| attach(&proc, "proc"));
+    attached.step("mount a full /proc")?;
     change_root(&stage).step("leave the host's tree")
 }
 
-/// The topmost layer, ours: the places that mounts go to, as folders whatever the image has there, and the three files by which a
-/// host's name service would show. And the lowest one, for a working folder
-/// and for places on disk that the image does not have.
+/// Builds the layers that surround the image. The top layer has the sandbox's mount points, as directories
+/// regardless of the image's content, and `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. The bottom
+/// layer has the working directory and the mount points for volumes, bind mounts and files, in case the image
+/// lacks them.
 pub(super) fn build_skeleton(
     spec: &TaskSpec,
-    places: &[Place],
+    mount_points: &[MountPoint],
     groups: &[(String, &Path)],
     (hosts, resolver): &(String, String),
 ) -> io::Result<()> {
-    for place in ["/dev", "/proc", "/etc", "/run/secrets"] {
-        make_folder(format!("s{place}"))?;
+    for target in ["/dev", "/proc", "/etc", "/run/secrets"] {
+        create_dirs(format!("s{target}"))?;
     }
-    for (place, _) in places.iter().filter(|(_, mode)| *mode != NEW && *mode != FILE) {
-        // These take the place of the image's folders above them: who could write there still has to. There is no umask.
-        fs::create_dir_all(format!("s{place}"))?;
+    for (target, _) in mount_points
+        .iter()
+        .filter(|(_, mode)| *mode != UNINITIALIZED_MODE && *mode != FILE_MOUNT_MODE)
+    {
+        // These hide the modes of the image's parent directories, which must stay writable. The umask is 0.
+        fs::create_dir_all(format!("s{target}"))?;
     }
-    for (place, _) in groups {
-        make_folder(format!("s/{place}"))?;
+    for (target, _) in groups {
+        create_dirs(format!("s/{target}"))?;
     }
-    // A volume that something of ours lies in takes owner and mode from here: its task's user has to be able to write to it.
-    let mut folders: Vec<&String> = with_mode(places, NEW).collect();
-    for place in folders.iter().map(|path| format!("s{path}")) {
-        if Path::new(&place).exists() {
-            fs::set_permissions(place, fs::Permissions::from_mode(0o777))?;
+    // A volume that contains a skeleton path takes its owner and mode from here, and must be writable by the
+    // task's user.
+    let mut directories: Vec<&String> = with_mode(mount_points, UNINITIALIZED_MODE).collect();
+    for target in directories.iter().map(|path| format!("s{path}")) {
+        if Path::new(&target).exists() {
+            fs::set_permissions(target, fs::Permissions::from_mode(0o777))?;
         }
     }
-    // Below the image, so that a folder of its own keeps its owner and mode. Whoever works in one of ours may write there.
+    // Below the image, so that the image's own directory keeps its owner and mode. If it has none, the task
+    // can write to this one.
     fs::create_dir_all(format!("b{}", spec.workdir))?;
-    // Nobody may enter one of them, so what is inside another comes first.
-    folders.sort_by(|a, b| b.cmp(a));
+    // These directories get a mode that denies access, so handle children before their parents.
+    directories.sort_by(|a, b| b.cmp(a));
     for layer in ["b", "v"] {
-        for path in with_mode(places, FILE).filter(|path| !is_covered(path, places)) {
-            let place = format!("{layer}{path}");
-            make_folder(Path::new(&place).parent().unwrap_or(Path::new(layer)))?;
-            File::create(place)?;
+        for path in
+            with_mode(mount_points, FILE_MOUNT_MODE).filter(|path| !is_inside_disk_mount(path, mount_points))
+        {
+            let target = format!("{layer}{path}");
+            create_dirs(Path::new(&target).parent().unwrap_or(Path::new(layer)))?;
+            File::create(target)?;
         }
-        for path in &folders {
-            make_folder(format!("{layer}{path}"))?;
+        for path in &directories {
+            create_dirs(format!("{layer}{path}"))?;
         }
-        for path in &folders {
-            fs::set_permissions(format!("{layer}{path}"), fs::Permissions::from_mode(NEW))?;
+        for path in &directories {
+            fs::set_permissions(
+                format!("{layer}{path}"),
+                fs::Permissions::from_mode(UNINITIALIZED_MODE),
+            )?;
         }
     }
     let name = format!("{}\n", spec.hostname);
@@ -116,15 +129,17 @@ pub(super) fn build_skeleton(
     Ok(())
 }
 
-/// The files hosts(5) and resolv.conf(5). Services are in the first one, too, since most programs read it before they ask; without somebody
-/// to ask, some wait for seconds before they believe that a name is none. Who is in the host's network has the host's own.
-pub(super) fn names(spec: &TaskSpec) -> (String, String) {
+/// Returns the contents of `/etc/hosts` and `/etc/resolv.conf`. Services are also listed in `/etc/hosts`,
+/// because most resolvers read it first, and some wait several seconds for an unreachable DNS server. A task
+/// on the host network gets the host's files.
+pub(super) fn resolver_files(spec: &TaskSpec) -> (String, String) {
     let name = &spec.hostname;
     if spec.host_network {
-        // One that cannot be read has nothing to say.
+        // An unreadable file is treated as empty.
         let [hosts, resolver] = ["/etc/hosts", "/etc/resolv.conf"].map(|path| {
             let mut text = String::new();
-            let read = File::open(path).and_then(|file| file.take(MAX_NAMES_BYTES).read_to_string(&mut text));
+            let read = File::open(path)
+                .and_then(|file| file.take(MAX_RESOLVER_FILE_BYTES).read_to_string(&mut text));
             read.map(|_| text).unwrap_or_default()
         });
         return (format!("{hosts}\n127.0.0.1\t{name}\n"), resolver);
@@ -142,39 +157,44 @@ pub(super) fn names(spec: &TaskSpec) -> (String, String) {
     (hosts, resolver)
 }
 
-/// Makes the places in a mount, which is at `path`, that other mounts go to; each with its mode.
-pub(super) fn make_places(mount: BorrowedFd<'_>, path: &str, all: &[Place]) -> io::Result<()> {
-    for (place, mode) in all {
-        // Of a longer name only, it is beside it.
-        let Some(inner) = place.strip_prefix(path).filter(|rest| rest.starts_with('/')) else {
+/// Creates the mount points that are nested inside `mount`, whose own mount point is `path`.
+pub(super) fn create_nested_mount_points(
+    mount: BorrowedFd<'_>,
+    path: &str,
+    all: &[MountPoint],
+) -> io::Result<()> {
+    for (target, mode) in all {
+        // A path that only shares a name prefix is a sibling, not a child.
+        let Some(inner) = target.strip_prefix(path).filter(|rest| rest.starts_with('/')) else {
             continue;
         };
         let inner = &inner[1..];
-        make_folders_above(mount, inner)?;
-        let rights = Mode::from_raw_mode(mode & 0o7777);
+        create_parent_dirs(mount, inner)?;
+        let permissions = Mode::from_raw_mode(mode & 0o7777);
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        there_already(match *mode {
-            FILE => openat(mount, inner, flags, rights).map(drop),
-            _ => mkdirat(mount, inner, rights),
+        ignore_exists(match *mode {
+            FILE_MOUNT_MODE => openat(mount, inner, flags, permissions).map(drop),
+            _ => mkdirat(mount, inner, permissions),
         })?;
     }
     Ok(())
 }
 
-fn make_folders_above(below: BorrowedFd<'_>, path: &str) -> io::Result<()> {
-    let mut folders = path.match_indices('/').map(|(end, _)| &path[..end]);
-    folders.try_for_each(|it| there_already(mkdirat(below, it, Mode::from_raw_mode(0o755))))
+fn create_parent_dirs(below: BorrowedFd<'_>, path: &str) -> io::Result<()> {
+    let mut directories = path.match_indices('/').map(|(end, _)| &path[..end]);
+    directories.try_for_each(|parent| ignore_exists(mkdirat(below, parent, Mode::from_raw_mode(0o755))))
 }
 
-fn there_already(made: Result<(), Errno>) -> io::Result<()> {
-    match made {
+fn ignore_exists(result: Result<(), Errno>) -> io::Result<()> {
+    match result {
         Ok(()) | Err(Errno::EXIST) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The mount of `/dev`, with devices of the host. Nobody but the task has it, so their rights are everybody's.
-pub(super) fn new_dev(base: u32, host: &HostPlaces) -> io::Result<OwnedFd> {
+/// Creates the `/dev` mount with the requested host devices. Only the task can see it, so the devices are
+/// accessible to all of its users.
+pub(super) fn new_dev(base: u32, host: &HostMounts) -> io::Result<OwnedFd> {
     let attributes = match host.devices[..] {
         [] => DATA_ONLY,
         _ => DATA_ONLY & !MOUNT_ATTR_NODEV,
@@ -182,13 +202,13 @@ pub(super) fn new_dev(base: u32, host: &HostPlaces) -> io::Result<OwnedFd> {
     let dev = tmpfs(base, 1 << 16, "0755", attributes)?;
     for device in &host.devices {
         let path = device.path.trim_start_matches("/dev/");
-        make_folders_above(dev.as_fd(), path)?;
+        create_parent_dirs(dev.as_fd(), path)?;
         let kind = match device.is_block {
             true => FileType::BlockDevice,
             false => FileType::CharacterDevice,
         };
-        let rights = Mode::from_raw_mode(if device.read_only { 0o444 } else { 0o666 });
-        mknodat(&dev, path, kind, rights, device.number)?;
+        let permissions = Mode::from_raw_mode(if device.read_only { 0o444 } else { 0o666 });
+        mknodat(&dev, path, kind, permissions, device.number)?;
     }
     Ok(dev)
 }
@@ -200,33 +220,36 @@ pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
     for (name, target) in DEVICE_LINKS {
         symlinkat(target, dev, name)?;
     }
-    for folder in DEVICE_FOLDERS {
-        mkdirat(dev, folder, Mode::from_raw_mode(0o755))?;
+    for directory in DEVICE_DIRECTORIES {
+        mkdirat(dev, directory, Mode::from_raw_mode(0o755))?;
     }
     Ok(())
 }
 
-/// Listens in the topmost layer, and gives a mount of the socket as well: through an overlay the kernel does not find who listens. Every user of
-/// the task may connect, and nobody outside of its tree can.
+/// Listens on the Workload API socket in the top layer, and also returns a bind mount of the socket, because
+/// the kernel cannot connect to a socket through an overlay. Every user in the task can connect, and no
+/// process outside its tree can.
 pub(super) fn open_workload_api() -> io::Result<(OwnedFd, OwnedFd)> {
-    let place = format!("s{WORKLOAD_API}");
-    let listener = listen(Path::new(&place), SocketType::STREAM, 0o666)?;
-    Ok((listener, clone_read_only(&place)?))
+    let socket_path = format!("s{WORKLOAD_API_PATH}");
+    let listener = listen(Path::new(&socket_path), SocketType::STREAM, 0o666)?;
+    Ok((listener, clone_read_only(&socket_path)?))
 }
 
-/// The host's harmless devices, each checked to be what its name says.
-pub(super) fn open_devices() -> Result<Vec<Placed>, Refusal> {
+/// Returns bind mounts of the host's standard devices, after checking their device numbers.
+pub(super) fn open_devices() -> Result<Vec<PendingMount>, LauncherError> {
     let mut devices = Vec::new();
     for (name, major, minor) in DEVICES {
         let path = format!("/dev/{name}");
         let mount = clone_tree(&path).step("open a device")?;
-        let facts = fstat(&mount).step("check a device")?;
-        let kind = FileType::from_raw_mode(facts.st_mode);
-        if kind != FileType::CharacterDevice || facts.st_rdev != libc::makedev(major, minor) {
-            return Err(io::Error::other(format!("{path} is not what it should be"))).step("check a device");
+        let stat = fstat(&mount).step("check a device")?;
+        let kind = FileType::from_raw_mode(stat.st_mode);
+        if kind != FileType::CharacterDevice || stat.st_rdev != libc::makedev(major, minor) {
+            return Err(io::Error::other(format!("{path} is not the expected device")))
+                .step("check a device");
         }
-        mount_setattr(mount.as_fd(), MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC, None).step("seal a device")?;
-        devices.push(Placed::new(&path, mount, Kind::Ours));
+        mount_setattr(mount.as_fd(), MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC, None)
+            .step("restrict a device mount")?;
+        devices.push(PendingMount::new(&path, mount, MountKind::Internal));
     }
     Ok(devices)
 }

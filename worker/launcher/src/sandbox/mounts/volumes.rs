@@ -1,8 +1,8 @@
-//! Volumes in a task's tree: where they go, and what a new one begins with.
+//! Attaches volumes to a task's tree and initializes new ones from the image.
 //!
-//! A volume's files belong to the image range, and are shown to each task with the ids of its own range, so that it outlives any of
-//! them. What a new one takes from the image is copied by the task's process before it gives up its privileges: those
-//! reach its own tree, and nothing of the host.
+//! A volume's files belong to the image id range and are id-mapped into each task's own range, so that the
+//! volume outlives any one task. The task's process copies a new volume's initial content from the image
+//! before it drops its privileges, which extend only to its own tree and not to the host.
 
 use super::*;
 use crate::clock;
@@ -10,68 +10,81 @@ use crate::unpack::tree;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 
-/// The mode of a volume's folder that no task has had yet, and of a folder that is there only for a volume to be put on. No program
-/// gives its data folder a mode by which nobody may enter it.
-pub(crate) const NEW: u32 = 0o1000;
-/// How long a replica waits for another one that fills the same volume.
-const FILLED: Duration = Duration::from_secs(60);
+/// The mode of a volume's directory that no task has used yet, and of a directory that exists only as a
+/// volume's mount point. No application gives its data directory a mode that denies all access.
+pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
+/// How long a replica waits for another one that is initializing the same volume.
+const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Puts a volume where it belongs. A new one takes what the image has there, with owner and mode.
-pub(super) fn attach(mount: &OwnedFd, root: &OwnedFd, path: &str, places: &[Place]) -> io::Result<()> {
-    let place = open_in(root, path, OFlags::DIRECTORY)?;
-    let folder = while_new(mount, |folder| fill(folder, &place))?;
-    make_places(folder.as_fd(), path, places)?;
-    attach_to(mount, &place)
+/// Attaches a volume at `path`. A new volume is initialized with the image's content, owner and mode at that
+/// path.
+pub(super) fn attach(
+    mount: &OwnedFd,
+    root: &OwnedFd,
+    path: &str,
+    mount_points: &[MountPoint],
+) -> io::Result<()> {
+    let target = open_in(root, path, OFlags::DIRECTORY)?;
+    let directory = init_once(mount, |directory| populate(directory, &target))?;
+    create_nested_mount_points(directory.as_fd(), path, mount_points)?;
+    attach_to(mount, &target)
 }
 
-/// Gives a volume to the task's user if the image has no folder there, as it would otherwise be nobody's to write to.
-pub(super) fn hand_over(mount: &OwnedFd, who: &Identity) -> io::Result<()> {
-    while_new(mount, |folder| own(folder, who.uid, who.gid, 0o755)).map(drop)
+/// Gives a new volume to the task's user if the image has no directory at its path. Otherwise no user could
+/// write to it.
+pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Result<()> {
+    init_once(mount, |directory| {
+        mark_initialized(directory, user.uid, user.gid, 0o755)
+    })
+    .map(drop)
 }
 
-/// Does something to a volume's folder that no task had yet, unless another task of the volume is faster.
-fn while_new(mount: &OwnedFd, change: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<OwnedFd> {
-    let folder = open_folder(mount, ".")?;
-    let is_new = || Ok::<_, io::Error>(mode(&fstat(&folder)?) == NEW);
+/// Applies `change` to a volume's directory if the volume is still uninitialized and no other task
+/// initializes it first.
+fn init_once(mount: &OwnedFd, change: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<OwnedFd> {
+    let directory = open_directory(mount, ".")?;
+    let is_new = || Ok::<_, io::Error>(mode(&fstat(&directory)?) == UNINITIALIZED_MODE);
     if is_new()? {
-        let _lock = lock(&folder)?;
+        let _lock = lock(&directory)?;
         if is_new()? {
-            change(&folder)?;
+            change(&directory)?;
         }
     }
-    Ok(folder)
+    Ok(directory)
 }
 
-fn mode(facts: &Stat) -> u32 {
-    facts.st_mode & 0o7777
+fn mode(stat: &Stat) -> u32 {
+    stat.st_mode & 0o7777
 }
 
-/// The last change of both makes a volume one that is in use: who is interrupted before begins anew.
-fn own(folder: &OwnedFd, uid: u32, gid: u32, mode: u32) -> io::Result<()> {
-    give(folder, "", uid, gid)?;
-    Ok(fchmod(folder, Mode::from_raw_mode(mode))?)
+/// Sets the owner and then the mode. The mode change marks the volume as initialized, so an interrupted
+/// initialization starts over.
+fn mark_initialized(directory: &OwnedFd, uid: u32, gid: u32, mode: u32) -> io::Result<()> {
+    change_owner(directory, "", uid, gid)?;
+    Ok(fchmod(directory, Mode::from_raw_mode(mode))?)
 }
 
-/// Only who fills a new volume holds this, and no program of a task runs on it yet.
-fn lock(folder: &OwnedFd) -> io::Result<OwnedFd> {
-    let lock = open_folder(folder, ".")?;
+/// Takes the initialization lock of a new volume. No application is using the volume yet, so only
+/// initializers hold it.
+fn lock(directory: &OwnedFd) -> io::Result<OwnedFd> {
+    let lock = open_directory(directory, ".")?;
     let is_locked = || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok());
-    let late = "another task is still filling it with the image's files";
-    clock::retry(FILLED, late, is_locked)?;
+    let timeout_message = "another task is still copying the image's files into the volume";
+    clock::poll_until(INIT_LOCK_TIMEOUT, timeout_message, is_locked)?;
     Ok(lock)
 }
 
-fn fill(folder: &OwnedFd, place: &OwnedFd) -> io::Result<()> {
-    let facts = fstat(place)?;
-    // Of a start that was interrupted.
-    tree::empty(folder.as_fd())?;
-    if mode(&facts) == NEW {
+fn populate(directory: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
+    let stat = fstat(target)?;
+    // Remove anything left by an interrupted start.
+    tree::remove_contents(directory.as_fd())?;
+    if mode(&stat) == UNINITIALIZED_MODE {
         return Ok(());
     }
-    let image = open_folder(place, ".")?;
-    if tree::copy(image.as_fd(), folder.as_fd())? {
-        // Else a power cut could leave empty files in a volume that counts as filled.
-        rustix::fs::syncfs(folder)?;
+    let image = open_directory(target, ".")?;
+    if tree::copy(image.as_fd(), directory.as_fd())? {
+        // Otherwise a power failure could leave empty files in a volume that is marked as initialized.
+        rustix::fs::syncfs(directory)?;
     }
-    own(folder, facts.st_uid, facts.st_gid, mode(&facts))
+    mark_initialized(directory, stat.st_uid, stat.st_gid, mode(&stat))
 }

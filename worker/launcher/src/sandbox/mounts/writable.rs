@@ -5,11 +5,11 @@
 
 use super::*;
 use crate::disk;
-use crate::message::NodeFacts;
+use crate::message::HostInfo;
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};
 
-/// Where a task's changes to its root file system are stored.
+/// The storage for a task's changes to its root file system.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum WritableLayer {
     /// A tmpfs of half the task's memory limit.
@@ -22,7 +22,7 @@ pub(crate) enum WritableLayer {
 
 impl WritableLayer {
     /// Chooses the best storage that the node supports. Returns `None` for a read-only root.
-    pub(crate) fn choose(spec: &TaskSpec, facts: &NodeFacts) -> Option<WritableLayer> {
+    pub(crate) fn choose(spec: &TaskSpec, facts: &HostInfo) -> Option<WritableLayer> {
         spec.writable.then(|| {
             if facts.tmpfs_xattrs {
                 WritableLayer::Tmpfs
@@ -45,11 +45,11 @@ impl WritableLayer {
     ) -> io::Result<OwnedFd> {
         let size_bytes = spec.limits.memory_bytes / 2;
         match self {
-            WritableLayer::Tmpfs => tmpfs(base, size_bytes, "0755", NO_GAIN),
+            WritableLayer::Tmpfs => tmpfs(base, size_bytes, "0755", NOSUID_NODEV),
             WritableLayer::LoopDevice => disk::mount_temporary(size_bytes, base),
             WritableLayer::Volume(name) => {
                 let mount = clone_tree(&format!("volumes/{name}/root"))?;
-                mount_setattr(mount.as_fd(), NO_GAIN, mapping)?;
+                mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)?;
                 Ok(mount)
             }
         }
@@ -61,14 +61,14 @@ pub(super) fn attach_to_stage(mount: &OwnedFd) -> io::Result<()> {
     attach(mount, "u")?;
     // A new volume has a mode that denies all access.
     fs::set_permissions("u", fs::Permissions::from_mode(0o755))?;
-    make_folder("u/upper")?;
-    make_folder("u/work")
+    create_dirs("u/upper")?;
+    create_dirs("u/work")
 }
 
 /// Returns whether tmpfs supports `user.*` xattrs on this kernel.
 pub(crate) fn tmpfs_supports_xattrs() -> bool {
     let set_xattr = || -> io::Result<()> {
-        let root = open_folder(tmpfs(0, 4_096, "0755", NO_GAIN)?, ".")?;
+        let root = open_directory(tmpfs(0, 4_096, "0755", NOSUID_NODEV)?, ".")?;
         Ok(fsetxattr(root, "user.probe", b"y", XattrFlags::empty())?)
     };
     set_xattr().is_ok()

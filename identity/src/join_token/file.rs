@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use bulkhead_proto::limits::TICKET_BYTES;
+use bulkhead_proto::limits::MAX_JOIN_TOKEN_BYTES;
 use zeroize::Zeroizing;
 
 /// A reader of a join token file that may not exist yet.
@@ -44,7 +44,8 @@ fn read(path: &Path) -> io::Result<Option<Zeroizing<String>>> {
     };
     let mut text = Zeroizing::new(String::new());
     // The extra bytes let the parser report a file that is too long.
-    file.take(TICKET_BYTES as u64 + 2).read_to_string(&mut text)?;
+    file.take(MAX_JOIN_TOKEN_BYTES as u64 + 2)
+        .read_to_string(&mut text)?;
     let token = text.trim();
     Ok((!token.is_empty()).then(|| Zeroizing::new(token.to_owned())))
 }

@@ -3,9 +3,9 @@
 use bulkhead_proto::ids::{ID_BYTES, base32_lower};
 use bulkhead_proto::{ClusterId, Role};
 
-use crate::join::ADDRESSES;
+use crate::join::MAX_JOIN_ADDRESSES;
 
-/// Bytes of all addresses with their separators. With this limit, a token fits into `limits::TICKET_BYTES`.
+/// Bytes of all addresses with their separators. With this limit, a token fits into `limits::MAX_JOIN_TOKEN_BYTES`.
 const MAX_ADDRESS_BYTES: usize = 520;
 
 /// The cluster, role and manager addresses of a join token.
@@ -25,10 +25,13 @@ impl JoinHints {
     /// Creates hints with as many of the first addresses as fit into a token.
     pub fn new(cluster: ClusterId, role: Role, managers: impl IntoIterator<Item = String>) -> Self {
         let mut bytes = 0;
-        let fitting = managers.into_iter().take(ADDRESSES).take_while(|address| {
-            bytes += address.len() + 1;
-            bytes <= MAX_ADDRESS_BYTES
-        });
+        let fitting = managers
+            .into_iter()
+            .take(MAX_JOIN_ADDRESSES)
+            .take_while(|address| {
+                bytes += address.len() + 1;
+                bytes <= MAX_ADDRESS_BYTES
+            });
         Self {
             cluster,
             role,
@@ -50,7 +53,7 @@ impl JoinHints {
         let managers: Vec<String> = fields.map(str::to_owned).collect();
         let is_address =
             |address: &String| !address.is_empty() && address.bytes().all(|byte| byte.is_ascii_graphic());
-        let is_valid = managers.len() <= ADDRESSES && managers.iter().all(is_address);
+        let is_valid = managers.len() <= MAX_JOIN_ADDRESSES && managers.iter().all(is_address);
         is_valid.then(|| Self {
             cluster: ClusterId::from_bytes(*cluster),
             role,

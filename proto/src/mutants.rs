@@ -1,0 +1,225 @@
+//! Mutants: bugs that can be enabled one at a time to test the tests. A test campaign that misses them proves
+//! nothing.
+//!
+//! They are compiled in only with the `injected` feature, which is forbidden in release builds.
+
+#[cfg(all(feature = "mutants", not(debug_assertions)))]
+compile_error!("the feature `mutants` injects bugs on purpose and is only for debug builds");
+
+/// The subsystem that a mutant is in, which determines the tests that can detect it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// The replicated store.
+    Store,
+    /// Root rotation.
+    Rotation,
+    /// Scheduling and dispatching of tasks.
+    Tasks,
+    /// A manager's defenses against remote attackers.
+    Doors,
+    /// Traffic between tasks.
+    Calls,
+}
+
+macro_rules! bugs {
+    ($($part:ident { $($(#[$doc:meta])* $bug:ident,)* })*) => {
+        /// An injected bug. Each was either found in another replicated store or is one missing line away
+        /// here. "As" cites a published bug with the same cause and effect.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum Bug {
+            $($($(#[$doc])* $bug,)*)*
+        }
+
+        impl Bug {
+            /// All mutants.
+            pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
+
+            /// Returns the subsystem that the mutant is in.
+            pub fn part(self) -> Part {
+                match self {
+                    $($(Bug::$bug)|* => Part::$part,)*
+                }
+            }
+        }
+    };
+}
+
+bugs! {
+    Store {
+        /// A log entry is acknowledged before it is on the disk: as etcd#14370.
+        AcknowledgesBeforeFlush,
+        /// The log is written and not flushed: as nats-server#7564, which Jepsen reported.
+        SkipsFlush,
+        /// A vote is not persisted.
+        ForgetsVote,
+        /// A log truncation is not persisted.
+        ForgetsTruncation,
+        /// A failed flush is treated as successful.
+        IgnoresFailedFlush,
+        /// A snapshot replaces the old one before it is flushed: as hashicorp/raft#229.
+        SnapshotBeforeFlush,
+        /// The directory is not flushed after a snapshot replaces the old one: as etcd#22314.
+        SkipsDirectoryFlush,
+        /// A snapshot from the leader is used and not saved.
+        SkipsSavingSnapshot,
+        /// The snapshot is not loaded at startup.
+        SkipsLoadingSnapshot,
+        /// The leader serves a read at its own commit index, without confirming with a quorum: as etcd#741,
+        /// which Jepsen reported.
+        ReadsWithoutQuorum,
+        /// A read uses a stale read index.
+        ReadsTooOld,
+        /// A version in a precondition is not compared.
+        IgnoresPrecondition,
+        /// A retried request is applied twice: as jetcd#1444, after a Jepsen report.
+        RepeatsRequest,
+        /// A transaction has different effects on different replicas.
+        AppliesDifferently,
+        /// An entry is skipped now and then.
+        SkipsEntry,
+        /// A successful write is reported as rejected.
+        CallsMadeRefused,
+        /// A write with an unknown outcome is reported as successful.
+        CallsUnknownMade,
+        /// A machine that lost its disk rejoins as the same member with an empty log: as rethinkdb#5289. In
+        /// store-only simulations, the simulation assigns the ids instead of the state machine.
+        ReusesMemberId,
+        /// The first entry after a start is not applied.
+        SkipsFirstAfterStart,
+        /// The log purges entries that no snapshot covers.
+        PurgesAboveSnapshot,
+        /// A truncation leaves one entry too many on disk.
+        TruncatesOneTooFew,
+        /// Truncated entries stay in the in-memory cache: as cockroach#63302.
+        KeepsTruncatedInCache,
+        /// A snapshot records the membership of the previous snapshot.
+        SavesOldMembers,
+        /// A snapshot claims a higher index than it contains, so entries are skipped after a restart: as
+        /// etcd#13766.
+        SavesOldState,
+        /// After a restart, the whole log is treated as committed: as goraft#69.
+        TakesLogForCommitted,
+        /// A voter does not compare the candidate's log with its own: as jgroups-raft#14.
+        VotesForStaleLog,
+        /// A candidate counts every response as a granted vote: as jgroups-raft#65.
+        CountsRefusedVotes,
+        /// A follower serves a read from its local state.
+        ReadsAtFollower,
+        /// A read does not wait for the read index to be applied.
+        ReadsBeforeApplied,
+        /// A leader serves before it has applied the entries that previous leaders acknowledged: as
+        /// redisraft#316.
+        LeadsBeforeApplied,
+        /// A rejected write is reported as successful.
+        CallsRefusedMade,
+        /// A write with an unknown outcome is reported as rejected.
+        CallsUnknownRefused,
+        /// The response to a write has the index of the previous entry.
+        AnswersEarlierIndex,
+        /// An updated object keeps its previous version number.
+        KeepsVersion,
+        /// A frame of the log is marked as acknowledged before it is written.
+        MarksBeforeFlush,
+        /// The directory is not flushed after a log segment is renamed: as etcd#6368.
+        SkipsSegmentDirectoryFlush,
+        /// A torn write at the end of the log is treated as corruption: as etcd#5230.
+        CallsTornTailDamage,
+        /// A watcher that fell too far behind is not notified: as etcd#17529.
+        WatchLosesEvent,
+        /// A watch that starts just before the retained history misses the first change: as etcd#18089.
+        WatchSkipsFirst,
+        /// After a snapshot from the leader, a watch continues without the changes in between.
+        WatchSkipsSnapshot,
+        /// A resumed watch receives the last change again.
+        WatchRepeatsEvent,
+        /// A voter is removed before its replacement becomes a voter.
+        RemovesBeforeAdding,
+        /// A term from another member is accepted however high it is.
+        BelievesAnyTerm,
+        /// An append response is accepted without validation.
+        BelievesAnyAnswer,
+        /// The leader named in a response is accepted, even for a term without an election.
+        BelievesWhoLeads,
+    }
+    Rotation {
+        /// A root rotation does not wait for any node.
+        RotationWaitsForNobody,
+        /// A rotation continues at its deadline even without a majority of the managers.
+        RotationNeedsNoMajority,
+        /// A rotation waits forever for an unresponsive node: as moby#45027.
+        RotationHasNoDeadline,
+        /// After a rotation, no cross-certificate links the old root to the new one.
+        RotationForgetsFormerRoot,
+        /// A rotation completes with the old root's key.
+        RotationKeepsOldKey,
+        /// Nodes are not told to trust the new root before it signs.
+        RotationTellsNobody,
+        /// A certificate is issued without the cross-certificate from the old root.
+        CertificateWithoutCross,
+        /// Managers do not accept a previous root from each other.
+        ForgetsFormerRoot,
+    }
+    Tasks {
+        /// A worker's reports are acknowledged and not committed.
+        AcknowledgesLostReports,
+        /// The scheduler cache misses node changes.
+        BoardMissesNodes,
+        /// A terminated task's reservation is released twice.
+        GivesRoomBackTwice,
+        /// Tasks are placed using the spec of the previous task.
+        PlacesAllAlike,
+    }
+    Doors {
+        /// Any manager certificate is accepted for Raft, without a membership check.
+        HearsAnyManager,
+        /// Two processes with the same worker key both receive its tasks.
+        ServesCopiedKeys,
+        /// Log lines are attributed to whichever task they name.
+        TakesForeignLines,
+        /// A worker's reports are not rate-limited.
+        SlowsNobody,
+    }
+    Calls {
+        /// A task accepts any client with a task certificate, regardless of its service's allowed clients.
+        AsksNoPolicy,
+        /// A Workload API certificate is accepted as the task's own certificate.
+        TakesProgramsForTasks,
+        /// A node is not told when a service's endpoints change.
+        KeepsOldReplicas,
+    }
+}
+
+/// The environment variable that enables a mutant by name at startup. It has no effect without the feature.
+pub const VARIABLE: &str = "BULKHEAD_MUTANT";
+
+#[cfg(feature = "mutants")]
+const NONE: u8 = u8::MAX;
+
+#[cfg(feature = "mutants")]
+static MUTANT: std::sync::LazyLock<std::sync::atomic::AtomicU8> = std::sync::LazyLock::new(|| {
+    let name = std::env::var(VARIABLE).unwrap_or_default();
+    let bug = Bug::ALL.iter().find(|bug| format!("{bug:?}") == name);
+    std::sync::atomic::AtomicU8::new(bug.map_or(NONE, |bug| *bug as u8))
+});
+
+/// Enables `bug` in this process and disables any other. `None` disables all mutants.
+#[cfg(feature = "mutants")]
+pub fn plant(bug: Option<Bug>) {
+    MUTANT.store(
+        bug.map_or(NONE, |bug| bug as u8),
+        std::sync::atomic::Ordering::Relaxed,
+    );
+}
+
+/// Returns whether `bug` is enabled.
+#[cfg(feature = "mutants")]
+pub fn is_injected(bug: Bug) -> bool {
+    MUTANT.load(std::sync::atomic::Ordering::Relaxed) == bug as u8
+}
+
+/// Returns `false`, because mutants are not compiled in.
+#[cfg(not(feature = "mutants"))]
+pub const fn is_injected(_: Bug) -> bool {
+    false
+}

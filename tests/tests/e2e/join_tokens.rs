@@ -1,0 +1,353 @@
+//! An invalid join token admits no node, and a join token is never sent to an untrusted server.
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, eventually, may_run, text};
+use serde_json::Value;
+
+#[test]
+fn invalid_join_token_is_rejected_with_a_reason() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let lab = JoinTokens {
+        lab: &lab,
+        joiner: &joiner,
+    };
+    let nodes = lab.lab.ok("node ls -q");
+
+    let join_token = lab.create("--role operator");
+    for (mistyped, code) in [
+        (join_token[..join_token.len() - 3].to_owned(), "BH-E0080"),
+        (join_token.replace("BULKHEAD", "BULLHEAD"), "BH-E0080"),
+        (with_other_secret(&join_token), "BH-E0081"),
+        (with_other_digest(&join_token), "BH-E0085"),
+    ] {
+        lab.operator(&mistyped).assert_error(8, code);
+    }
+    lab.as_manager(&lab.create("--role worker"))
+        .assert_error(8, "BH-E0084");
+    lab.operator(&lab.create("--role manager"))
+        .assert_error(8, "BH-E0084");
+
+    // None of the failed attempts consumed the token.
+    lab.operator(&join_token).success();
+    lab.lab.ok("context rm -y by-token");
+    lab.operator(&join_token).assert_error(8, "BH-E0083");
+
+    let revoked = lab.created("--role operator");
+    lab.lab
+        .ok(&format!("cluster join-token revoke {}", text(&revoked, "id")));
+    lab.operator(&text(&revoked, "token")).assert_error(8, "BH-E0081");
+    expired_token_is_rejected(&lab);
+
+    assert_eq!(lab.lab.ok("node ls -q"), nodes, "no node joined");
+    let log = format!("{}{}", lab.lab.log("manager-1"), joiner.log());
+    let secrets = lab.secrets();
+    assert!(secrets.len() == 5, "{}", secrets.len());
+    assert!(
+        !secrets.iter().any(|secret| log.contains(secret)),
+        "a log contains a join token"
+    );
+    assert!(log.contains("enrollment denied"), "{log}");
+}
+
+#[test]
+fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 0);
+    let stranger = SpawnedManager::manager(&lab, "stranger");
+    let address = format!("{}.201:7443", lab.network());
+    let socket = stranger.socket();
+    lab.ok(&format!(
+        "cluster init --context other --socket {} --listen {address} --advertise {address} --name stranger",
+        socket.display()
+    ));
+    lab.ok("context use dev");
+
+    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let ours = JoinTokens {
+        lab: &lab,
+        joiner: &joiner,
+    };
+    let join_token = ours.create("--role operator");
+    ours.operator_at(&join_token, &address)
+        .assert_error(8, "BH-E0085");
+    ours.as_manager_at(&ours.create("--role manager"), &address)
+        .assert_error(8, "BH-E0085");
+    assert!(!stranger.log().contains("enroll"), "{}", stranger.log());
+    assert!(joiner.log().contains("root"), "{}", joiner.log());
+    // The same token is valid in the cluster that created it.
+    ours.operator(&join_token).success();
+
+    // The other cluster's operator gets no information from ours.
+    let managers = lab.directory().join("config/bulkhead/contexts/other/managers");
+    std::fs::write(&managers, format!("{}:7443\n", lab.address("manager-1"))).expect("write the context");
+    let refused = lab.run("--context other node ls");
+    assert!([8, 9].contains(&refused.code), "{}", refused.describe());
+    assert!(!refused.out.contains("manager-1"), "{}", refused.describe());
+}
+
+#[test]
+fn pending_approval_survives_restarts() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let ours = JoinTokens {
+        lab: &lab,
+        joiner: &joiner,
+    };
+    let join_token = ours.create("--role manager --approve --for-node second --uses 1");
+    std::thread::scope(|scope| {
+        let joining = scope.spawn(|| ours.as_manager(&join_token));
+        let waiting = until_waiting(&lab, "second");
+        let key = text(&waiting, "key_id");
+        // Both sides show the same key ID.
+        lab.run("node ls").assert_contains(&key);
+        eventually("the joining manager reports that it awaits approval", || {
+            let status = lab.run(&format!("health --socket {}", joiner.socket().display()));
+            let reported = status.err.contains("node approve second") && status.err.contains(&key);
+            reported.then_some(()).ok_or(status.describe())
+        });
+        lab.run("node reject nobody").assert_error(3, "BH-E0060");
+        lab.ok("node reject second");
+        let refused = joining.join().expect("a thread");
+        refused
+            .assert_error(8, "BH-E0095")
+            .assert_contains("waiting for 'bulkhead node approve second'");
+    });
+    assert_eq!(lab.list("node ls").len(), 1, "no node joined");
+
+    let join_token = ours.create("--role manager --approve");
+    std::thread::scope(|scope| {
+        let joining = scope.spawn(|| ours.as_manager(&join_token));
+        let waiting = lab.list("node ls --filter state=waiting");
+        assert!(waiting.len() < 2, "{waiting:?}");
+        let name = text(&until_waiting(&lab, ""), "name");
+        // Both sides persist the pending join.
+        lab.ok("dev kill manager-1 --agent-only");
+        let before = until_waiting(&lab, &name);
+        joiner.restart(&lab);
+        joining.join().expect("a thread");
+        assert_eq!(
+            text(&until_waiting(&lab, &name), "key_id"),
+            text(&before, "key_id")
+        );
+        lab.ok(&format!("node approve {name}"));
+        eventually("the new manager is ready", || {
+            let nodes = lab.list(&format!("node ls --filter name={name} --filter state=ready"));
+            (nodes.len() == 1).then_some(()).ok_or_else(|| joiner.log())
+        });
+        assert!(
+            !lab.directory().join("joiner/joining").exists(),
+            "the pending join state is removed"
+        );
+    });
+}
+
+#[test]
+fn token_argument_is_accepted_and_scrubbed() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 0);
+    let join_token = text(&lab.json("cluster join-token create --role operator"), "token");
+    let address = format!("{}:7443", lab.address("manager-1"));
+    let output = lab.run(&format!(
+        "operator join --context by-line --name eve {address} --token {join_token}"
+    ));
+    assert!(
+        output.err.contains("warning: a join token on the command line"),
+        "{}",
+        output.describe()
+    );
+    assert_token_not_echoed(output, &join_token).success();
+    lab.ok("context use dev");
+
+    // A join that awaits approval runs long enough to inspect its command line.
+    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let join_token = text(
+        &lab.json("cluster join-token create --role manager --approve"),
+        "token",
+    );
+    let own = format!("{}.202:7443", lab.network());
+    let line = format!(
+        "cluster join --socket {} --token {join_token} --listen {own} --advertise {own} {address}",
+        joiner.socket().display()
+    );
+    let mut child = lab
+        .command(&line)
+        .stderr(std::process::Stdio::null())
+        .spawn()
+        .expect("it starts");
+    until_waiting(&lab, "");
+    let cmdline = std::fs::read(format!("/proc/{}/cmdline", child.id())).expect("it runs");
+    let cmdline = String::from_utf8_lossy(&cmdline).replace('\0', " ");
+    child.kill().expect("it runs");
+    child.wait().expect("a child");
+    assert!(
+        cmdline.contains("--token-file -") && !cmdline.contains(secret(&join_token)),
+        "{cmdline}"
+    );
+}
+
+#[test]
+fn revoke_all_works_and_guessing_blocks_no_valid_token() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let ours = JoinTokens {
+        lab: &lab,
+        joiner: &joiner,
+    };
+    let join_tokens = [(); 3].map(|()| ours.create("--role operator"));
+    lab.run("cluster join-token revoke --all")
+        .assert_error(2, "BH-E0130");
+    assert_eq!(lab.ok("cluster join-token revoke --all -y").lines().count(), 3);
+    assert!(lab.list("cluster join-token ls").is_empty());
+    for join_token in &join_tokens {
+        ours.operator(join_token).assert_error(8, "BH-E0081");
+    }
+    // An address may be shared, so invalid tokens from it must not block a valid one.
+    for _ in 0..20 {
+        ours.operator(&with_other_secret(&join_tokens[0]))
+            .assert_error(8, "BH-E0081");
+    }
+    ours.operator(&ours.create("--role operator")).success();
+}
+
+/// Waits for the single node that awaits approval, and returns it. It must have `name`, unless that is empty.
+fn until_waiting(lab: &TestCluster, name: &str) -> Value {
+    eventually("a node awaits approval", || {
+        let waiting = lab.list("node ls --filter state=waiting");
+        match waiting.as_slice() {
+            [one] if name.is_empty() || text(one, "name") == name => Ok(one.clone()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+}
+
+/// A fixture that creates join tokens and uses them as an operator or with a joining manager.
+struct JoinTokens<'a> {
+    lab: &'a TestCluster,
+    joiner: &'a SpawnedManager,
+}
+
+impl JoinTokens<'_> {
+    fn create(&self, flags: &str) -> String {
+        text(&self.created(flags), "token")
+    }
+
+    /// Creates a join token, and returns it with its ID and expiry.
+    fn created(&self, flags: &str) -> Value {
+        let created = self.lab.json(&format!("cluster join-token create {flags}"));
+        let join_token = text(&created, "token");
+        let kept = format!(
+            "{}{join_token}\n",
+            std::fs::read_to_string(self.all()).unwrap_or_default()
+        );
+        std::fs::write(self.all(), kept).expect("write the token list");
+        created
+    }
+
+    fn all(&self) -> PathBuf {
+        self.lab.directory().join("tokens")
+    }
+
+    /// Returns the secret part of every token created so far.
+    fn secrets(&self) -> Vec<String> {
+        let all = std::fs::read_to_string(self.all()).expect("tokens");
+        all.lines()
+            .map(|join_token| secret(join_token).to_owned())
+            .collect()
+    }
+
+    fn operator(&self, join_token: &str) -> CommandOutput {
+        self.operator_at(join_token, &format!("{}:7443", self.lab.address("manager-1")))
+    }
+
+    fn operator_at(&self, join_token: &str, address: &str) -> CommandOutput {
+        let file = self.file(join_token);
+        let line = format!(
+            "operator join --context by-token --name eve --token-file {} {address}",
+            file.display()
+        );
+        let output = self.lab.run(&line);
+        self.lab.ok("context use dev");
+        assert_token_not_echoed(output, join_token)
+    }
+
+    fn as_manager(&self, join_token: &str) -> CommandOutput {
+        self.as_manager_at(join_token, &format!("{}:7443", self.lab.address("manager-1")))
+    }
+
+    fn as_manager_at(&self, join_token: &str, address: &str) -> CommandOutput {
+        let own = format!("{}.202:7443", self.lab.network());
+        let (socket, file) = (self.joiner.socket(), self.file(join_token));
+        let line = format!(
+            "cluster join --socket {} --token-file {} --listen {own} --advertise {own} {address}",
+            socket.display(),
+            file.display()
+        );
+        assert_token_not_echoed(self.lab.run(&line), join_token)
+    }
+
+    fn file(&self, join_token: &str) -> PathBuf {
+        let path: &Path = self.lab.directory();
+        let path = path.join("token");
+        std::fs::write(&path, join_token).expect("write the token file");
+        path
+    }
+}
+
+fn expired_token_is_rejected(join_tokens: &JoinTokens) {
+    let expired = join_tokens.created("--role operator --ttl 1s");
+    let expires_at = text(&expired, "expires_at");
+    eventually("the token expires", || {
+        let now = CommandOutput::run(
+            std::process::Command::new("date").args(["-u", "+%FT%T.%3NZ"]),
+            b"",
+        )
+        .success();
+        (now > expires_at)
+            .then_some(())
+            .ok_or(format!("it is {now}, and the token expires at {expires_at}"))
+    });
+    join_tokens
+        .operator(&text(&expired, "token"))
+        .assert_error(8, "BH-E0082");
+}
+
+/// Asserts that the output does not echo a join token, even a nearly valid one.
+fn assert_token_not_echoed(output: CommandOutput, join_token: &str) -> CommandOutput {
+    let printed = format!("{}{}", output.out, output.err);
+    assert!(!printed.contains(secret(join_token)), "{}", output.describe());
+    output
+}
+
+fn secret(join_token: &str) -> &str {
+    join_token.rsplit('-').next().expect("a last part")
+}
+
+/// Returns the token with a different, well-formed secret.
+fn with_other_secret(join_token: &str) -> String {
+    let (start, secret) = join_token.rsplit_once('-').expect("a last part");
+    let first = if secret.starts_with('a') { "b" } else { "a" };
+    format!("{start}-{first}{}", &secret[1..])
+}
+
+/// Returns the token with the digest of a different root.
+fn with_other_digest(join_token: &str) -> String {
+    let mut parts: Vec<String> = join_token.split('-').map(str::to_owned).collect();
+    let first = if parts[2].starts_with('a') { "b" } else { "a" };
+    parts[2] = format!("{first}{}", &parts[2][1..]);
+    parts.join("-")
+}
