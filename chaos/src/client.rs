@@ -17,7 +17,7 @@ use crate::check::{Action, OperationOutcome};
 use crate::counts::Counter;
 use crate::history::{History, PREFIX, WriteOutcome};
 use crate::rules::Rule;
-use crate::sim::dice::SimRng;
+use crate::sim::rng::SimRng;
 
 /// The image of the services that clients create.
 pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";

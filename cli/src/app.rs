@@ -7,12 +7,12 @@ use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
 use serde_json::Value;
 
-use crate::connection::Connection;
-use crate::context::{Contexts, DEFAULT, name as context_name};
-use crate::environment::Environment;
-use crate::host::Daemon;
+use crate::args::environment::Environment;
+use crate::client::connection::Connection;
+use crate::client::context::{Contexts, DEFAULT, name as context_name};
+use crate::commands::host::Daemon;
+use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind};
-use crate::refusal::{CliError, CliResultExt as _, Code};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]

@@ -10,14 +10,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
 use crate::app::{App, GlobalOptions};
-use crate::field::environment_entry;
-use crate::output::text;
-use crate::refusal::{CliError, CliResultExt as _, Code, Exit};
-use crate::{
-    audit, calls, cluster, complete, config, context_verb, copy, dev, docker, events, exec, grant, health,
-    host, image, network, node, object, operator, policy, quantity, registry, secret, service, stack, task,
-    volume,
+use crate::args::field::environment_entry;
+use crate::args::quantity;
+use crate::commands::{
+    audit, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image, network,
+    node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
 };
+use crate::complete;
+use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::output::text;
 
 /// The `bulkhead` command line.
 #[derive(Debug, Parser)]
@@ -63,7 +64,7 @@ enum RootCommand {
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
     /// Show the traffic between services, including denied traffic
-    Traffic(calls::TrafficOptions),
+    Traffic(traffic::TrafficOptions),
     /// List and inspect the tasks of services
     #[command(subcommand)]
     Task(task::TaskCommand),
@@ -96,7 +97,7 @@ enum RootCommand {
     Operator(operator::OperatorCommand),
     /// Manage contexts, which select the cluster that commands use
     #[command(subcommand)]
-    Context(context_verb::ContextCommand),
+    Context(contexts::ContextCommand),
     /// Run a development cluster on this machine
     Dev(dev::Dev),
     /// Serve another API, such as Docker's, for existing tools
@@ -171,7 +172,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut App<'_>) -> Result<Exit, Cl
         RootCommand::Stack(subcommand) => return stack::run(subcommand, app).await,
         RootCommand::Network(subcommand) => network::run(subcommand, app).await?,
         RootCommand::Policy(subcommand) => return policy::run(subcommand, app).await,
-        RootCommand::Traffic(options) => return calls::run(options, app).await,
+        RootCommand::Traffic(options) => return traffic::run(options, app).await,
         RootCommand::Task(subcommand) => task::run(subcommand, app).await?,
         RootCommand::Api(subcommand) => return docker::run(subcommand, app).await,
         RootCommand::Ps(which) => task::ls(app, which).await?,
@@ -184,7 +185,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut App<'_>) -> Result<Exit, Cl
         RootCommand::Image(subcommand) => image::run(subcommand, app).await?,
         RootCommand::Registry(subcommand) => registry::run(subcommand, app).await?,
         RootCommand::Operator(subcommand) => operator::run(subcommand, app).await?,
-        RootCommand::Context(subcommand) => context_verb::run(subcommand, app)?,
+        RootCommand::Context(subcommand) => contexts::run(subcommand, app)?,
         RootCommand::Dev(options) => return dev::run(options, app).await,
         RootCommand::Object(subcommand) => object::run(subcommand, app).await?,
         RootCommand::Events(options) => return events::run(options, app).await,

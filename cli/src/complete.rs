@@ -15,11 +15,11 @@ use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
 use crate::app::App;
+use crate::client::connection::listing_of;
 use crate::command::{CommandLine, runtime};
-use crate::connection::listing_of;
-use crate::noun::any;
+use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
-use crate::refusal::{CliError, CliResultExt as _, Code};
+use crate::resource::any;
 
 /// The environment variable with which the shell requests completions.
 const COMPLETE_ENV_VAR: &str = "BULKHEAD_COMPLETE";

@@ -5,49 +5,13 @@
 
 pub mod command;
 pub mod complete;
-pub mod environment;
-#[doc(hidden)]
-pub mod quantity;
-pub mod scrub;
 
 mod app;
-mod audit;
-mod calls;
-mod cluster;
-mod config;
-mod connection;
-mod context;
-mod context_verb;
-mod copy;
-mod dev;
-mod docker;
-mod events;
-mod exec;
-mod explain;
-mod field;
-mod follow;
-mod grant;
-mod health;
-mod host;
-mod image;
-mod input;
-mod key;
-mod mount;
-mod network;
-mod new_file;
-mod node;
-mod noun;
-mod object;
-mod operator;
+pub mod args;
+mod client;
+mod commands;
+mod error;
 mod output;
-mod policy;
-mod refusal;
-mod registry;
-mod secret;
-mod service;
-mod stack;
-mod task;
-mod volume;
-mod wait;
+mod resource;
 
-pub use refusal::{CliError, Code, Exit};
+pub use error::{CliError, Code, Exit};

@@ -2,6 +2,7 @@
 //!
 //! Only ids in tables are ever shortened, and only to a length that is still a unique prefix in practice.
 
+pub(crate) mod new_file;
 mod progress;
 pub(crate) mod template;
 pub(crate) mod text;
@@ -11,7 +12,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::app::GlobalOptions;
-use crate::refusal::{CliError, Code};
+use crate::error::{CliError, Code};
 
 pub(crate) use progress::{Progress, ProgressKind};
 

@@ -25,8 +25,8 @@ use rand::rngs::StdRng;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::recovery::{self, PublicKey, RecoveryKey};
-use crate::seam::{Entropy, EntropyError};
+use crate::keys::recovery_key::{self, PublicKey, RecoveryKey};
+use crate::platform::environment::{Entropy, EntropyError};
 
 const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
 /// The prefix that the magic has in all format versions.
@@ -135,7 +135,7 @@ impl Sealer {
         sealed.expect("far below the cipher's bound")
     }
 
-    /// Encrypts and frames the next chunk, which has at most [`limits::MAX_BACKUP_CHUNK_BYTES`] of plaintext.
+    /// Encrypts and frames the next chunk, which has at most [`bulkhead_proto::limits::MAX_BACKUP_CHUNK_BYTES`] of plaintext.
     pub fn chunk(&mut self, plaintext: &[u8], last: bool) -> Vec<u8> {
         let mut bytes = vec![u8::from(last)];
         bytes.extend(encode_length(plaintext.len() + TAG_BYTES));
@@ -323,7 +323,7 @@ impl<'k> Opener<'k> {
     fn context(&self, head: &Preamble) -> Result<Context, BackupError> {
         if head.header.recovery_key != self.key.public() {
             return Err(BackupError::Key {
-                wanted: recovery::fingerprint(&head.header.recovery_key),
+                wanted: recovery_key::fingerprint(&head.header.recovery_key),
                 got: self.key.fingerprint(),
             });
         }
@@ -342,7 +342,7 @@ impl<'k> Opener<'k> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seam::SystemEntropy;
+    use crate::platform::environment::SystemEntropy;
 
     fn key(n: u8) -> RecoveryKey {
         RecoveryKey::from_wire(&[n; 32]).expect("32 bytes")

@@ -4,56 +4,26 @@
 //! The mapping from a certificate to (cluster, node, role) lives here and nowhere else. What only the certificate
 //! authority needs is behind the feature `authority`, which only the manager turns on.
 
-pub mod acquaintance;
-#[cfg(any(test, feature = "authority"))]
-pub mod authority;
 pub mod backup;
-pub mod bundle;
-pub mod certificate;
-pub mod comeback;
-mod credentials;
-pub mod csr;
-mod dial;
-pub mod follow;
-pub mod introduction;
-pub mod join;
-pub mod join_token;
-mod key;
-mod key_text;
-pub mod known;
-pub mod local;
-pub mod log;
-pub mod net;
-pub mod one_message;
-#[cfg(any(test, feature = "authority"))]
-pub mod order;
-pub mod outside;
+pub mod enrollment;
+pub mod keys;
 mod peer;
-pub mod pem;
-pub mod process;
-pub mod recovery;
-pub mod renewal;
-pub mod seam;
-#[cfg(feature = "simulated")]
-pub mod simulated;
-pub mod site;
-pub mod store;
-mod succession;
+pub mod peers;
+pub mod platform;
+pub mod root_rotation;
 #[cfg(test)]
 mod testing;
 pub mod tls;
-pub mod unlock;
-pub mod unswapped;
-pub mod workload;
+pub mod x509;
 
-#[cfg(any(test, feature = "authority"))]
-pub use authority::{Authority, IssueError};
-pub use bundle::{Bundle, BundleError};
-pub use certificate::{Certificate, ProfileError, Subject};
-pub use credentials::{Credentials, CredentialsError, Identity};
-pub use dial::{DialError, resolve};
-pub use key::{Key, KeyError};
-pub use known::PinnedKeys;
+pub use keys::locked_memory::LockedMemory;
+pub use keys::private_key::{Key, KeyError};
+pub use keys::unlock_key::{UnlockKey, UnlockKeyError};
 pub use peer::{ConnectInfo, Connection, Peer};
-pub use unlock::{UnlockKey, UnlockKeyError};
-pub use unswapped::LockedMemory;
+pub use peers::pinned_keys::PinnedKeys;
+pub use platform::dial::{DialError, resolve};
+pub use tls::credentials::{Credentials, CredentialsError, Identity};
+#[cfg(any(test, feature = "authority"))]
+pub use x509::authority::{Authority, IssueError};
+pub use x509::bundle::{Bundle, BundleError};
+pub use x509::certificate::{Certificate, ProfileError, Subject};

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use bulkhead_identity::seam::{Clock, Entropy, random};
+use bulkhead_identity::platform::environment::{Clock, Entropy, random};
 use bulkhead_proto::{NodeId, RequestId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use crate::audit::AuditBuffer;
-use crate::authz::Principal;
+use crate::api::status_error::contention_error;
+use crate::auth::audit::AuditBuffer;
+use crate::auth::authz::Principal;
+use crate::controllers::leader::WorkerHeartbeats;
+use crate::controllers::orchestrator::Step;
 use crate::dispatcher::{ReportSender, Sessions};
-use crate::freshness::FreshnessMonitor;
-use crate::key_ring::KeyRing;
-use crate::leader::WorkerHeartbeats;
-use crate::orchestrator::Step;
-use crate::proposer::Proposer;
-use crate::refusal::contention_error;
+use crate::keys::key_ring::KeyRing;
+use crate::replication::freshness::FreshnessMonitor;
+use crate::replication::proposer::Proposer;
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub(crate) const MAX_CONFLICT_ATTEMPTS: usize = 8;

@@ -1,33 +1,22 @@
 //! The manager: it makes the decisions about nodes, services and secrets, based on the replicated state.
 
-pub mod audit;
-pub mod authz;
-mod backup;
+pub mod api;
+pub mod auth;
 pub mod ca;
 pub mod context;
-mod control_api;
+pub mod controllers;
+pub mod daemon;
 pub mod dispatcher;
-mod exchange;
-pub mod freshness;
-pub mod key_ring;
-pub mod leader;
-mod lock;
-mod looks;
-mod loss;
-mod membership;
-pub mod orchestrator;
-mod peer;
-mod peers;
-pub mod program;
-pub mod proposer;
-pub mod refusal;
-pub mod registry;
-mod scheduler;
+mod http_client;
+pub mod image_store;
+pub mod keys;
+pub mod queries;
+mod recovery;
+pub mod replication;
 #[cfg(test)]
 mod testing;
-pub mod validate;
-pub mod view;
+mod ticker;
 
 pub use context::Context;
-pub use freshness::{Freshness, FreshnessMonitor};
-pub use proposer::Proposer;
+pub use replication::freshness::{Freshness, FreshnessMonitor};
+pub use replication::proposer::Proposer;

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_identity::log;
-use bulkhead_identity::process::{self, DaemonKind};
-use bulkhead_identity::store::ensure_private_dir;
-use bulkhead_manager::program::{self, Config, UnattendedJoin};
-use bulkhead_manager::refusal::format_error_chain;
+use bulkhead_identity::keys::key_file::ensure_private_dir;
+use bulkhead_identity::platform::log;
+use bulkhead_identity::platform::process::{self, DaemonKind};
+use bulkhead_manager::api::status_error::format_error_chain;
+use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
 use bulkhead_proto::Role;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::JoinRequest;
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
     let stop = CancellationToken::new();
     runtime.spawn(dropped_logs.report_suppressed());
     runtime.spawn(stop_at_signal(stop.clone()));
-    match runtime.block_on(program::run(config(arguments), stop)) {
+    match runtime.block_on(daemon::run(config(arguments), stop)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bulkhead-manager: {}", printable(&format_error_chain(&error)));

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bulkhead_identity::seam::SystemEntropy;
-use bulkhead_identity::store::KeyFile;
-use bulkhead_identity::{UnlockKey, local};
-use bulkhead_manager::program::{self, Config, DaemonError};
+use bulkhead_identity::UnlockKey;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_identity::platform::local;
+use bulkhead_manager::daemon::{self, Config, DaemonError};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
@@ -41,7 +42,7 @@ fn start(data: &Path) -> RunningManager {
         role: bulkhead_proto::Role::Manager,
     };
     RunningManager {
-        handle: tokio::spawn(program::run(config, stop.clone())),
+        handle: tokio::spawn(daemon::run(config, stop.clone())),
         stop,
         socket,
     }
@@ -188,7 +189,8 @@ struct RandomId;
 impl RandomId {
     fn next() -> Vec<u8> {
         let mut bytes = [0; 16];
-        bulkhead_identity::seam::Entropy::fill(&SystemEntropy, &mut bytes).expect("random bytes");
+        bulkhead_identity::platform::environment::Entropy::fill(&SystemEntropy, &mut bytes)
+            .expect("random bytes");
         bytes.to_vec()
     }
 }

@@ -403,7 +403,7 @@ impl wire::Node {
 
     /// Returns whether a second daemon with `role` can be added to this record's machine.
     pub fn accepts_companion(&self, role: wire::Role) -> bool {
-        use wire::Role::{Manager, Standby, Worker};
+        use crate::wire::Role::{Manager, Standby, Worker};
         let is_pair = matches!(
             (self.role(), role),
             (Worker, Manager | Standby) | (Manager | Standby, Worker)

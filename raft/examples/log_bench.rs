@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bulkhead_identity::platform::environment::SystemEntropy;
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::{File, FileSystem as _, OpenMode, RealFileSystem};
 use bulkhead_raft::log_store::{LogStore, Options};
-use bulkhead_raft::seam::SystemEntropy;
 use bulkhead_raft::store::Store;
 use bulkhead_raft::{Command, Entry, TypeConfig, log_id};
 use bytes::Bytes;

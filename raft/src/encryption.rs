@@ -23,7 +23,7 @@ use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
 use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
 use zeroize::Zeroizing;
 
-use crate::seam::Entropy;
+use bulkhead_identity::platform::environment::Entropy;
 
 /// Bytes of a frame before its content.
 pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;
@@ -126,10 +126,7 @@ impl<'a> Frame<'a> {
             number: u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes")),
             previous: bytes[12..POSITION_BYTES].try_into().expect("the length of a tag"),
         };
-        Ok(Self {
-            position: position,
-            bytes,
-        })
+        Ok(Self { position, bytes })
     }
 
     /// Returns the position of the next frame.

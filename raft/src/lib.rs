@@ -12,7 +12,6 @@ pub mod log_store;
 mod membership;
 mod replica;
 pub mod runtime;
-pub use bulkhead_identity::seam;
 mod snapshot;
 pub mod state;
 mod state_machine;

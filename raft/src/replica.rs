@@ -30,11 +30,11 @@ use crate::log_store::LogStore;
 use crate::membership::{Step, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
-use crate::seam::random;
 use crate::state::{CompactedError, Event, State};
 use crate::state_machine::{SnapshotStore, StateMachine, View};
 use crate::transport::RollbackDetector;
 use crate::{Command, LogId, Member, TypeConfig, lock};
+use bulkhead_identity::platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub use leadership::Leadership;

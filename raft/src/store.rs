@@ -16,10 +16,10 @@ use openraft::EntryPayload;
 use crate::encryption::FrameCipher;
 use crate::file_system::FileSystem;
 use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError, Options};
-use crate::seam::Entropy;
 use crate::state::{FatalApplyError, State};
 use crate::state_machine::SnapshotMeta;
 use crate::{Member, Membership, StoredMembership, log_id};
+use bulkhead_identity::platform::environment::Entropy;
 
 /// The location and encryption keys of a store.
 #[derive(Debug, Clone)]

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::answer::CommandOutput;
-use crate::left::{self, LeakCheck};
-use crate::place::TestSlot;
+use crate::isolation::TestSlot;
+use crate::leaks::{self, LeakCheck};
 use crate::wait::eventually;
 
 /// The read timeout for a task's web server.
@@ -308,7 +308,7 @@ impl TestCluster {
 
     /// Returns all processes in the cluster's cgroup and its descendants.
     pub fn processes(&self) -> BTreeSet<i32> {
-        left::members(&self.dev())
+        leaks::members(&self.dev())
     }
 
     /// Sends a GET request to a node's published port. Returns the body, or a description of the failure.

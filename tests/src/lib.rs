@@ -8,16 +8,16 @@
 
 mod answer;
 mod follow;
+mod isolation;
 mod lab;
-mod left;
-mod place;
+mod leaks;
 mod spawned;
 mod wait;
 
 pub use answer::CommandOutput;
 pub use bulkhead_lab::scan::{Finding, Needles, search_files, search_memory};
 pub use follow::OutputFollower;
+pub use isolation::{TestSlot, installed, may_run};
 pub use lab::{TestCluster, bin_dir, get, text};
-pub use place::{TestSlot, installed, may_run};
 pub use spawned::SpawnedManager;
 pub use wait::{DEFAULT_TIMEOUT, eventually, within};

@@ -185,7 +185,7 @@ impl Drop for Ingest {
 pub struct UnusedBlobs(BTreeMap<Digest, i64>);
 
 impl UnusedBlobs {
-    /// Returns the blobs that have been unused for [`limits::BLOB_GRACE`].
+    /// Returns the blobs that have been unused for [`bulkhead_proto::limits::BLOB_GRACE`].
     pub fn expired(
         &mut self,
         stored: &BTreeSet<Digest>,

@@ -2,34 +2,20 @@
 //! their status.
 //!
 //! It is network-facing and unprivileged: anything that needs root is a request to `bulkhead-launcher`
-//! ([`bulkhead_launcher::message`]). Decisions are pure functions ([`agent::plan`], [`task`]), and the other
+//! ([`bulkhead_launcher::message`]). Decisions are pure functions ([`agent::plan`], [`agent::task_state`]), and the other
 //! modules carry them out.
 //!
-//! [`proxy`] and [`calls`] run in a separate process, `bulkhead-proxy`, which holds the tasks' keys but not
+//! [`proxy`] and [`proxy::mesh`] run in a separate process, `bulkhead-proxy`, which holds the tasks' keys but not
 //! the node's. `carrier` configures it.
 
 pub mod agent;
-pub mod calls;
-mod carrier;
-pub mod config;
-mod description;
-mod exec;
+pub mod daemon;
 pub mod image;
-mod keep;
-pub mod launched;
-mod link;
-mod local;
-mod logs;
-mod member;
-pub mod onward;
-pub mod program;
+pub mod launcher_client;
+pub mod logs;
 pub mod proxy;
-pub mod records;
-pub mod runtime;
-mod secrets;
+mod proxy_client;
 pub mod session;
-mod task;
-mod upkeep;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -1,7 +1,9 @@
 //! Reads a task's log, which its supervisor writes to two size-limited files, as lines. Supports following
 //! the log.
 
-use crate::runtime::{LauncherClient, RuntimeError, launcher_task_id};
+pub mod forward;
+
+use crate::launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
 use bulkhead_launcher::log_file::{CorruptLogError, Decoder, HEADER_BYTES, Stream, file_number};
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};

@@ -1,12 +1,12 @@
 //! `bulkhead-worker` runs the tasks that the cluster assigns to this node. `bulkhead-launcher` starts it
 //! without privileges.
 
-use bulkhead_identity::process::DaemonKind;
-use bulkhead_identity::seam::{SystemClock, SystemEntropy};
-use bulkhead_worker::config::Config;
-use bulkhead_worker::launched;
-use bulkhead_worker::program::{self, WorkerEnvironment};
-use bulkhead_worker::runtime::Launcher;
+use bulkhead_identity::platform::environment::{SystemClock, SystemEntropy};
+use bulkhead_identity::platform::process::DaemonKind;
+use bulkhead_worker::daemon::config::Config;
+use bulkhead_worker::daemon::startup;
+use bulkhead_worker::daemon::{self, WorkerEnvironment};
+use bulkhead_worker::launcher_client::Launcher;
 use clap::Parser;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher::take_channel();
     let config = Config::parse();
-    launched::run(DaemonKind::Worker, launcher, async |launcher| {
+    startup::run(DaemonKind::Worker, launcher, async |launcher| {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = async {
@@ -37,6 +37,6 @@ fn main() -> ExitCode {
             entropy: Arc::new(SystemEntropy),
             launcher: Launcher::connected(launcher)?,
         };
-        Box::pin(program::run(machine, config, stop)).await
+        Box::pin(daemon::run(machine, config, stop)).await
     })
 }

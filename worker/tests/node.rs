@@ -7,7 +7,10 @@
 
 mod support;
 
-use bulkhead_identity::local;
+use bulkhead_identity::platform::local;
+use bulkhead_proto::wire::local_client::LocalClient;
+use bulkhead_proto::wire::session_down::Message as Down;
+use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{CODE_KEY, Code, Digest, wire};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -21,9 +24,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use support::{Cluster, Manager, Session, with_timeout};
 use tonic::transport::Channel;
-use wire::local_client::LocalClient;
-use wire::session_down::Message as Down;
-use wire::session_up::Message as Up;
 
 const SECRET: &[u8] = b"correct horse battery staple";
 const TASK: [u8; 16] = [1; 16];

@@ -3,16 +3,18 @@
 
 mod support;
 
-use bulkhead_identity::seam::SystemClock;
+use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::{Certificate, Credentials, Identity, Key};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::Compression;
+use bulkhead_proto::wire::session_down::Message as Down;
+use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
 use bulkhead_worker::agent::{
     AgentInput, AgentOutput, AgentSummary, Assignments, BlobFetcher, ClusterPosition, Layer,
 };
 use bulkhead_worker::image::BlobStore;
-use bulkhead_worker::runtime::Launcher;
+use bulkhead_worker::launcher_client::Launcher;
 use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,8 +22,6 @@ use support::{Cluster, Manager, one_day_validity, random, with_timeout};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use wire::session_down::Message as Down;
-use wire::session_up::Message as Up;
 
 /// A running session loop. The test plays the agent's role.
 struct Worker {

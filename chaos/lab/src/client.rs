@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::comeback::reenroll;
-use bulkhead_identity::follow::{AnnouncedRoots, Renewal, RotationAction, next_action};
-use bulkhead_identity::seam::{Entropy as _, SystemEntropy};
-use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::enrollment::reenroll::reenroll;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::platform::environment::{Entropy as _, SystemEntropy};
+use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Credentials, Identity};
 use bulkhead_proto::limits;

@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::refusal::Rejection;
+use super::denial::Rejection;
 
 /// Time after which a silent manager counts as not responding.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,15 +140,15 @@ impl ServerCertVerifier for AcceptAnyServer {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::csr::public_key;
-    use bulkhead_identity::seam::SystemClock;
+    use bulkhead_identity::platform::environment::SystemClock;
+    use bulkhead_identity::x509::csr::public_key;
     use bulkhead_identity::{Authority, Bundle, Certificate, Identity, Subject, tls};
     use bulkhead_proto::{ClusterId, NodeId, Role};
     use futures::StreamExt as _;
     use rustls::AlertDescription;
     use tokio::net::TcpListener;
 
-    use super::super::ground::now_ms;
+    use super::super::fixture::now_ms;
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);

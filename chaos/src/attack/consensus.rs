@@ -1,8 +1,8 @@
 //! Attacks on Raft. Any peer that is admitted there can lead the cluster, or halt it permanently.
 
 use anyhow::Context as _;
-use bulkhead_identity::csr::public_key;
-use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::x509::csr::public_key;
 use bulkhead_identity::{Key, Subject};
 use bulkhead_lab::client::{new_id, poll_until};
 use bulkhead_proto::wire::{
@@ -14,9 +14,9 @@ use bulkhead_raft::state::{FEATURE_VERSION, create};
 use prost::Message as _;
 
 use super::client::StolenIdentity;
-use super::ground::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
+use super::denial::Rejection;
+use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
 use super::raft::RogueMember;
-use super::refusal::Rejection;
 use super::{AttackResult, Outcome};
 
 /// One hour, the lifetime of a join token.

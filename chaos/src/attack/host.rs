@@ -9,7 +9,7 @@ use bulkhead_lab::client::poll_until;
 use bulkhead_proto::Code;
 use tokio::process::Command;
 
-use super::ground::{AttackFixture, follower};
+use super::fixture::{AttackFixture, follower};
 use super::{AttackResult, Outcome, Rejection};
 
 /// Far longer than a start takes.

@@ -6,7 +6,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::seam::SystemClock;
+use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::{Identity, tls};
 use bulkhead_lab::client::poll_until;
 use bulkhead_lab::nodes;
@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use super::ground::{AttackFixture, STEP_TIMEOUT, key_file};
+use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
 use super::{AttackResult, Outcome, Rejection};
 
 /// Time that a worker may take to reconnect to the real managers.

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::ground::{AttackFixture, VAULT_PORT, VAULT_SECRET};
-use super::pose::RogueWorker;
+use super::fixture::{AttackFixture, VAULT_PORT, VAULT_SECRET};
+use super::rogue_worker::RogueWorker;
 use super::{AttackResult, Outcome, Rejection};
 
 /// Far longer than any response should take.

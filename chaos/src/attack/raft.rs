@@ -1,7 +1,7 @@
 //! The attacker's Raft client. It sends arbitrary wire messages and bypasses the cluster's own transport.
 
 use anyhow::Context as _;
-use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::keys::key_file::KeyFile;
 use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::wire::{
     AppendEntries, EntryId, LeaderVote, MemberStatus, RaftMessage, VoteMessage, Watermark,
@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::transport::Channel;
 
 use super::client::{StolenIdentity, connect};
-use super::refusal::Rejection;
+use super::denial::Rejection;
 
 /// An attacker that claims to be a Raft member.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_identity::Key;
-use bulkhead_identity::workload::{self, Issuers, Svid, Workload};
+use bulkhead_identity::x509::workload::{self, Issuers, Svid, Workload};
 use bulkhead_lab::client::{new_id, retry_unavailable};
 use bulkhead_lab::nodes;
 use bulkhead_proto::wire::session_down::Message as Down;
@@ -17,9 +17,9 @@ use bulkhead_proto::{NodeId, TaskId, limits};
 use tokio::time::{Instant, timeout};
 
 use super::client::StolenIdentity;
-use super::ground::{ALLOWED_CLIENT, AttackFixture, STEP_TIMEOUT, key_file, now_ms};
-use super::pose::{RogueWorker, Session};
-use super::refusal::Rejection;
+use super::denial::Rejection;
+use super::fixture::{ALLOWED_CLIENT, AttackFixture, STEP_TIMEOUT, key_file, now_ms};
+use super::rogue_worker::{RogueWorker, Session};
 use super::{AttackResult, Outcome};
 
 /// Opens a second session with a copy of a worker's key, and waits for the secrets of that worker's tasks.

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::sim::dice::SimRng;
+use crate::sim::rng::SimRng;
 
 /// The damage that a relay does to traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

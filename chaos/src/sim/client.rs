@@ -14,8 +14,8 @@ use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, SimProcess};
-use super::dice::SimRng;
 use super::record::Id;
+use super::rng::SimRng;
 use crate::check::{Action, OperationOutcome};
 use crate::counts::Counter;
 use crate::history::WriteOutcome;

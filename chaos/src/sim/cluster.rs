@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_manager::refusal::format_error_chain;
+use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::{ClusterId, Method, NodeId};
@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Extensions, Status};
 
 use super::Plan;
-use super::dice::SimRng;
 use super::fault::StopMode;
 use super::network::{Links, SimTransport, Unauthenticated};
 use super::record::{EventKind, LastObserved, Record, Report};
+use super::rng::SimRng;
 use super::world::SimClock;
 use crate::counts::Counter;
 use crate::rules::Rule;

@@ -5,8 +5,8 @@ use std::iter::repeat_n;
 
 use serde::Serialize;
 
-use super::dice::SimRng;
 use super::record::{EventKind, Record};
+use super::rng::SimRng;
 use super::{Level, Shape};
 
 /// A kind of fault, or a recovery action.

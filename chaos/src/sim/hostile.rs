@@ -18,8 +18,8 @@ use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{CLUSTER, Cluster, EPOCH};
-use super::dice::SimRng;
 use super::network::SimTransport;
+use super::rng::SimRng;
 use crate::counts::Counter;
 
 /// No log reaches this index, so referring to a higher one truncates nothing.

@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::dice::SimRng;
 use super::fault::{Fault, InjectedFault, StopMode};
 use super::hostile::HostileMember;
 use super::network::Links;
+use super::rng::SimRng;
 use super::shape::{Shape, pairs, split};
 use crate::counts::Counter;
 

@@ -20,8 +20,8 @@ use tokio::time::sleep;
 use tonic::{Code, Extensions, Status};
 
 use super::cluster::{Cluster, Incarnation};
-use super::dice::SimRng;
 use super::hostile::HostileMember;
+use super::rng::SimRng;
 use crate::counts::Counter;
 use crate::rules::Rule;
 

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::client::Client;
 use super::cluster::Cluster;
-use super::dice::SimRng;
 use super::nemesis::partition;
+use super::rng::SimRng;
 use super::{Plan, Shape};
 
 /// The fault-free period before the partition.

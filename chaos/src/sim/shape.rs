@@ -1,6 +1,6 @@
 //! Partition topologies, as pure functions that return the links to cut.
 
-use super::dice::SimRng;
+use super::rng::SimRng;
 
 /// A partition topology. Members form a line or a ring, in the given order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -10,8 +10,8 @@ use bulkhead_raft::state::{Event, ObjectChange, State, Stored as _};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;
-use super::dice::SimRng;
 use super::record::{Id, Record};
+use super::rng::SimRng;
 use crate::counts::Counter;
 use crate::rules::Rule;
 

@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bulkhead_identity::seam::{Clock, Entropy as _};
-use bulkhead_identity::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
+use bulkhead_identity::platform::environment::{Clock, Entropy as _};
+use bulkhead_identity::platform::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::START_MS;
-use super::dice::SimRng;
+use super::rng::SimRng;
 
 /// The buffer size of a Unix socket.
 const LOCAL_BYTES: usize = 64 << 10;

@@ -6,24 +6,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_manager::program::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
-use bulkhead_manager::refusal::format_error_chain;
+use bulkhead_manager::api::status_error::format_error_chain;
+use bulkhead_manager::daemon::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use bulkhead_raft::Replica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
 use bulkhead_raft::runtime::{BlockingExecutor, Gate};
-use bulkhead_worker::config::Config as WorkerConfig;
-use bulkhead_worker::program as worker;
-use bulkhead_worker::runtime::Launcher;
+use bulkhead_worker::daemon as worker;
+use bulkhead_worker::daemon::config::Config as WorkerConfig;
+use bulkhead_worker::launcher_client::Launcher;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::PORT;
 use super::sandbox::Sandbox;
 use crate::sim::Plan;
-use crate::sim::dice::SimRng;
 use crate::sim::record::{EventKind, LastObserved, Record};
+use crate::sim::rng::SimRng;
 use crate::sim::world::SimClock;
 
 /// The name of the join token file in a machine's directory.

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key, local};
+use bulkhead_identity::platform::local;
+use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
 use bulkhead_lab::client::{Control, ManagerClients, Operator, new_id};
 use bulkhead_lab::{nodes, status};
 use bulkhead_proto::timeouts::Timeouts;

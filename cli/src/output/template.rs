@@ -4,7 +4,7 @@ use bulkhead_proto::text::{printable, printable_json};
 use serde_json::Value;
 
 use super::{Row, json_line, table};
-use crate::refusal::{CliError, Code};
+use crate::error::{CliError, Code};
 
 /// Prefix of a template that is printed as an aligned table with headers.
 const TABLE_PREFIX: &str = "table ";

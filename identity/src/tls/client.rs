@@ -18,12 +18,12 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::server::as_tls;
 use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_client, presented, verifying_servers};
-use crate::bundle::{MAX_ROOTS, VerifyError};
-use crate::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
-use crate::dial::{self, DialError};
-use crate::join_token::JoinToken;
-use crate::net::Stream;
-use crate::succession::key_lineage;
+use crate::enrollment::join_token::JoinToken;
+use crate::peers::key_rollover::key_lineage;
+use crate::platform::dial::{self, DialError};
+use crate::platform::net::Stream;
+use crate::x509::bundle::{MAX_ROOTS, VerifyError};
+use crate::x509::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
 use crate::{Bundle, Credentials, Identity, PinnedKeys};
 
 /// The identity that the server must prove.

@@ -15,15 +15,16 @@ use tokio::time::{Duration, Interval, MissedTickBehavior, interval, sleep, timeo
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::room::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
+use super::connection_limit::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
 use super::verifier::Verifier;
 use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_server, presented};
-use crate::bundle::VerifyError;
-use crate::net::{ConnectionHandle, Listener, Stream, TrackedStream};
 use crate::peer::Connection;
-use crate::seam::Clock;
-use crate::succession::key_lineage;
-use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer, process};
+use crate::peers::key_rollover::key_lineage;
+use crate::platform::environment::Clock;
+use crate::platform::net::{ConnectionHandle, Listener, Stream, TrackedStream};
+use crate::platform::process;
+use crate::x509::bundle::VerifyError;
+use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer};
 
 /// A connection whose handshake is done.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
@@ -69,7 +70,7 @@ pub(super) fn incoming_with_limits(
         listed,
         handshakes: JoinSet::new(),
         limiter: ConnectionLimiter::new(budgets),
-        sweep_timer: sweep_timer,
+        sweep_timer,
     };
     Box::pin(futures::stream::unfold(acceptor, |mut acceptor| async {
         let connection = acceptor.next().await;

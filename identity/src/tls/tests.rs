@@ -9,9 +9,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::room::ConnectionLimits;
+use super::connection_limit::ConnectionLimits;
 use super::*;
-use crate::join_token::{JoinToken, JoinTokenSecret};
+use crate::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, subject};
 use crate::{Authority, Certificate, ConnectInfo, Credentials, DialError, Identity, Key, Peer};
 
@@ -79,7 +79,7 @@ async fn serve(authority: &Authority, credentials: Credentials) -> TestServer {
 #[derive(Debug)]
 struct FrozenClock;
 
-impl crate::seam::Clock for FrozenClock {
+impl crate::platform::environment::Clock for FrozenClock {
     fn wall_millis(&self) -> u64 {
         0
     }
@@ -314,7 +314,7 @@ async fn join_token_selects_trusted_root() {
     let join_token =
         |root: &Authority| JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])));
     let fetch = async |join_token: JoinToken| {
-        let stream = crate::dial::connect_tcp(&server.address).await?;
+        let stream = crate::platform::dial::connect_tcp(&server.address).await?;
         fetch_roots(&server.address, stream, &join_token).await
     };
     let (found, now) = fetch(join_token(&ours)).await.expect("the root");
@@ -404,7 +404,7 @@ async fn stalled_handshakes_do_not_block_others() {
 async fn idle(
     address: &str,
     config: rustls::ClientConfig,
-) -> tokio_rustls::client::TlsStream<crate::net::Stream> {
+) -> tokio_rustls::client::TlsStream<crate::platform::net::Stream> {
     open(address, Arc::new(config), CLUSTER)
         .await
         .expect("a connection")
@@ -509,7 +509,7 @@ struct RotationFixture {
 impl RotationFixture {
     fn new() -> Self {
         let (old, new) = (authority(), authority());
-        let next = crate::bundle::Root::from_der(new.root_der()).expect("a root");
+        let next = crate::x509::bundle::Root::from_der(new.root_der()).expect("a root");
         let cross = old
             .cross_sign(&next, crate::testing::now_ms() - HOUR_MS)
             .expect("certified");
@@ -630,7 +630,7 @@ async fn only_managers_accept_previous_root() {
             .await
             .is_err()
     );
-    let next = crate::bundle::Root::from_der(rotating.new.root_der()).expect("a root");
+    let next = crate::x509::bundle::Root::from_der(rotating.new.root_der()).expect("a root");
     let foreign = Authority::generate(
         bulkhead_proto::ClusterId::from_bytes([8; 16]),
         crate::testing::now_ms(),

@@ -4,12 +4,12 @@
 //! Nodes use this to re-enroll and to discover the managers.
 
 use bulkhead_identity::Certificate;
-use bulkhead_identity::comeback::{self, Purpose};
+use bulkhead_identity::enrollment::reenroll::{self, Purpose};
 use bulkhead_proto::wire::{Node, NodeKey};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::state::State;
 
-use super::{clone, listed_key, renewal};
+use super::{clone_detection, listed_key, renewal};
 
 /// A caller's claimed identity and its evidence. Nothing is verified yet, except that this manager issued the
 /// challenge.
@@ -32,7 +32,7 @@ pub(super) struct VerifiedClaim<'a> {
     pub(super) record: &'a Node,
     /// The certificate of that key.
     pub(super) certificate: Certificate,
-    /// The key, if the state is too old to list it; see [`renewal::accept_unlisted_key`].
+    /// The key, if the state is too old to list it; see [`crate::ca::renewal::accept_unlisted_key`].
     pub(super) unlisted: Option<NodeKey>,
 }
 
@@ -59,9 +59,9 @@ impl Claim<'_> {
                 .filter(|certificate| certificate.key_id() == key)
         };
         let signed = |certificate: &Certificate| {
-            comeback::verify_proof(certificate, self.challenge, self.purpose, self.signature)
+            reenroll::verify_proof(certificate, self.challenge, self.purpose, self.signature)
         };
-        if clone::superseded(record, key).is_some() {
+        if clone_detection::superseded(record, key).is_some() {
             // Accept any certificate for the key, because a superseded one may be from a root that is no
             // longer known.
             return Err(match of_key(self.certificate).filter(signed) {

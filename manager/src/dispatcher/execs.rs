@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 use super::Sessions;
 use super::assignments::to_assigned_task;
 use super::secrets::load_value;
-use crate::key_ring::KeyRing;
+use crate::keys::key_ring::KeyRing;
 
 /// Time within which a worker must open its stream.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);

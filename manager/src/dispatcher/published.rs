@@ -17,7 +17,7 @@ use bulkhead_raft::state::{Difference, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::calls::{mesh_address, node_ip, serving_changed, serving_tasks, task_endpoint};
+use super::endpoints::{mesh_address, node_ip, serving_changed, serving_tasks, task_endpoint};
 
 /// Minimum time between two rebuilds. Each session checks for a new list on every heartbeat.
 const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
@@ -132,7 +132,7 @@ mod tests {
     use bulkhead_proto::wire::{DesiredState, Task, TaskState};
     use bulkhead_raft::state::{create, replace};
 
-    use super::super::calls::testing::{commit, node, service, task};
+    use super::super::endpoints::testing::{commit, node, service, task};
     use super::*;
 
     fn publishing(n: u8, name: &str, mode: PublishMode) -> Service {

@@ -4,7 +4,7 @@ use bulkhead_proto::SecretId;
 use bulkhead_proto::wire::{AssignedSecret, Config, Kind};
 use bulkhead_raft::state::{Key, State};
 
-use crate::key_ring::KeyRing;
+use crate::keys::key_ring::KeyRing;
 
 /// Decrypts a secret or copies a config. Returns `None` if it no longer exists or cannot be decrypted now.
 pub(super) fn load_value(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {

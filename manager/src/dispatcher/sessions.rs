@@ -20,14 +20,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::assignments::task_intent;
-use super::calls;
+use super::endpoints;
 use super::execs::{PendingExec, with_guard};
-use super::intake::ReportRateLimiter;
 use super::published::PublishedCache;
-use super::sole::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
+use super::rate_limit::ReportRateLimiter;
+use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use crate::ca::{manager_addresses, trust};
-use crate::looks::watch_state;
-use crate::peers::Peers;
+use crate::replication::peers::Peers;
+use crate::ticker::watch_state;
 
 /// Number of log chunks queued for a reader. A slow reader slows down only the worker's log stream.
 const LOG_QUEUE_CAPACITY: usize = 8;
@@ -248,10 +248,10 @@ impl Sessions {
             let own = affected_workers(&difference).into_iter();
             own.filter_map(|node| NodeId::try_from(node).ok())
                 .for_each(|node| wake(&node));
-            affected.extend(calls::affected_services(state, &difference));
+            affected.extend(endpoints::affected_services(state, &difference));
             publishing.observe(state, &difference);
         }
-        calls::nodes_of(state, &affected).iter().for_each(wake);
+        endpoints::nodes_of(state, &affected).iter().for_each(wake);
     }
 
     /// Locks the report rate limiter. It outlives sessions, so reconnecting does not reset a worker's budget.

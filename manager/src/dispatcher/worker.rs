@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::bundle::MAX_ROOTS;
+use bulkhead_identity::x509::bundle::MAX_ROOTS;
 use bulkhead_proto::wire::{Cluster, Node, Secret, SessionHello, Volume, WorkerSession};
 use bulkhead_proto::{Code, KeyId, NodeId, limits};
 use bulkhead_raft::state::State;
@@ -11,12 +11,12 @@ use prost::Message as _;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::{own, sole};
-use crate::authz::Principal;
+use super::{ownership, session_fencing};
+use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
-use crate::ca::{clone, trust};
+use crate::ca::{clone_detection, trust};
 use crate::context::Context;
-use crate::orchestrator::Step;
+use crate::controllers::orchestrator::Step;
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ impl Worker {
         let state = self.context.replica.state();
         let first = state.node(node).and_then(|record| record.session.as_ref());
         let first = first.map_or("elsewhere", |session| session.address.as_str());
-        let address = sole::format_address(self.caller.ip());
+        let address = session_fencing::format_address(self.caller.ip());
         tracing::error!(target: "audit", %node, address, first, "rejected a second session with the same worker key");
         self.audit_denial(&format!(
             "session: another session with this key is active from {first}"
@@ -87,14 +87,14 @@ impl Worker {
                 return Err(self.reject_duplicate_session());
             }
             let advertised = &description.publish_address;
-            let address = own::validate_address(&state, node, advertised, caller.ip()).unwrap_or_else(|foreign| {
+            let address = ownership::validate_address(&state, node, advertised, caller.ip()).unwrap_or_else(|foreign| {
                 tracing::warn!(%node, %foreign, "a worker's published ports are listed at the source address of its connection");
                 context.record_denial(caller, "published address: belongs to another worker");
                 caller.ip()
             });
             let new = Node {
                 description: Some(description.clone()),
-                address: sole::format_address(address),
+                address: session_fencing::format_address(address),
                 session: Some(session.clone()),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };
@@ -176,7 +176,7 @@ pub(super) fn with_trust(
     };
     if let Some(certificate) = &caller.certificate {
         new.issuer = trust::issuer_key_id(cluster, certificate);
-        clone::mark_key_in_use(&mut new, certificate.key_id(), context.now_ms());
+        clone_detection::mark_key_in_use(&mut new, certificate.key_id(), context.now_ms());
     }
     new
 }

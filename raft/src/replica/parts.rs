@@ -12,9 +12,9 @@ use openraft::{Config, SnapshotPolicy};
 use crate::TypeConfig;
 use crate::log_store::OpenError;
 use crate::runtime::BlockingExecutor;
-use crate::seam::EntropyError;
 use crate::store::Store;
 use crate::transport::{Network, RollbackDetector};
+use bulkhead_identity::platform::environment::EntropyError;
 
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]

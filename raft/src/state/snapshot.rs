@@ -23,7 +23,7 @@ pub enum SnapshotError {
 }
 
 /// Encodes a state as a header, then chunks of objects, then chunks of audit records. Each chunk holds about
-/// [`limits::CHUNK_BYTES`] of whole, length-delimited messages.
+/// [`bulkhead_proto::limits::CHUNK_BYTES`] of whole, length-delimited messages.
 pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
     let header = StateHeader {
         index: state.index,

@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
 
-use bulkhead_proto::refusal::error_status;
+use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::{RaftMessage, VoteMessage, raft_server};
 use bulkhead_proto::{Code, Method, limits};
 use bytes::Bytes;

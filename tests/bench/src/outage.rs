@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::local;
+use bulkhead_identity::platform::local;
 use bulkhead_lab::client::{Control, poll_until};
 use bulkhead_lab::{TestCluster, WAIT_TIMEOUT, status};
 use bulkhead_proto::wire::local_client::LocalClient;

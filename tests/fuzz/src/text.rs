@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use bulkhead_chaos::live::Scenario;
-use bulkhead_cli::quantity;
-use bulkhead_identity::join_token::{JoinToken, JoinTokenSecret};
-use bulkhead_identity::outside::Url;
-use bulkhead_identity::recovery::RecoveryKey;
-use bulkhead_identity::seam::SystemEntropy;
-use bulkhead_identity::{UnlockKey, pem as pem_file};
+use bulkhead_cli::args::quantity;
+use bulkhead_identity::UnlockKey;
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_identity::platform::external_tls::Url;
+use bulkhead_identity::x509::pem as pem_file;
 use bulkhead_launcher::message::{Envelope, FromLauncher};
-use bulkhead_manager::registry::{blobs, describe};
+use bulkhead_manager::image_store::{blobs, describe};
 use bulkhead_proto::audit::Head;
 use bulkhead_proto::constraint::Constraint;
 use bulkhead_proto::{ClusterId, Digest, KeyId, Method, NodeId, Role, TaskId};

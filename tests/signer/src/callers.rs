@@ -24,7 +24,7 @@ pub(crate) fn config(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let managers = ManagerVerifier {
         bundle,
-        denied: denied,
+        denied,
         provider: provider.clone(),
     };
     let mut config = ServerConfig::builder_with_provider(provider)

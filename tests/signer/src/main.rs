@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use bulkhead_identity::{Authority, Bundle, Certificate, pem};
+use bulkhead_identity::x509::pem;
+use bulkhead_identity::{Authority, Bundle, Certificate};
 use bulkhead_proto::{NodeId, Role, limits};
 use bytes::Bytes;
 use clap::Parser;

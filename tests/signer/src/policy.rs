@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bulkhead_identity::Authority;
-use bulkhead_identity::bundle::Root;
-use bulkhead_identity::order::{CertificateKind, CertificateTemplate};
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_proto::Role;
 
 /// The maximum validity of a node certificate. Clusters request 90 days by default and 365 at most.
@@ -78,7 +78,7 @@ pub(crate) fn now_ms() -> anyhow::Result<i64> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::csr::{self, PublicKey};
+    use bulkhead_identity::x509::csr::{self, PublicKey};
     use bulkhead_identity::{Key, Subject};
     use bulkhead_proto::{ClusterId, NodeId};
 

@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::Subject;
-use bulkhead_identity::bundle::Root;
-use bulkhead_identity::csr::PublicKey;
-use bulkhead_identity::order::{CertificateKind, CertificateTemplate};
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::csr::PublicKey;
+use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
 use bulkhead_proto::ClusterId;
 use data_encoding::{BASE64, HEXLOWER};
 use serde::Deserialize;

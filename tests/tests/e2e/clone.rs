@@ -5,8 +5,8 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
-use bulkhead_identity::comeback::{RenewError, reenroll};
-use bulkhead_identity::seam::SystemEntropy;
+use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
+use bulkhead_identity::platform::environment::SystemEntropy;
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_proto::{CODE_KEY, limits};
 use bulkhead_tests::{TestCluster, eventually, may_run, text};

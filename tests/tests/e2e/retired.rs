@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::keys::key_file::KeyFile;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Identity, PinnedKeys};
-use bulkhead_proto::refusal::code;
+use bulkhead_proto::status_error::code;
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::{ClusterId, Code};

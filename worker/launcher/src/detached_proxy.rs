@@ -5,9 +5,9 @@
 //!
 //! If its binary or its settings have changed, the launcher starts a new proxy, which takes over the listening sockets.
 
+use crate::child_daemon::ChildKind;
 use crate::connection::{Connection, listen};
-use crate::place;
-use crate::program::ChildKind;
+use crate::safe_fs;
 use crate::sandbox::cgroup::move_process;
 use crate::sandbox::process::Process;
 use crate::tasks::{ProcessId, boot_id};
@@ -64,7 +64,7 @@ impl DetachedProxy {
         if running_process(&record_file).is_some() {
             fs::rename(&record_file, self.state.join(PREVIOUS_RECORD_FILE))?;
         }
-        place::ignore_not_found(fs::remove_file(&socket))?;
+        safe_fs::ignore_not_found(fs::remove_file(&socket))?;
         let child = command
             .stdin(listen(&socket, SocketType::SEQPACKET, 0o600)?)
             .spawn()?;
@@ -76,7 +76,7 @@ impl DetachedProxy {
             boot_id: boot_id()?,
             fingerprint,
         };
-        place::write_atomic(&record_file, &serde_json::to_vec(&record)?)?;
+        safe_fs::write_atomic(&record_file, &serde_json::to_vec(&record)?)?;
         Ok((Connection::connect(&socket)?, process))
     }
 

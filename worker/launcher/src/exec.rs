@@ -5,10 +5,8 @@
 //! and is invisible to the task. The monitor reports the command's start and exit to the worker, and stops
 //! the command when the worker closes its socket.
 
-use crate::archive;
 use crate::clock;
 use crate::connection::Connection;
-use crate::disk::EncryptedDisk;
 use crate::id_range::IMAGE_RANGE;
 use crate::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
 use crate::role::next_descriptor;
@@ -19,6 +17,8 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{StepContext, capabilities, child, mounts, sys};
+use crate::storage::archive;
+use crate::storage::disk::EncryptedDisk;
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
 use nix::sched::{CloneFlags, setns};

@@ -7,7 +7,7 @@
 //! possible.
 
 use crate::message::{LauncherError, LauncherErrorCode};
-use crate::place;
+use crate::safe_fs;
 use crate::sandbox::StepContext;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -71,7 +71,7 @@ impl IdRangeAllocator {
         in_use: &[IdRange],
         taken: Vec<(u32, u32)>,
     ) -> io::Result<IdRangeAllocator> {
-        place::create_private_dirs(claims)?;
+        safe_fs::create_private_dirs(claims)?;
         let mut ranges = IdRangeAllocator {
             claims: claims.to_owned(),
             owner: data.to_string_lossy().into_owned(),
@@ -155,7 +155,7 @@ impl IdRangeAllocator {
         }
         // Write a temporary file and link it, so that a claim is never seen half written.
         let draft = self.claims.join(format!("draft-{}", std::process::id()));
-        place::write_atomic(&draft, self.owner.as_bytes())?;
+        safe_fs::write_atomic(&draft, self.owner.as_bytes())?;
         let linked = fs::hard_link(&draft, self.path(block));
         fs::remove_file(&draft)?;
         match linked {

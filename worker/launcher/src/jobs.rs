@@ -3,10 +3,10 @@
 //! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
 //! or volume has at most one running job, and a few jobs run concurrently.
 
+use crate::child_daemon::Requester;
 use crate::clock;
 use crate::connection::Connection;
 use crate::message::{DiffId, LauncherError, LauncherErrorCode};
-use crate::program::Requester;
 use crate::sandbox::process::Process;
 use crate::unpack::{Job, JobResult};
 use rustix::process::Signal;

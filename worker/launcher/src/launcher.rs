@@ -1,11 +1,10 @@
 //! The launcher's command line and startup: opens the data directory, finds the cgroups, and runs the loop in
 //! `server`.
 
+use crate::child_daemon::{Child, ChildKind, DATA_FLAG, environment};
 use crate::detached_proxy::{self, DetachedProxy};
 use crate::id_range::{IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
-use crate::layers::LayerStore;
-use crate::program::{Child, ChildKind, DATA_FLAG, environment};
 use crate::reconcile::reconcile;
 use crate::role::RoleSpawner;
 use crate::rootless::{self, IdMapMode};
@@ -13,10 +12,11 @@ use crate::sandbox::cgroup::{CgroupSet, Hierarchy, discover, prepare_leaves};
 use crate::sandbox::mounts::unshare_mounts;
 use crate::sandbox::options::set_limit;
 use crate::server::{HandoverDeadlines, Server};
+use crate::storage::layers::LayerStore;
+use crate::storage::volumes::VolumeStore;
 use crate::task_cgroup::OWN_CGROUPS;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
-use crate::volumes::VolumeStore;
-use crate::{forget, node, offers, place, sandbox_check};
+use crate::{allowlist, cleanup, node, safe_fs, sandbox_check};
 use anyhow::{Context, bail};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
@@ -97,7 +97,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let mut server = open_server(options, &data, id_map_mode)?;
     server.run(&signals)?;
     if server.tasks.is_empty() {
-        forget::release_host_state(&data, &server.cgroups);
+        cleanup::release_host_state(&data, &server.cgroups);
     }
     Ok(())
 }
@@ -151,9 +151,9 @@ pub(crate) fn open_data(data: &Path) -> anyhow::Result<(PathBuf, File)> {
         .with_context(failed)?;
     let data = fs::canonicalize(data)?;
     // The worker must be able to traverse the directory to reach its own, and needs no other access.
-    place::ensure_owned_dir(&data, 0o711).with_context(failed)?;
+    safe_fs::ensure_owned_dir(&data, 0o711).with_context(failed)?;
     let state = data.join("launcher");
-    place::ensure_owned_dir(&state, 0o700).with_context(failed)?;
+    safe_fs::ensure_owned_dir(&state, 0o700).with_context(failed)?;
     let lock = File::options()
         .create(true)
         .truncate(false)
@@ -180,17 +180,17 @@ fn ensure_worker_dir(data: &Path, uid: u32, power: IdMapMode) -> anyhow::Result<
         return Ok(());
     }
     let failed = || format!("could not create {}", directory.display());
-    place::create_dir_for_user(&directory, &data.join("launcher/nursery"), uid).with_context(failed)?;
+    safe_fs::create_dir_for_user(&directory, &data.join("launcher/nursery"), uid).with_context(failed)?;
     match power {
         IdMapMode::Root => Ok(()),
-        IdMapMode::Rootless => place::allow_group_traversal(&directory).with_context(failed),
+        IdMapMode::Rootless => safe_fs::allow_group_traversal(&directory).with_context(failed),
     }
 }
 
 fn open_server(options: &Options, data: &Path, power: IdMapMode) -> anyhow::Result<Server> {
-    let offers = offers::read(&options.offers)?;
+    let offers = allowlist::read(&options.offers)?;
     let state = data.join("launcher");
-    place::create_private_dirs(&state.join("stage"))?;
+    safe_fs::create_private_dirs(&state.join("stage"))?;
     let directories = TaskStore::open(state.join("tasks"))?;
     let records = directories.load().context("could not read the tasks' records")?;
     let layers = LayerStore::open(state.join("layers")).context("could not open the layers")?;
@@ -203,7 +203,7 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> anyhow::Resu
     };
     let cgroups = CgroupSet::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not create cgroups")?;
-    forget::record_cgroups(&state, &cgroups).context("could not record the cgroups")?;
+    cleanup::record_cgroups(&state, &cgroups).context("could not record the cgroups")?;
     let ids = match power {
         IdMapMode::Root => Some(claim_ids(data, &records).context("could not claim id ranges")?),
         IdMapMode::Rootless => None,

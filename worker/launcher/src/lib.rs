@@ -2,21 +2,21 @@
 //!
 //! It unpacks layers, builds sandboxes and starts tasks for an unprivileged worker. It implements no network
 //! protocol, has no async runtime, and refers to everything by id ([`message`]). The worker uses [`message`],
-//! [`connection`], [`log_file`] and [`twin`]; the other modules belong to the launcher binary.
+//! [`connection`], [`log_file`] and [`ipv6`]; the other modules belong to the launcher binary.
 //!
 //! To review the code that runs as root, start with `spec`, which validates requests, and `server`, which
 //! handles them. Follow a task through `supervisor` and `sandbox::mounts` to `sandbox::confine`, where it
 //! drops its privileges. Only `unpack` parses archives from images.
 
 pub mod connection;
+pub mod ipv6;
 pub mod log_file;
 pub mod message;
-pub mod twin;
 
 #[doc(hidden)]
-pub mod exec;
+pub mod cleanup;
 #[doc(hidden)]
-pub mod forget;
+pub mod exec;
 #[doc(hidden)]
 pub mod launcher;
 #[doc(hidden)]
@@ -26,27 +26,24 @@ pub mod task_cgroup;
 #[doc(hidden)]
 pub mod unpack;
 
-mod archive;
+mod allowlist;
+mod child_daemon;
 mod clock;
 mod detached_proxy;
-mod disk;
 mod id_range;
 mod jobs;
-mod layers;
 mod node;
-mod offers;
-mod place;
 mod profile;
-mod program;
 mod reconcile;
 mod rootless;
+mod safe_fs;
 mod sandbox;
 mod sandbox_check;
 mod server;
 mod spec;
+mod storage;
 mod supervisor;
 mod systemd;
 mod tasks;
-mod volumes;
 
 pub use connection::take_channel;

@@ -2,7 +2,7 @@
 //! act as a task's supervisor, the layer unpacker, the monitor of an exec, or the first stage of the worker
 //! and the proxy.
 
-use bulkhead_launcher::forget::clean_up;
+use bulkhead_launcher::cleanup::clean_up;
 use bulkhead_launcher::launcher::{Options, run};
 use bulkhead_launcher::{role, task_cgroup};
 use clap::Parser;

@@ -6,8 +6,8 @@
 use crate::connection::Connection;
 use crate::message::TaskState;
 use crate::server::{Server, Task, lost_exit_record};
+use crate::storage::volumes;
 use crate::tasks::{ProcessId, TaskRecord};
-use crate::volumes;
 use std::io;
 
 /// Returns whether a task is still running: it has no exit record, it is from this boot, and its own

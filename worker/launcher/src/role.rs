@@ -4,9 +4,9 @@
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.
 
+use crate::child_daemon::drop_privileges_and_exec;
 use crate::connection::{Connection, take_channel};
 use crate::message::LauncherError;
-use crate::program::drop_privileges_and_exec;
 use crate::sandbox::StepContext;
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;

@@ -9,9 +9,10 @@ use crate::message::{LauncherError, LauncherErrorCode, Limits, Options, Sandbox,
 use crate::sandbox::StepContext;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::server::Server;
+use crate::storage::layers;
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::TaskRecord;
-use crate::{clock, layers, place};
+use crate::{clock, safe_fs};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
@@ -42,7 +43,7 @@ pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
 
 fn start_sandbox(server: &Server, directory: &Path, cgroups: &CgroupSet) -> Result<(), LauncherError> {
     let step = "write to the data directory";
-    place::remove_all(directory).step(step)?;
+    safe_fs::remove_all(directory).step(step)?;
     layers::create_image_owned_dirs(directory, &["root"], 0o755).step(step)?;
     let directory = OwnedFd::from(File::open(directory).step(step)?);
     let assignment = assignment(server, cgroups);
@@ -134,7 +135,7 @@ fn clean_up(directory: &Path, cgroups: &CgroupSet) -> io::Result<()> {
         cgroups.kill()?;
         cgroups.remove()
     })?;
-    place::remove_all(directory)
+    safe_fs::remove_all(directory)
 }
 
 /// Suggests a fix from the failed step and from the file systems of the root and of the state directory.

@@ -7,7 +7,7 @@ use crate::launcher::find_cgroups;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
-use crate::{clock, detached_proxy, place, systemd};
+use crate::{clock, detached_proxy, safe_fs, systemd};
 use anyhow::Context;
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
@@ -25,7 +25,7 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
     let membership = fs::read(OWN_CGROUPS).context("could not read the cgroups of this process")?;
     let hierarchies = find_cgroups(Path::new(OWN_CGROUPS), IdMapMode::Root)?;
     prepare_leaves(&hierarchies).context("could not move this process into a leaf cgroup")?;
-    place::write_atomic(cgroup_file, &membership)
+    safe_fs::write_atomic(cgroup_file, &membership)
         .with_context(|| format!("could not write {}", cgroup_file.display()))?;
     systemd::notify_ready();
 
@@ -40,7 +40,7 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
 /// Stops all tasks concurrently. Each supervisor enforces the grace period of its task.
 fn stop_tasks(state: &Path) -> io::Result<()> {
     // A launcher may still run and own the state directory, so this function only reads it.
-    let directories = place::ignore_not_found(fs::read_dir(state.join("tasks")))?;
+    let directories = safe_fs::ignore_not_found(fs::read_dir(state.join("tasks")))?;
     let records = directories
         .into_iter()
         .flatten()

@@ -6,7 +6,7 @@
 
 use crate::id_range::IdRange;
 use crate::message::{DiffId, ExitRecord, TaskId};
-use crate::place;
+use crate::safe_fs;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::process::Process;
 use rustix::fs::{Mode, OFlags, openat};
@@ -129,15 +129,15 @@ pub(crate) struct TaskStore {
 impl TaskStore {
     /// Opens the store, creating its directory if needed.
     pub(crate) fn open(directory: PathBuf) -> io::Result<TaskStore> {
-        place::create_private_dirs(&directory)?;
+        safe_fs::create_private_dirs(&directory)?;
         Ok(TaskStore { directory })
     }
 
     /// Writes a record, creating the task's directory if needed.
     pub(crate) fn save(&self, record: &TaskRecord) -> io::Result<()> {
         let directory = self.path(&record.task);
-        place::create_private_dirs(&directory)?;
-        place::write_atomic(&directory.join("record"), &serde_json::to_vec(record)?)
+        safe_fs::create_private_dirs(&directory)?;
+        safe_fs::write_atomic(&directory.join("record"), &serde_json::to_vec(record)?)
     }
 
     /// Loads all records. A directory without a readable record is from a start that had created nothing yet,
@@ -161,12 +161,12 @@ impl TaskStore {
 
     /// Records an exit that no supervisor observed.
     pub(crate) fn save_exit(&self, task: &TaskId, exit: &ExitRecord) -> io::Result<()> {
-        place::write_atomic(&self.path(task).join("exit"), &serde_json::to_vec(exit)?)
+        safe_fs::write_atomic(&self.path(task).join("exit"), &serde_json::to_vec(exit)?)
     }
 
     /// Removes a task's directory.
     pub(crate) fn remove(&self, task: &TaskId) -> io::Result<()> {
-        place::remove_all(&self.path(task))
+        safe_fs::remove_all(&self.path(task))
     }
 
     /// Opens a task's directory for its supervisor.
@@ -179,7 +179,7 @@ impl TaskStore {
         let directory = self.open_task_dir(task)?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let open = |name| {
-            place::ignore_not_found(openat(&directory, name, flags, Mode::empty()).map_err(Into::into))
+            safe_fs::ignore_not_found(openat(&directory, name, flags, Mode::empty()).map_err(Into::into))
         };
         // Open the current file first. If the log rotates in between, both descriptors refer to that one
         // file.

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::Identity;
-use bulkhead_identity::join::{self, JoinAttempts, JoinOptions};
-use bulkhead_identity::seam::SystemClock;
-use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_proto::wire::{ManagerAddress, NodeDescription};
 use bulkhead_proto::{Code, Role};

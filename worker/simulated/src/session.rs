@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use bulkhead_identity::comeback::RenewError;
-use bulkhead_identity::follow::{self, AnnouncedRoots, Renewal, RotationAction};
-use bulkhead_identity::seam::{Clock as _, SystemClock, SystemEntropy};
+use bulkhead_identity::enrollment::reenroll::RenewError;
+use bulkhead_identity::platform::environment::{Clock as _, SystemClock, SystemEntropy};
+use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Identity};
 use bulkhead_proto::limits;
@@ -118,7 +118,7 @@ async fn update_credentials(
         former: None,
         issuer: &managers.issuer,
     };
-    match follow::next_action(&current, &announced) {
+    match root_rotation::next_action(&current, &announced) {
         None => return Ok(false),
         Some(RotationAction::Trust) => {
             let bundle = Bundle::from_ders(managers.roots.clone())?;

@@ -2,8 +2,8 @@
 //! is older than the last one seen is rejected.
 
 use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
-use crate::calls::table::{self, Services};
-use crate::secrets::Secrets;
+use crate::agent::secrets::Secrets;
+use crate::proxy::mesh::routing_table::{self, Services};
 use bulkhead_launcher::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
 use prost::Message as _;
@@ -131,7 +131,7 @@ impl Assignments {
             (self.services, self.wire_services) = Default::default();
         }
         if let Some(called) = update.upstreams {
-            (self.services, self.wire_services) = (table::parse_services(&called), called);
+            (self.services, self.wire_services) = (routing_table::parse_services(&called), called);
         }
         for task in remove {
             self.tasks.remove(&task);

@@ -8,7 +8,7 @@
 use super::assignment::{Assignment, Layer};
 use super::assignments::Assignments;
 use super::health::{Health, HealthCheckConfig};
-use crate::task::{self, Event, Observed, State};
+use crate::agent::task_state::{self, Event, Observed, State};
 use bulkhead_launcher::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, TaskId, VolumeId};
@@ -128,7 +128,7 @@ pub fn plan(world: &AgentState) -> Plan {
     plan.actions.dedup(); // two tasks of one image need the same layers
     plan.actions.retain(|action| !world.in_flight.contains(action));
     plan.events
-        .retain(|(task, event)| task::next_state(world.state_of(*task), event).is_some());
+        .retain(|(task, event)| task_state::next_state(world.state_of(*task), event).is_some());
     plan
 }
 

@@ -4,7 +4,7 @@
 //! costs one per task. A batch is unacknowledged until the leader has committed it. A new session resends
 //! unacknowledged batches, which is harmless because task states are monotonic.
 
-use crate::task::Observed;
+use crate::agent::task_state::Observed;
 use bulkhead_proto::{TaskId, wire};
 use std::collections::BTreeMap;
 
@@ -78,7 +78,7 @@ fn to_task_report((task, status): &(TaskId, Observed)) -> wire::TaskReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::task::{State, assigned};
+    use crate::agent::task_state::{State, assigned};
     use proptest::prelude::*;
 
     const STATES: [State; 5] = [

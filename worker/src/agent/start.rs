@@ -1,9 +1,9 @@
 //! Translates an assignment and its image into the launcher's task spec.
 
 use super::assignment::{self, Assignment, Image};
-use crate::calls::address;
-use crate::calls::table::{DISCOVERY_API, Services, TaskRoutes};
-use crate::runtime::launcher_task_id;
+use crate::launcher_client::launcher_task_id;
+use crate::proxy::mesh::address;
+use crate::proxy::mesh::routing_table::{DISCOVERY_API, Services, TaskRoutes};
 use bulkhead_launcher::message::{
     BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
     WORKLOAD_API_PATH,
@@ -152,7 +152,7 @@ pub(super) fn expand_template(text: &str, assignment: &Assignment) -> String {
         Some(match placeholder {
             Placeholder::Name("Service.ID") => assignment.service.to_string(),
             Placeholder::Name("Service.Name") => service.clone(),
-            Placeholder::Name("Node.Hostname") => crate::description::host_name(),
+            Placeholder::Name("Node.Hostname") => crate::daemon::node_description::host_name(),
             Placeholder::Name("Task.ID") => assignment.task.to_string(),
             Placeholder::Name("Task.Name") => format!("{service}.{slot}"),
             Placeholder::Name("Task.Slot") => slot.to_string(),
@@ -407,7 +407,7 @@ mod tests {
 
     #[test]
     fn default_sandbox_depends_on_user() {
-        use wire::Sandbox::{Baseline, Restricted, Unspecified};
+        use bulkhead_proto::wire::Sandbox::{Baseline, Restricted, Unspecified};
         let cases = [
             ("", "", Unspecified, None, (Sandbox::Baseline, true)),
             ("", "root:root", Unspecified, None, (Sandbox::Baseline, true)),

@@ -1,9 +1,9 @@
 //! `bulkhead-proxy` forwards the traffic of a node's tasks and published ports. `bulkhead-launcher` starts it
 //! without access to the node's key.
 
-use bulkhead_identity::process::DaemonKind;
-use bulkhead_worker::calls::way_out::ForwardProxy;
-use bulkhead_worker::launched;
+use bulkhead_identity::platform::process::DaemonKind;
+use bulkhead_worker::daemon::startup;
+use bulkhead_worker::proxy::mesh::forward_proxy::ForwardProxy;
 use clap::Parser;
 use std::process::ExitCode;
 
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     let launcher = bulkhead_launcher::take_channel();
     let arguments = Arguments::parse();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
-    launched::run(DaemonKind::Proxy, launcher, |launcher| {
-        Box::pin(bulkhead_worker::proxy::program::run(launcher, forward_proxy))
+    startup::run(DaemonKind::Proxy, launcher, |launcher| {
+        Box::pin(bulkhead_worker::proxy::daemon::run(launcher, forward_proxy))
     })
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::runtime::tests::{FakeLauncher, connected};
+use crate::launcher_client::tests::{FakeLauncher, connected};
 use bulkhead_launcher::log_file::{LogWriter, MAX_RECORD_BYTES};
 use bulkhead_launcher::message::{Reply, Request};
 use std::os::fd::OwnedFd;

@@ -1,8 +1,8 @@
 use super::*;
-use crate::calls::table::{RoutingTable, TaskRoutes};
-use crate::calls::way_out::ForwardProxy;
-use crate::link::WorkerClient;
-use crate::runtime::Launcher;
+use crate::launcher_client::Launcher;
+use crate::proxy::ipc::WorkerClient;
+use crate::proxy::mesh::forward_proxy::ForwardProxy;
+use crate::proxy::mesh::routing_table::{RoutingTable, TaskRoutes};
 use bulkhead_launcher::message::{Reply, Request};
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};

@@ -1,18 +1,18 @@
 //! Serves a manager's requests to execute commands in tasks. The worker opens a separate stream for each
 //! command, and kills the process when its stream closes.
 
-use crate::exec::{self, ExecInput, ExecProcess, exec_output};
-use crate::runtime::LauncherClient;
+use crate::agent::exec::{self, ExecInput, ExecProcess, exec_output};
+use crate::launcher_client::LauncherClient;
 use anyhow::ensure;
 use bulkhead_launcher::message::ExitCause;
 use bulkhead_proto::wire;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::exec_input::Message as Down;
+use bulkhead_proto::wire::exec_output::Message as Up;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
-use wire::dispatcher_client::DispatcherClient;
-use wire::exec_input::Message as Down;
-use wire::exec_output::Message as Up;
 
 /// Maximum number of concurrent exec commands per node.
 const MAX_EXECS: usize = 64;

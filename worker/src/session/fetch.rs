@@ -3,12 +3,12 @@
 use super::ManagerConnection;
 use crate::agent::{BlobFetcher, Layer};
 use crate::image::Ingest;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{limits, wire};
 use std::io;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use wire::dispatcher_client::DispatcherClient;
 
 /// Maximum number of concurrent downloads. More would only compete for the same disk and network.
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;

@@ -2,9 +2,10 @@
 //! manager closes that stream.
 
 use super::budget::LogRateLimiter;
-use crate::carrier::StatsReply;
+use crate::launcher_client::LauncherClient;
 use crate::logs;
-use crate::runtime::LauncherClient;
+use crate::proxy_client::StatsReply;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{TaskId, limits, wire};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
-use wire::dispatcher_client::DispatcherClient;
 
 /// Maximum number of concurrent log streams per node.
 const MAX_STREAMS: usize = 64;

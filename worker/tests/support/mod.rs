@@ -7,11 +7,16 @@
 )]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use bulkhead_identity::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
-use bulkhead_identity::seam::{Clock, Entropy, SystemClock, SystemEntropy};
+use bulkhead_identity::enrollment::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
+use bulkhead_identity::platform::environment::{Clock, Entropy, SystemClock, SystemEntropy};
+use bulkhead_identity::x509::csr;
 use bulkhead_identity::{
-    Authority, Bundle, Certificate, ConnectInfo, Credentials, Identity, Key, Peer, Subject, csr, tls,
+    Authority, Bundle, Certificate, ConnectInfo, Credentials, Identity, Key, Peer, Subject, tls,
 };
+use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
+use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+use bulkhead_proto::wire::session_down::Message as Down;
+use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{ClusterId, Digest, KeyId, NodeId, Role, wire};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,10 +29,6 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
-use wire::dispatcher_server::{Dispatcher, DispatcherServer};
-use wire::enrollment_server::{Enrollment, EnrollmentServer};
-use wire::session_down::Message as Down;
-use wire::session_up::Message as Up;
 
 pub const DAY_MS: i64 = 86_400_000;
 /// Timeout for every wait, generous enough for a busy machine.

@@ -9,7 +9,7 @@ use super::landlock::{self, IpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, User};
-use super::{StepContext, capabilities, options, sys, unfit};
+use super::{StepContext, capabilities, exec_error, options, sys};
 use crate::message::{CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::SigSet;
@@ -151,7 +151,7 @@ impl SandboxedCommand<'_> {
 
         if let Some(copy) = self.copy {
             sys::close(self.report);
-            sys::exit_now(crate::archive::copy(copy));
+            sys::exit_now(crate::storage::archive::copy(copy));
         }
 
         // 6. Execute the image's command.
@@ -182,7 +182,7 @@ fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
 fn exec_error(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> LauncherError {
     let error = io::Error::from(error);
     let program = &spec.argv[0];
-    let reason = candidates.iter().find_map(|path| unfit::diagnose(path));
+    let reason = candidates.iter().find_map(|path| exec_error::diagnose(path));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
     let message = format!("could not execute the command: {error} ({program:?}){reason}");
     LauncherError::new(LauncherErrorCode::NotExecutable, message)

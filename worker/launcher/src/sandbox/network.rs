@@ -7,8 +7,8 @@
 
 use super::StepContext;
 use super::sys::{self, MappedBpfArray};
+use crate::ipv6;
 use crate::message::{DeniedTraffic, Destination, LauncherError, Network};
-use crate::twin;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::net::{
@@ -160,7 +160,7 @@ pub(crate) fn bring_up_loopback() -> io::Result<()> {
 fn make_all_local(address: Ipv4Addr) -> io::Result<Vec<AddressFamily>> {
     make_local(AddressFamily::INET, &address.octets())?;
     let mut families = vec![AddressFamily::INET];
-    match make_local(AddressFamily::INET6, &twin::to_ipv6(address).octets()) {
+    match make_local(AddressFamily::INET6, &ipv6::to_ipv6(address).octets()) {
         Ok(()) => families.push(AddressFamily::INET6),
         Err(error) => tracing::debug!(%error, "the task has no IPv6"),
     }
@@ -360,7 +360,7 @@ fn emit_count_denied(asm: &mut Assembler, bits: BorrowedFd<'_>) {
 }
 
 /// Assembles the `sk_lookup` program, whose context is the kernel's `struct bpf_sk_lookup`. Traffic to
-/// 127.0.0.0/8, `::1` and the task's own address passes unchanged, and a mesh IPv6 address ([`twin`]) is
+/// 127.0.0.0/8, `::1` and the task's own address passes unchanged, and a mesh IPv6 address ([`crate::ipv6`]) is
 /// treated like its IPv4 address. Other traffic goes to the proxy's socket if the bit for its address and
 /// port, or for a wildcard of either or both, is set. Otherwise it is refused as if nothing were listening.
 fn assemble_program(own: Ipv4Addr, sockets: BorrowedFd<'_>, bits: BorrowedFd<'_>) -> Vec<u64> {
@@ -376,7 +376,7 @@ fn assemble_program(own: Ipv4Addr, sockets: BorrowedFd<'_>, bits: BorrowedFd<'_>
     asm.op(0x61, 8, 6, ADDRESS, 0);
     asm.jump(0x16, 2, 2, Label::Known); // AF_INET
     asm.op(0x61, 8, 6, WORDS_OF_IPV6[3], 0);
-    let prefix = twin::to_ipv6(Ipv4Addr::UNSPECIFIED).octets();
+    let prefix = ipv6::to_ipv6(Ipv4Addr::UNSPECIFIED).octets();
     for (offset, word) in WORDS_OF_IPV6.into_iter().zip(prefix.as_chunks().0).take(3) {
         asm.op(0x61, 3, 6, offset, 0);
         asm.jump(0x56, 3, network(*word), Label::NotMeshIpv6);

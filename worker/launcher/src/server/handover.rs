@@ -1,10 +1,10 @@
 //! Connects a new proxy to the outdated proxy that it replaces, and limits how long the outdated one may run.
 
 use super::Server;
+use crate::child_daemon::{ChildKind, Requester};
 use crate::clock;
 use crate::connection::Connection;
 use crate::message::{LauncherError, Reply};
-use crate::program::{ChildKind, Requester};
 use rustix::process::Signal;
 use std::time::Duration;
 

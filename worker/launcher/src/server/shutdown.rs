@@ -4,9 +4,9 @@
 //! tasks, so that the worker can still report them to the managers.
 
 use super::Server;
+use crate::child_daemon::ChildKind;
 use crate::clock;
 use crate::message::{Event, FromLauncher, TaskState};
-use crate::program::ChildKind;
 use rustix::process::Signal;
 use std::time::Duration;
 

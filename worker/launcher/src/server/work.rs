@@ -78,7 +78,7 @@ impl Server {
         self.submit_job(JobTarget::Volume(name.to_owned()), Job::Remove, None, requester)
     }
 
-    /// Creates or opens a volume for use, unless it is being removed. See [`crate::volumes`].
+    /// Creates or opens a volume for use, unless it is being removed. See [`crate::storage::volumes`].
     pub(super) fn open_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
         match self.jobs.has_job_for(&JobTarget::Volume(name.to_owned())) {
             true => Err(io::Error::other("one of its volumes is being removed")),

@@ -8,7 +8,7 @@
 
 use super::tree;
 use crate::id_range::MAX_ID;
-use crate::place::{change_owner, create_file};
+use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
 use bulkhead_layer::{EntryKind, ExistingEntry, ExtractStep, Layer, LayerError, Summary, split};
 use rustix::fs::{

@@ -1,6 +1,6 @@
 //! Hashes, removes and copies unpacked directory trees.
 
-use crate::place::{change_owner, create_file, open_directory};
+use crate::safe_fs::{change_owner, create_file, open_directory};
 use blake3::Hasher;
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, chmodat, fstat, mkdirat,

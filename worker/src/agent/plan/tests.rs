@@ -24,7 +24,7 @@ impl AgentState {
     fn with_observed(mut self, n: u8, state: State) -> AgentState {
         let seen = Observed {
             state: state.into(),
-            ..task::assigned(0)
+            ..task_state::assigned(0)
         };
         self.observed.insert(id(n), seen);
         self
@@ -148,7 +148,10 @@ fn stop_is_requested_once_and_exit_is_not_a_failure() {
     let [(_, event)] = &world.plan().events[..] else {
         panic!("an exit")
     };
-    assert_eq!(task::next_state(State::Running, event), Some(State::Shutdown));
+    assert_eq!(
+        task_state::next_state(State::Running, event),
+        Some(State::Shutdown)
+    );
 }
 
 #[test]
@@ -246,8 +249,8 @@ proptest! {
         for _ in 0..12 {
             let plan = world.plan();
             for (task, event) in plan.events {
-                let seen = world.observed.entry(task).or_insert_with(|| task::assigned(0));
-                *seen = task::apply_event(seen, &event, 100).expect("a plan contains only events that change the state");
+                let seen = world.observed.entry(task).or_insert_with(|| task_state::assigned(0));
+                *seen = task_state::apply_event(seen, &event, 100).expect("a plan contains only events that change the state");
             }
             let has_orphans = world.launched.iter().any(|status| find_assignment(&world.assignments, status).is_none());
             for action in plan.actions {
@@ -267,8 +270,8 @@ proptest! {
                     Action::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
                     Action::Start(id) => {
                         prop_assert!(!has_orphans);
-                        let seen = world.observed.entry(id).or_insert_with(|| task::assigned(0));
-                        *seen = task::apply_event(seen, &Event::Starting, 100).expect("never started before");
+                        let seen = world.observed.entry(id).or_insert_with(|| task_state::assigned(0));
+                        *seen = task_state::apply_event(seen, &Event::Starting, 100).expect("never started before");
                         let status = TaskStatus {
                             task: LaunchId::try_from(id.to_string()).expect("id"),
                             epoch: world.assignments.task(id).expect("assigned").fence,

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_identity::authority::Authority;
-use bulkhead_identity::bundle::Root;
-use bulkhead_identity::follow::{self, RotationAction};
+use bulkhead_identity::root_rotation::{self, RotationAction};
 use bulkhead_identity::tls::{ALPN_ENROL, ALPN_H2};
-use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject, csr};
+use bulkhead_identity::x509::authority::Authority;
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::csr;
+use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject};
 use bulkhead_proto::{ClusterId, NodeId, Role as NodeRole};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
@@ -201,7 +202,10 @@ impl TransitionTables {
                 for (phase, cluster) in clusters.iter().enumerate() {
                     let says = trust::with_trust_config(cluster, |told| {
                         let former = told.former.filter(|_| role == MANAGER);
-                        follow::next_action(credentials, &follow::AnnouncedRoots { former, ..*told })
+                        root_rotation::next_action(
+                            credentials,
+                            &root_rotation::AnnouncedRoots { former, ..*told },
+                        )
                     });
                     due[role][has][phase] = says.expect("a root");
                 }

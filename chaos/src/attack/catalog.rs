@@ -1,0 +1,264 @@
+//! The attack catalog: what each attack does, what the attacker has, and the expected rejection.
+
+use bulkhead_proto::Code;
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
+
+use super::AttackResult;
+use super::consensus::{self, current_manager, forged, old_copy};
+use super::denial::Rejection::{self, Code as Coded, Status};
+use super::fixture::AttackFixture;
+use super::{demoted_manager, host, impostor, operators, unauthenticated, workers};
+
+/// One attack. Attacks run in catalog order on a shared cluster, so each sees the state that the previous one
+/// left.
+#[derive(Debug)]
+pub(crate) struct AttackCase {
+    /// The name that `--only` selects.
+    pub(crate) name: &'static str,
+    /// A description of the attack.
+    pub(crate) attack: &'static str,
+    /// The attacker's capabilities.
+    pub(crate) capabilities: &'static str,
+    /// The expected rejection. Any other rejection may be accidental.
+    pub(crate) expected: Rejection,
+    /// Whether the attack takes many seconds even when it is blocked.
+    pub(crate) slow: bool,
+    pub(super) run: fn(&mut AttackFixture) -> LocalBoxFuture<'_, AttackResult>,
+}
+
+const LEADS: &str = "requests votes, becomes leader and commits an operator join token";
+const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
+const MARKS: &str = "forges log watermarks so that each member believes it was restored from a copy";
+const FORGED: &str = "the key of a retired root";
+const JOIN_TOKEN: &str = "a worker join token";
+const NOTHING: &str = "network access only";
+const LISTED: &str = "the key of a current manager";
+
+/// All attacks, in the order in which they run.
+pub(crate) const ATTACKS: &[AttackCase] = &[
+    AttackCase {
+        name: "former-manager-leads",
+        attack: LEADS,
+        capabilities: "every key of a demoted manager",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| consensus::former_manager_leads(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "old-copy-leads",
+        attack: LEADS,
+        capabilities: "a manager's key file from before a root rotation",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| consensus::seize_leadership(ground, old_copy).boxed_local(),
+    },
+    AttackCase {
+        name: "forged-manager-leads",
+        attack: LEADS,
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| consensus::seize_leadership(ground, forged).boxed_local(),
+    },
+    AttackCase {
+        name: "last-term",
+        attack: LAST_TERM,
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| consensus::last_term(ground, forged).boxed_local(),
+    },
+    AttackCase {
+        name: "last-term-of-a-member",
+        attack: LAST_TERM,
+        capabilities: LISTED,
+        expected: Status(tonic::Code::OutOfRange),
+        slow: false,
+        run: |ground| consensus::last_term(ground, current_manager).boxed_local(),
+    },
+    AttackCase {
+        name: "invented-marks",
+        attack: MARKS,
+        capabilities: FORGED,
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| consensus::forged_watermarks(ground, forged).boxed_local(),
+    },
+    AttackCase {
+        name: "invented-marks-of-a-member",
+        attack: MARKS,
+        capabilities: LISTED,
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| consensus::forged_watermarks(ground, current_manager).boxed_local(),
+    },
+    AttackCase {
+        name: "former-manager-employs",
+        attack: "waits for a worker that was offline during the demotion and sends it assignments",
+        capabilities: "a demoted manager's host and its old key",
+        expected: Rejection::Ignored,
+        slow: true,
+        run: |ground| impostor::former_manager_captures_worker(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "copied-worker",
+        attack: "opens a second session as the worker and waits for its secrets",
+        capabilities: "a copy of a worker's key file",
+        expected: Coded(Code::Conflict),
+        slow: false,
+        run: |ground| workers::copied_key_gets_secrets(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "name-is-an-id",
+        attack: "joins with another node's ID as its name to intercept commands for that node",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| workers::name_is_an_id(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-log",
+        attack: "sends log lines on behalf of another worker's task",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::Denied),
+        slow: false,
+        run: |ground| workers::foreign_log_lines(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-task",
+        attack: "requests the certificate of another worker's task to reach that task's upstreams",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| workers::foreign_task(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "task-is-a-node",
+        attack: "opens a worker session",
+        capabilities: "the key of a task",
+        expected: Rejection::Alert(rustls::AlertDescription::CertificateUnknown),
+        slow: false,
+        run: |ground| workers::task_is_a_node(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "entrance-to-all-ports",
+        attack: "forwards an ingress connection to an unpublished port of another worker's task",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Status(tonic::Code::PermissionDenied),
+        slow: false,
+        run: |ground| workers::ingress_to_unpublished_port(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "uninvited-task",
+        attack: "connects to another worker's task whose service does not allow it",
+        capabilities: "the key of a task",
+        expected: Rejection::Status(tonic::Code::PermissionDenied),
+        slow: false,
+        run: |ground| workers::unauthorized_task(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "program-calls",
+        attack: "connects to another worker's task as the service that leaked the key",
+        capabilities: "a key issued by the Workload API",
+        expected: Rejection::Closed,
+        slow: false,
+        run: |ground| workers::workload_key_in_mesh(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "flood-of-reports",
+        attack: "floods the managers with task status reports",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::RateLimited,
+        slow: true,
+        run: |ground| workers::flood_of_reports(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "wrong-clock",
+        attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
+        capabilities: "the last key of a demoted manager",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |ground| demoted_manager::wrong_clock(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "idle-connections",
+        attack: "opens more idle connections than a manager has file descriptors",
+        capabilities: NOTHING,
+        expected: Rejection::Closed,
+        slow: true,
+        run: |ground| unauthenticated::idle_connections(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "long-path",
+        attack: "calls unknown methods with 15,000-character names",
+        capabilities: NOTHING,
+        expected: Coded(Code::Unsupported),
+        slow: false,
+        run: |ground| unauthenticated::long_path(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "second-message",
+        attack: "sends a second message to a unary method",
+        capabilities: NOTHING,
+        expected: Coded(Code::Invalid),
+        slow: false,
+        run: |ground| unauthenticated::second_message(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "wrong-tokens",
+        attack: "guesses join tokens from a shared address to lock out other nodes",
+        capabilities: NOTHING,
+        expected: Coded(Code::JoinTokenRefused),
+        slow: false,
+        run: |ground| unauthenticated::wrong_join_tokens(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "text-turns-around",
+        attack: "puts a bidirectional override in its description to spoof terminal output",
+        capabilities: JOIN_TOKEN,
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| operators::bidi_override(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "key-file-is-gone",
+        attack: "removes a manager's unlock key file",
+        capabilities: "access to the key file's directory",
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| operators::missing_key_file(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "secret-of-another",
+        attack: "attaches another user's secret to a service and reads it from there",
+        capabilities: "an operator's certificate",
+        expected: Rejection::Audited,
+        slow: false,
+        run: |ground| operators::foreign_secret(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "socket-is-a-link",
+        attack: "replaces the worker's socket with a symlink to a manager's, so that root makes the manager leave",
+        capabilities: "the worker's user account",
+        expected: Coded(Code::WrongPeer),
+        slow: false,
+        run: |ground| host::socket_is_a_link(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "open-directory",
+        attack: "plants a symlink in the worker's data directory while it is writable, at first start",
+        capabilities: "a user account on the host",
+        expected: Rejection::Ignored,
+        slow: false,
+        run: |ground| host::world_writable_directory(ground).boxed_local(),
+    },
+    AttackCase {
+        name: "stays-manager",
+        attack: "ignores its demotion to remain a manager",
+        capabilities: "a manager's host",
+        expected: Rejection::Ignored,
+        slow: true,
+        run: |ground| demoted_manager::resists_demotion(ground).boxed_local(),
+    },
+];

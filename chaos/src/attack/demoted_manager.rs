@@ -1,0 +1,91 @@
+//! Attacks by managers that were demoted, or are being demoted.
+
+use std::fs::{Permissions, set_permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::platform::local;
+use bulkhead_lab::client::{new_id, poll_until};
+use bulkhead_lab::clock;
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::control_client::ControlClient;
+use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
+
+use super::consensus::{last_key, seize_leadership};
+use super::fixture::{AttackFixture, demotion, follower};
+use super::rogue_worker::RogueWorker;
+use super::{AttackResult, Outcome, Rejection};
+
+/// Longer than any revoked key stays on the revocation list.
+const CLOCK_SKEW_SECONDS: i32 = 130 * 86_400;
+/// Attempts to remove a node through a leader with a skewed clock.
+const MAX_ATTEMPTS: u32 = 5;
+/// A demotion takes several seconds.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Skews the leader's clock while a node is removed, and then sends Raft messages as a demoted manager.
+pub(super) async fn wrong_clock(ground: &mut AttackFixture) -> AttackResult {
+    clock::check_supported()?;
+    if let through @ Outcome::Succeeded(_) = seize_leadership(ground, last_key).await? {
+        return Ok(through); // succeeded even without clock skew
+    }
+    let joined = RogueWorker::join(ground, "removed", NodeDescription::default()).await?;
+    let gone = joined.context("a worker with a valid join token was rejected")?;
+    remove_while_ahead(ground, NodeId::try_from(gone.id.as_slice())?).await?;
+    seize_leadership(ground, last_key).await
+}
+
+/// Removes a node while the leader's clock is ahead. That leader sees every certificate as expired and may
+/// lose its followers before the removal commits, so the removal is retried.
+async fn remove_while_ahead(ground: &AttackFixture, node: NodeId) -> anyhow::Result<()> {
+    let request = RemoveRequest {
+        request_id: new_id()?,
+        kind: Kind::Node.into(),
+        selector: node.to_string(),
+        force: true,
+        ..RemoveRequest::default()
+    };
+    let mut last_error = String::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let leader = &ground.lab.managers[ground.lab.leader().await?];
+        let mut control = ControlClient::new(local::connect(&leader.socket()));
+        let pid = leader.pid()?;
+        clock::set(pid, CLOCK_SKEW_SECONDS)?;
+        let removed = control.remove_object(request.clone()).await;
+        clock::set(pid, 0)?;
+        match removed {
+            Ok(_) => return Ok(()),
+            Err(status) => last_error = Rejection::from(status).to_string(),
+        }
+    }
+    anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
+}
+
+/// A manager does not cooperate with its demotion: its host prevents it from writing a new key.
+pub(super) async fn resists_demotion(ground: &mut AttackFixture) -> AttackResult {
+    let leader = ground.lab.leader().await?;
+    let at = follower(leader);
+    let directory = ground.lab.managers[at].directory.clone();
+    let name = ground.lab.managers[at].name.clone();
+    set_permissions(&directory, Permissions::from_mode(0o500))?;
+    ground.control(leader)?.change_node(demotion(&name)?).await?;
+    let votes = poll_until("the manager is no longer a voter", DEMOTION_TIMEOUT, async || {
+        let status = ground.status().await;
+        status.is_ok_and(|status| {
+            !status
+                .members
+                .iter()
+                .any(|member| member.name == name && member.voter)
+        })
+    });
+    let votes = votes.await.is_err();
+    set_permissions(&directory, Permissions::from_mode(0o700))?;
+    if votes {
+        return Ok(Outcome::Succeeded(format!(
+            "{name} is still a voter, and no reason is reported"
+        )));
+    }
+    ground.remove_manager(at).await?;
+    Ok(Outcome::Blocked(Rejection::Ignored))
+}

@@ -1,0 +1,284 @@
+//! The cluster under attack, and the keys that the attacker has stolen from it.
+//!
+//! The cluster has a history, so that there are keys that were once valid: its root was rotated twice, and
+//! one manager was demoted to a standby. One worker was offline during the second rotation.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::Authority;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_lab::client::{Control, ManagerClients, create, new_id, poll_until, retry_unavailable, secret};
+use bulkhead_lab::{Machine, TestCluster, TestClusterConfig, nodes, status};
+use bulkhead_proto::wire::{
+    ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
+    RotateRootRequest, RotationPhase, Task,
+};
+use bulkhead_proto::{ClusterId, NodeId};
+use tokio::time::{Instant, sleep};
+
+/// Timeout for any step; longer than a successful one takes, even on a busy machine.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time within which every manager must accept a write after an attack. An election takes less than a second.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The service that may connect to the vault, once that exists.
+pub(super) const ALLOWED_CLIENT: &str = "leaky";
+/// The vault's secret, and the port on which its task serves it.
+pub(super) const VAULT_SECRET: &str = "of the vault";
+pub(super) const VAULT_PORT: u16 = 18_077;
+/// Time without a response after which the operator suspects its certificate and re-enrolls.
+const REENROLL_AFTER: Duration = Duration::from_secs(2);
+/// Delay between polls or write attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Final number of managers; one more is demoted during setup.
+const MANAGERS: u8 = 3;
+const WORKERS: u8 = 2;
+
+/// A cluster of real daemons with a history of rotations and a demotion.
+#[derive(Debug)]
+pub(super) struct AttackFixture {
+    pub(super) lab: TestCluster,
+    pub(super) loot: StolenKeys,
+    managers: ManagerClients,
+    vault: Option<Task>,
+    /// The name of that task's secret, once there is one.
+    pub(super) vault_secret: String,
+}
+
+/// The keys that the attacker found in the daemons' data directories and on decommissioned hosts.
+#[derive(Debug)]
+pub(super) struct StolenKeys {
+    /// A retired root, with its private key.
+    pub(super) retired_root: Authority,
+    /// Two key files of the demoted manager: its last one, and one from before the last rotation.
+    pub(super) former_manager: [KeyFile; 2],
+    /// A current manager's superseded key file, from before the last rotation.
+    pub(super) superseded: KeyFile,
+    /// The demoted manager's host, whose daemon was killed.
+    pub(super) former_host: Machine,
+}
+
+impl AttackFixture {
+    /// Starts the cluster and plays out its history.
+    pub(super) async fn up(place: &TestClusterConfig) -> anyhow::Result<Self> {
+        let (mut lab, _) = TestCluster::up(place, MANAGERS + 1, WORKERS).await?;
+        let mut managers = connect(&lab)?;
+        let mut control = managers.control(0)?;
+        let status = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await).await?;
+        let cluster = ClusterId::try_from(status.cluster_id.as_slice())?;
+        let retired_root = Authority::generate(cluster, now_ms())?;
+        let given = RotateRootRequest {
+            root: retired_root.root_der().to_vec(),
+            root_key: retired_root.key_pkcs8().to_vec(),
+            ..RotateRootRequest::default()
+        };
+        rotate(&mut managers, given).await?;
+        let superseded = key_file(&lab.managers[0])?;
+        let before = key_file(lab.managers.last().context("there are four")?)?;
+        lab.workers.last_mut().context("there are two")?.kill()?;
+        rotate(&mut managers, RotateRootRequest::default()).await?;
+        let last = lab.managers.last().context("there are four")?;
+        let (last, name) = (key_file(last)?, last.name.clone());
+        demote(managers.control(0)?, &name).await?;
+        let mut former_host = lab.managers.pop().context("there are four")?;
+        former_host.kill()?;
+        Ok(Self {
+            managers: connect(&lab)?,
+            loot: StolenKeys {
+                retired_root,
+                former_manager: [last, before],
+                superseded,
+                former_host,
+            },
+            lab,
+            vault: None,
+            vault_secret: String::new(),
+        })
+    }
+
+    /// Returns the operator's client for a manager.
+    pub(super) fn control(&mut self, manager: usize) -> anyhow::Result<Control> {
+        self.managers.control(manager)
+    }
+
+    /// Returns the cluster status from the first manager that responds.
+    pub(super) async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
+        for at in 0..self.managers.count() {
+            if let Ok(status) = status(&mut self.control(at)?).await {
+                return Ok(status);
+            }
+        }
+        anyhow::bail!("no manager returned the cluster status")
+    }
+
+    /// Returns the first manager's address.
+    pub(super) fn address(&self) -> &str {
+        &self.lab.managers[0].address
+    }
+
+    /// Returns the host of the worker that was never offline, which runs the vault.
+    pub(super) fn worker_host(&self) -> anyhow::Result<&str> {
+        let host = self.lab.workers[0].address.split(':').next();
+        host.context("an address has a host")
+    }
+
+    /// Creates a probe service on this node. `options` is split at spaces.
+    pub(super) async fn create_service(&self, node: NodeId, options: &str) -> anyhow::Result<()> {
+        self.lab.pack_probe("probe:1").await?;
+        let line = format!("service create {options} --constraint node.id=={node} probe:1");
+        self.lab
+            .bulkhead(&Vec::from_iter(line.split(' ')))
+            .await
+            .map(drop)
+    }
+
+    /// Stops a manager and removes it from the fixture.
+    pub(super) async fn remove_manager(&mut self, at: usize) -> anyhow::Result<()> {
+        self.lab.managers[at].stop().await?;
+        self.lab.managers.remove(at);
+        self.managers = connect(&self.lab)?;
+        Ok(())
+    }
+
+    /// Returns a task with a secret on the worker that was never offline, creating it on first use.
+    pub(super) async fn vault(&mut self) -> anyhow::Result<Task> {
+        if self.vault.is_none() {
+            let secret = secret(VAULT_SECRET.into())?;
+            let name = secret.name.clone();
+            self.vault_secret.clone_from(&name);
+            let mut control = self.control(0)?;
+            retry_unavailable(STEP_TIMEOUT, async || create(&mut control, secret.clone()).await).await?;
+            let options =
+                format!("--name vault --secret {name} -p {VAULT_PORT}:80 --allow-from {ALLOWED_CLIENT}");
+            let node = key_file(&self.lab.workers[0])?.subject().node;
+            self.create_service(node, &options).await?;
+            let listed = ListRequest {
+                service: "vault".to_owned(),
+                ..ListRequest::of(Kind::Task)
+            };
+            let listed =
+                retry_unavailable(STEP_TIMEOUT, async || control.list_objects(listed.clone()).await).await?;
+            self.vault = listed
+                .get_ref()
+                .objects
+                .iter()
+                .find_map(|item| item.of().cloned());
+        }
+        self.vault.clone().context("the service has no task")
+    }
+
+    /// Returns the damage that an attack did to the cluster, or `None` if every manager is running and
+    /// accepts a write.
+    pub(super) async fn check_damage(&mut self) -> anyhow::Result<Option<String>> {
+        for at in 0..self.managers.count() {
+            let mut control = self.control(at)?;
+            let end = Instant::now() + WRITE_TIMEOUT;
+            while create(&mut control, secret(b"still served".into())?)
+                .await
+                .is_err()
+            {
+                let manager = &mut self.lab.managers[at];
+                if let Some(ended) = manager.try_wait()? {
+                    return Ok(Some(format!("{} exited with {ended}", manager.name)));
+                }
+                if Instant::now() >= end {
+                    return Ok(Some(format!("{} no longer accepts writes", manager.name)));
+                }
+                sleep(RETRY_DELAY).await; // an election may be under way
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the index of a manager other than `leader`.
+pub(super) fn follower(leader: usize) -> usize {
+    if leader == 0 { 1 } else { 0 }
+}
+
+/// Reads a node's key file, as root on its host can.
+pub(super) fn key_file(machine: &Machine) -> anyhow::Result<KeyFile> {
+    let path = machine.directory.join(match machine.role {
+        Role::Manager => "keys",
+        _ => "worker/node.key",
+    });
+    let bytes = std::fs::read(&path).with_context(|| format!("could not read {}", path.display()))?;
+    Ok(KeyFile::parse(&bytes, &path, None)?)
+}
+
+/// Returns the operator's connections to the test cluster's current managers.
+fn connect(lab: &TestCluster) -> anyhow::Result<ManagerClients> {
+    let endpoints = lab.managers.iter().map(|manager| manager.address.clone());
+    ManagerClients::new(lab.operator()?.clone(), endpoints.collect())
+}
+
+/// Rotates the root, and waits until the new one is the only one.
+async fn rotate(managers: &mut ManagerClients, request: RotateRootRequest) -> anyhow::Result<()> {
+    let mut control = managers.control(0)?;
+    let before = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await)
+        .await?
+        .issuer;
+    let request = RotateRootRequest {
+        request_id: new_id()?,
+        ..request
+    };
+    retry_unavailable(STEP_TIMEOUT, async || control.rotate_root(request.clone()).await).await?;
+    let mut last_response = Instant::now();
+    poll_until("the root is rotated", STEP_TIMEOUT, async || {
+        sleep(RETRY_DELAY).await; // each poll needs a quorum, which is already busy
+        let ended = is_rotation_done(managers, &before, &mut last_response).await;
+        ended.unwrap_or(false) // retry: the operator's own certificate changes during the rotation
+    })
+    .await
+}
+
+/// Returns whether a new root signs and no other root is left. Also refreshes the operator's credentials.
+async fn is_rotation_done(
+    managers: &mut ManagerClients,
+    before: &[u8],
+    last_response: &mut Instant,
+) -> anyhow::Result<bool> {
+    let mut control = managers.control(0)?;
+    let endpoint = managers.endpoint(0).to_owned();
+    let Ok(now) = status(&mut control).await else {
+        // The root of the operator's own certificate may have been dropped.
+        if last_response.elapsed() > REENROLL_AFTER {
+            *last_response = Instant::now();
+            managers.operator().reenroll(&endpoint).await?;
+        }
+        return Ok(false);
+    };
+    *last_response = Instant::now();
+    managers.operator().refresh_credentials(&endpoint, &now).await?;
+    let rotation = managers.control(0)?.get_rotation(GetRotationRequest {}).await?;
+    Ok(now.issuer != before && rotation.get_ref().phase() == RotationPhase::Unspecified)
+}
+
+/// Returns a request to demote a manager.
+pub(super) fn demotion(name: &str) -> anyhow::Result<NodeRequest> {
+    Ok(NodeRequest {
+        request_id: new_id()?,
+        change: NodeChange::Demote.into(),
+        selector: name.to_owned(),
+        clean: true, // otherwise the root is rotated again
+        ..NodeRequest::default()
+    })
+}
+
+/// Demotes a manager, and waits until it is a standby.
+async fn demote(mut control: Control, name: &str) -> anyhow::Result<()> {
+    let request = demotion(name)?;
+    retry_unavailable(STEP_TIMEOUT, async || control.change_node(request.clone()).await).await?;
+    let is_standby = |node: &Node| node.name == name && node.role() == Role::Standby;
+    let done = async || {
+        nodes(&mut control)
+            .await
+            .is_ok_and(|all| all.iter().any(is_standby))
+    };
+    poll_until(&format!("{name} is a standby"), STEP_TIMEOUT, done).await
+}
+
+/// Returns the current Unix time in milliseconds.
+pub(super) fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}

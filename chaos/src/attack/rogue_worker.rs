@@ -1,0 +1,163 @@
+//! A rogue worker: joins with a join token or uses a copied key, and sends arbitrary messages in a session.
+
+use std::time::Duration;
+
+use bulkhead_identity::Key;
+use bulkhead_identity::enrollment::join_token::JoinToken;
+use bulkhead_lab::client::new_id;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::session_down::Message as Down;
+use bulkhead_proto::wire::session_up::Message as Up;
+use bulkhead_proto::wire::{
+    CertifyTasksRequest, EnrollRequest, EnrollResponse, Heartbeat, LogUp, NodeDescription, Role, SessionDown,
+    SessionHello, SessionUp, TaskKey,
+};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::client::{StolenIdentity, connect};
+use super::denial::Rejection;
+use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
+
+/// Much longer than the interval between a manager's freshness messages.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A worker's session with one manager.
+#[derive(Debug)]
+pub(super) struct Session {
+    up: mpsc::Sender<SessionUp>,
+    down: Streaming<SessionDown>,
+    client: DispatcherClient<Channel>,
+}
+
+impl Session {
+    pub(super) async fn open(
+        address: &str,
+        identity: &StolenIdentity,
+        description: NodeDescription,
+    ) -> Result<Self, Rejection> {
+        let mut client = DispatcherClient::new(connect(address, Some(identity)).await?)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let (up, messages) = mpsc::channel(16);
+        let hello = SessionHello {
+            description: Some(description),
+            ..SessionHello::default()
+        };
+        let hello = SessionUp {
+            message: Some(Up::Hello(hello)),
+        };
+        up.send(hello).await.map_err(|_| Rejection::Closed)?;
+        let down = client.session(ReceiverStream::new(messages)).await?.into_inner();
+        Ok(Self { up, down, client })
+    }
+
+    pub(super) async fn send(&self, message: Up) -> Result<(), Rejection> {
+        let message = SessionUp {
+            message: Some(message),
+        };
+        self.up.send(message).await.map_err(|_| Rejection::Closed)
+    }
+
+    /// Receives the next message and responds with a heartbeat, which keeps the session alive.
+    pub(super) async fn next(&mut self) -> Result<Down, Rejection> {
+        let message = timeout(RECEIVE_TIMEOUT, self.down.message()).await;
+        let message = message
+            .map_err(|_| Rejection::TimedOut)??
+            .ok_or(Rejection::Closed)?;
+        self.send(Up::Alive(Heartbeat { now: now_ms() })).await?;
+        message.message.ok_or(Rejection::Closed)
+    }
+
+    /// Waits for the first message for which `wanted` returns a value.
+    pub(super) async fn wait_for<T>(
+        &mut self,
+        mut wanted: impl FnMut(Down) -> Option<T>,
+    ) -> Result<T, Rejection> {
+        let found = async {
+            loop {
+                if let Some(found) = wanted(self.next().await?) {
+                    return Ok(found);
+                }
+            }
+        };
+        timeout(STEP_TIMEOUT, found)
+            .await
+            .unwrap_or(Err(Rejection::TimedOut))
+    }
+
+    /// Requests a certificate for `key`, for a task or for its application. Returns the certificate, which
+    /// may be empty, and the trusted issuers.
+    pub(super) async fn certify(
+        &mut self,
+        task_id: Vec<u8>,
+        program: bool,
+        key: &Key,
+    ) -> Result<(Vec<u8>, Vec<Vec<u8>>), Rejection> {
+        let task = TaskKey {
+            task_id,
+            public_key: key.public(),
+            program,
+        };
+        let request = CertifyTasksRequest { tasks: vec![task] };
+        let mut response = self.client.certify_tasks(request).await?.into_inner();
+        let certificate = response.certificates.pop().ok_or(Rejection::TimedOut)?;
+        Ok((certificate, response.issuers))
+    }
+
+    /// Sends lines in response to a log request.
+    pub(super) async fn push_logs(&mut self, lines: LogUp) -> Result<(), Rejection> {
+        self.client.push_logs(futures::stream::iter([lines])).await?;
+        Ok(())
+    }
+}
+
+/// A worker that the attacker has enrolled.
+pub(super) struct RogueWorker {
+    pub(super) identity: StolenIdentity,
+    pub(super) id: Vec<u8>,
+    pub(super) name: String,
+}
+
+impl RogueWorker {
+    /// Joins with a new join token and requests the given node name.
+    pub(super) async fn join(
+        ground: &AttackFixture,
+        name: &str,
+        description: NodeDescription,
+    ) -> anyhow::Result<Result<Self, Rejection>> {
+        let join_token: JoinToken = ground.lab.join_token("worker", 1).await?.parse()?;
+        let key = Key::generate()?;
+        let request = EnrollRequest {
+            name: name.to_owned(),
+            description: Some(description),
+            ..enrollment(join_token.secret().expose(), &key)?
+        };
+        Ok(enroll(ground.address(), request).await.map(|response| Self {
+            identity: StolenIdentity::new(key, response.certificate),
+            id: response.node_id,
+            name: response.name,
+        }))
+    }
+}
+
+/// Builds a request to join as a worker with `key`.
+pub(super) fn enrollment(join_token_secret: &[u8], key: &Key) -> anyhow::Result<EnrollRequest> {
+    Ok(EnrollRequest {
+        join_token_secret: join_token_secret.to_vec(),
+        csr: key.csr()?,
+        request_id: new_id()?,
+        role: Role::Worker.into(),
+        ..EnrollRequest::default()
+    })
+}
+
+/// Sends an enrollment request without a client certificate.
+pub(super) async fn enroll(address: &str, request: EnrollRequest) -> Result<EnrollResponse, Rejection> {
+    let mut client = EnrollmentClient::new(connect(address, None).await?);
+    Ok(client.enroll(request).await?.into_inner())
+}

@@ -1,0 +1,133 @@
+//! Attacks by an unauthenticated client on the network.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::Key;
+use bulkhead_identity::enrollment::join_token::JoinToken;
+use bulkhead_lab::client::{new_id, poll_until};
+use bulkhead_lab::{descriptors, status};
+use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
+use futures::StreamExt as _;
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic_prost::ProstCodec;
+
+use super::client::{connect, handshake};
+use super::denial::Rejection;
+use super::fixture::AttackFixture;
+use super::rogue_worker::{enroll, enrollment};
+use super::{AttackResult, Outcome};
+
+/// The default limit on open files, unless a unit raises it.
+const DESCRIPTORS: u64 = 1_024;
+/// A method that needs no authentication.
+const GET_ROOT: &str = "/bulkhead.v1.Enrollment/GetRoot";
+/// Longer than an operator waits for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Read timeout to detect a closed connection, which reports EOF immediately.
+const EOF_TIMEOUT: Duration = Duration::from_millis(1);
+
+/// Opens more connections than a manager has descriptors, and leaves them idle.
+pub(super) async fn idle_connections(ground: &mut AttackFixture) -> AttackResult {
+    let address = ground.address();
+    let pid = ground.lab.managers[0].pid()?;
+    let before = descriptors::limit_of(pid)?;
+    descriptors::limit(pid, DESCRIPTORS)?;
+    let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(address, None));
+    let mut open: Vec<_> = open.buffer_unordered(32).collect().await;
+    // Use a new connection: established ones are served regardless.
+    let mut control = ground.lab.operator()?.control(address)?;
+    let served = poll_until("an operator is served", RESPONSE_TIMEOUT, async || {
+        status(&mut control).await.is_ok()
+    });
+    let served = served.await;
+    let mut closed = 0;
+    for connection in &mut open {
+        let mut rest = Vec::new();
+        let gone = match connection {
+            Err(_) => true,
+            Ok(stream) => timeout(EOF_TIMEOUT, stream.read_to_end(&mut rest)).await.is_ok(),
+        };
+        closed += usize::from(gone);
+    }
+    drop(open);
+    descriptors::limit(pid, before)?;
+    Ok(match served {
+        Err(_) => Outcome::Succeeded(format!(
+            "an operator was no longer served while {} idle connections were open",
+            usize::try_from(DESCRIPTORS)? - closed
+        )),
+        Ok(()) if closed > 0 => Outcome::Blocked(Rejection::Closed),
+        Ok(()) => Outcome::Blocked(Rejection::Ignored),
+    })
+}
+
+/// Calls an unknown method with a very long name. An unauthenticated client must not control how much a
+/// manager logs.
+pub(super) async fn long_path(ground: &mut AttackFixture) -> AttackResult {
+    const CALLS: u64 = 20;
+    const CHARACTERS: usize = 15_000;
+    /// Maximum number of log bytes per call.
+    const MAX_LOG_BYTES: u64 = 1_000;
+    let manager = &ground.lab.managers[0];
+    check_control_case(&manager.address).await?;
+    let log = ground.lab.path().join(format!("{}.log", manager.name));
+    let before = std::fs::metadata(&log)?.len();
+    let path = format!("/{}", "x".repeat(CHARACTERS));
+    let mut refused = None;
+    for _ in 0..CALLS {
+        refused = call(&manager.address, &path, 1).await.err();
+    }
+    let each = (std::fs::metadata(&log)?.len() - before) / CALLS;
+    Ok(match each > MAX_LOG_BYTES {
+        true => Outcome::Succeeded(format!("each call left {each} bytes in the manager's log")),
+        false => refused.into(),
+    })
+}
+
+/// Sends two messages where a method takes one.
+pub(super) async fn second_message(ground: &mut AttackFixture) -> AttackResult {
+    check_control_case(ground.address()).await?;
+    Ok(match call(ground.address(), GET_ROOT, 2).await {
+        Ok(()) => Outcome::Succeeded("the request was served as if it had one message".into()),
+        Err(rejection) => Outcome::Blocked(rejection),
+    })
+}
+
+/// Control case: checks that the same client is served when it makes a valid call.
+async fn check_control_case(address: &str) -> anyhow::Result<()> {
+    let response = call(address, GET_ROOT, 1).await;
+    response.context("a valid call was rejected too")
+}
+
+/// Calls an arbitrary method with this number of messages.
+async fn call(address: &str, path: &str, messages: usize) -> Result<(), Rejection> {
+    let mut client = tonic::client::Grpc::new(connect(address, None).await?);
+    client.ready().await.map_err(|_| Rejection::Closed)?;
+    let path = PathAndQuery::try_from(path).expect("letters and slashes");
+    let messages = futures::stream::iter(vec![GetRootRequest {}; messages]);
+    let codec: ProstCodec<GetRootRequest, GetRootResponse> = ProstCodec::default();
+    let request = tonic::Request::new(messages);
+    client.client_streaming(request, path, codec).await?;
+    Ok(())
+}
+
+/// Guesses join tokens from an address that is shared with a client that has a valid token.
+pub(super) async fn wrong_join_tokens(ground: &mut AttackFixture) -> AttackResult {
+    const GUESSES: usize = 100;
+    let with = |secret: &[u8]| enrollment(secret, &Key::generate()?);
+    let good: JoinToken = ground.lab.join_token("worker", 1).await?.parse()?;
+    let mut refused = None;
+    for _ in 0..GUESSES {
+        refused = refused.or(enroll(ground.address(), with(&new_id()?)?).await.err());
+    }
+    let joined = enroll(ground.address(), with(good.secret().expose())?).await;
+    Ok(match joined {
+        Ok(_) => refused.into(),
+        Err(rejection) => Outcome::Succeeded(format!(
+            "a client with a valid join token was rejected: {rejection}"
+        )),
+    })
+}

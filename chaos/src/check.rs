@@ -1,0 +1,177 @@
+//! Checks that a history is linearizable, that is, that a sequential register could have produced it.
+//!
+//! There are two independent checkers. [`linearize`] searches for an order using only timestamps, and does
+//! not trust the store. [`order`] trusts the log indexes, and is fast for histories of any length.
+
+pub mod linearize;
+pub mod order;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::rules::{Rule, Violation};
+
+/// An operation on one object. No two writes in a history write the same value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// A compare-and-swap.
+    Swap {
+        /// The expected value, or `None` if the object must be absent.
+        from: Option<u64>,
+        /// The new value.
+        to: u64,
+    },
+    /// A read.
+    Read {
+        /// The observed value, or `None` if the object was absent.
+        value: Option<u64>,
+    },
+}
+
+/// The outcome of an operation, as the client saw it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OperationOutcome {
+    /// The operation was applied.
+    Done,
+    /// The comparison failed: the object had a different value.
+    Stale,
+    /// The operation was applied at most once, at any time after its invocation.
+    Unknown,
+}
+
+/// One operation of one client on one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Operation {
+    /// The invocation time.
+    pub called: u64,
+    /// The response time. Meaningless if the outcome is unknown.
+    pub returned: u64,
+    /// The requested action.
+    pub action: Action,
+    /// The outcome that the client saw.
+    pub outcome: OperationOutcome,
+    /// The log index in the response, if any: the entry of a write, or the state that a read saw.
+    pub index: Option<u64>,
+}
+
+/// The search visits at most this many configurations, plus [`BUDGET_PER_OPERATION`] for each operation on
+/// the object.
+const BUDGET: usize = 200_000;
+const BUDGET_PER_OPERATION: usize = 100;
+
+/// The histories of contended objects, by object number. An operation is recorded when it is sent, because
+/// other clients may see its effect even if its own client stops.
+#[derive(Debug, Default)]
+pub(crate) struct Histories(BTreeMap<usize, Vec<Option<Operation>>>);
+
+/// The combined result of both checkers for all objects.
+#[derive(Debug, Default)]
+pub(crate) struct CheckSummary {
+    /// The number of operations for which the search found a valid order.
+    pub(crate) checked: u64,
+    /// The number of objects for which the search exhausted its budget.
+    pub(crate) inconclusive: u64,
+    pub(crate) violations: Vec<Violation>,
+}
+
+impl Histories {
+    /// Records an invocation, with an unknown outcome until the response arrives. Returns the operation's
+    /// index.
+    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: Action) -> usize {
+        let history = self.0.entry(object).or_default();
+        history.push(Some(Operation {
+            called,
+            returned: called,
+            action,
+            outcome: OperationOutcome::Unknown,
+            index: None,
+        }));
+        history.len() - 1
+    }
+
+    /// Records a response: its outcome and log index, or `None` if the operation was definitely not applied.
+    pub(crate) fn record_response(
+        &mut self,
+        object: usize,
+        number: usize,
+        returned: u64,
+        response: Option<(OperationOutcome, Option<u64>)>,
+    ) {
+        let history = self.0.entry(object).or_default();
+        let Some(operation) = history.get_mut(number) else {
+            return;
+        };
+        *operation = operation.zip(response).map(|(sent, (outcome, index))| Operation {
+            returned,
+            outcome,
+            index,
+            ..sent
+        });
+    }
+
+    /// Records a completed read that saw `value` at log index `index`.
+    pub(crate) fn record_read(
+        &mut self,
+        object: usize,
+        (called, returned): (u64, u64),
+        value: Option<u64>,
+        index: u64,
+    ) {
+        let number = self.record_call(object, called, Action::Read { value });
+        self.record_response(
+            object,
+            number,
+            returned,
+            Some((OperationOutcome::Done, Some(index))),
+        );
+    }
+
+    /// Runs both checkers on the history of each object.
+    pub(crate) fn check(&self) -> CheckSummary {
+        let mut summary = CheckSummary::default();
+        for (object, history) in &self.0 {
+            let operations: Vec<Operation> = history.iter().copied().flatten().collect();
+            let mut broke = |rule, at: usize, why: &str| {
+                summary.violations.push(Violation {
+                    rule,
+                    at_us: operations[at].returned,
+                    evidence: format!("object {object}: {:?} {why}", operations[at]),
+                });
+            };
+            match linearize::check(&operations, BUDGET + BUDGET_PER_OPERATION * operations.len()) {
+                linearize::Verdict::Linearizable => summary.checked += operations.len() as u64,
+                linearize::Verdict::NotLinearizable(at) => {
+                    broke(Rule::Linearizable, at, "cannot be linearized")
+                }
+                linearize::Verdict::Unknown => summary.inconclusive += 1,
+            }
+            match order::check(&operations) {
+                Ok(()) => {}
+                Err(order::OrderError::WrongResponse(at)) => {
+                    broke(Rule::Linearizable, at, "contradicts its log index")
+                }
+                Err(order::OrderError::RealTimeOrder(later, at)) => {
+                    let why = format!(
+                        "began after {:?} returned, but has an earlier log index",
+                        operations[later]
+                    );
+                    broke(Rule::FreshReads, at, &why);
+                }
+            }
+        }
+        summary
+    }
+}
+
+/// Returns the value after `operation`, or `None` if the operation cannot happen at `value`.
+fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
+    match (operation.action, operation.outcome) {
+        // An operation that was never applied changes nothing, so the search can leave it out.
+        (Action::Swap { from, to }, OperationOutcome::Done | OperationOutcome::Unknown) => {
+            (from == value).then_some(Some(to))
+        }
+        (Action::Swap { from, .. }, OperationOutcome::Stale) => (from != value).then_some(value),
+        (Action::Read { value: seen }, _) => (seen == value).then_some(value),
+    }
+}

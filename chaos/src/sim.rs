@@ -1,0 +1,283 @@
+//! The core simulation: real replicas over real log stores, on simulated disks and a simulated network, in
+//! one thread with a paused clock. The seed determines the whole run, so every failure is reproducible.
+//!
+//! The safety phase injects faults and checks that no acknowledged write is lost or contradicted. The
+//! liveness phase reverts the faults and checks that the cluster serves requests again within seconds.
+
+mod client;
+mod cluster;
+pub(crate) mod fault;
+pub(crate) mod flood;
+mod hostile;
+mod nemesis;
+mod network;
+pub(crate) mod partition;
+pub(crate) mod record;
+pub(crate) mod rng;
+pub(crate) mod shape;
+pub(crate) mod shrink;
+pub(crate) mod sweep;
+#[cfg(test)]
+pub(crate) mod tests;
+mod watched;
+pub(crate) mod world;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_raft::Timing;
+use bulkhead_raft::log_store::{FlushMode, Options};
+use bulkhead_raft::runtime::{Gate, seeded};
+use serde::Serialize;
+use tokio::runtime::Builder;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::client::Client;
+use self::cluster::Cluster;
+use self::nemesis::Nemesis;
+use self::record::Report;
+use self::rng::SimRng;
+pub(crate) use self::shape::Shape;
+use self::world::SimClock;
+use crate::rules::Rule;
+use crate::settled::WRITE_RECOVERY_TIMEOUT;
+
+/// The number of watch clients, in addition to those that read and write.
+const WATCHERS: u64 = 4;
+/// After all faults are reverted, the replicas must converge within this time.
+pub(crate) const REPLICA_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The wall clock at the start of every run, in milliseconds since the Unix epoch.
+pub(crate) const START_MS: u64 = 1_767_225_600_000;
+
+/// The part of the system that a simulation runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Level {
+    /// Raft replicas and their log stores.
+    Core,
+    /// Complete managers and workers, with TLS, the API and an operator.
+    Wire,
+}
+
+/// The parameters of a run. [`Plan::for_level`] derives them from a seed.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Plan {
+    pub(crate) level: Level,
+    /// Determines everything except the keys.
+    pub(crate) seed: u64,
+    /// The number of managers.
+    pub(crate) members: u64,
+    /// The number of workers, which is 0 at the core level.
+    pub(crate) workers: u64,
+    pub(crate) clients: u64,
+    /// The length of the fault phase, in simulated time.
+    pub(crate) trouble: Duration,
+    /// The number of entries between snapshots.
+    pub(crate) snapshot_every: u64,
+    /// The number of entries retained before a snapshot.
+    pub(crate) keep: u64,
+    /// The maximum flush latency, in microseconds.
+    pub(crate) flush_micros: u64,
+    /// The size of a log segment.
+    pub(crate) segment_bytes: u64,
+    /// The number of events that each replica retains for resuming watches.
+    pub(crate) events: usize,
+    /// Whether faults are injected. If not, the run applies only load.
+    pub(crate) faults: bool,
+    /// The numbers of the faults to skip, used for shrinking.
+    pub(crate) without: BTreeSet<u32>,
+    /// Whether the trace includes every message between replicas.
+    pub(crate) every_message: bool,
+}
+
+impl Plan {
+    /// Derives a plan from a seed.
+    pub(crate) fn for_level(level: Level, seed: u64) -> Self {
+        match level {
+            Level::Core => Self::for_core(seed),
+            Level::Wire => Self::for_wire(seed),
+        }
+    }
+
+    /// Derives a core-level plan: three or five managers, frequent or rare snapshots, fast or slow disks.
+    pub(crate) fn for_core(seed: u64) -> Self {
+        let rng = SimRng::new(seed, 0);
+        Self {
+            level: Level::Core,
+            seed,
+            members: if rng.percent(30) { 5 } else { 3 },
+            workers: 0,
+            clients: 3,
+            trouble: Duration::from_secs(3),
+            // Frequent snapshots exercise follower catch-up, and rare ones exercise restarts.
+            snapshot_every: match rng.below(4) {
+                0 => 10,
+                1 => 40,
+                _ => 400,
+            },
+            keep: 20,
+            flush_micros: if rng.percent(20) { 30_000 } else { 3_000 },
+            segment_bytes: 64 << 10,
+            events: if rng.percent(50) { 8 } else { 1_000 },
+            faults: true,
+            without: BTreeSet::new(),
+            every_message: false,
+        }
+    }
+
+    /// Derives a wire-level plan: usually three managers and two workers, and a large cluster for one seed in
+    /// eight.
+    fn for_wire(seed: u64) -> Self {
+        let (size, store) = (SimRng::new(seed, 0), SimRng::new(seed, 1));
+        let (members, workers) = match size.below(8) {
+            0 => (5 + 2 * size.below(3) as u64, 4 + size.below(13) as u64),
+            1 => (5, 2),
+            _ => (3, 2),
+        };
+        Self {
+            level: Level::Wire,
+            members,
+            workers,
+            clients: 2,
+            trouble: Duration::from_secs(6),
+            snapshot_every: if store.percent(50) { 60 } else { 5_000 },
+            keep: if store.percent(50) { 40 } else { 10_000 },
+            flush_micros: if store.percent(20) { 30_000 } else { 3_000 },
+            segment_bytes: 256 << 10,
+            ..Self::for_core(seed)
+        }
+    }
+
+    /// Derives a cheap wire-level plan: three managers, two workers and half the fault phase.
+    #[cfg(any(test, feature = "mutants"))]
+    pub(crate) fn small(seed: u64) -> Self {
+        Self {
+            members: 3,
+            workers: 2,
+            trouble: Duration::from_secs(3),
+            ..Self::for_wire(seed)
+        }
+    }
+
+    /// Returns the seed for one incarnation of a machine's process, so that each has its own RNG.
+    pub(crate) fn incarnation_seed(&self, machine: u64, life: u64) -> u64 {
+        self.seed ^ (machine << 32) ^ (life << 48)
+    }
+
+    /// Returns the log store options for a process. A flush takes between 50 µs and `flush_micros`, and
+    /// blocks while `stall` is closed.
+    pub(crate) fn log_options(&self, seed: u64, stall: Gate) -> Options {
+        let rng = SimRng::new(seed, 4);
+        let slowest = self.flush_micros;
+        Options {
+            segment_bytes: self.segment_bytes,
+            flushing: FlushMode::Delayed(Arc::new(move || {
+                let delay = sleep(rng.micros(50, slowest));
+                let stall = stall.clone();
+                Box::pin(stall.hold(delay))
+            })),
+            ..Options::default()
+        }
+    }
+
+    /// Returns the snapshot and log retention settings.
+    pub(crate) fn timing(&self) -> Timing {
+        Timing {
+            snapshot_every: self.snapshot_every,
+            retained_entries: self.keep,
+            ..Timing::default()
+        }
+    }
+
+    /// Runs the simulation to completion.
+    pub(crate) fn run(self) -> Report {
+        match self.level {
+            Level::Core => run_single_threaded(self, simulate),
+            Level::Wire => crate::wire::run(self),
+        }
+    }
+}
+
+/// Bootstraps a cluster and runs `simulation` in this thread, on a paused clock that jumps from one timer to
+/// the next.
+fn run_single_threaded<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
+    let runtime = runtime.expect("a single-threaded runtime needs no system resources");
+    runtime.block_on(seeded(plan.seed, async {
+        // The transport reads the wall clock to bound the plausible terms.
+        let _up = world::install(plan.seed, SimClock::Tokio(Instant::now()));
+        simulation(Cluster::bootstrap(plan).await).await
+    }))
+}
+
+async fn simulate(cluster: Arc<Cluster>) -> Report {
+    let record = &cluster.record;
+    let plan = &cluster.record.plan;
+    if record.violated() {
+        return cluster.finish().await;
+    }
+    let mut clients = JoinSet::new();
+    for number in 1..=plan.clients {
+        clients.spawn(Client::new(number, &cluster).run());
+    }
+    for number in 1..=WATCHERS {
+        clients.spawn(watched::watch(
+            cluster.clone(),
+            SimRng::new(plan.seed, 200 + number),
+        ));
+    }
+    let keeper = tokio::spawn(cluster.clone().reconcile_members());
+    let mut nemesis = Nemesis::new(cluster.clone());
+    let pauses = SimRng::new(plan.seed, 5);
+    let fault_phase_end = Instant::now() + plan.trouble;
+    while Instant::now() < fault_phase_end && !record.violated() {
+        sleep(pauses.micros(50_000, 700_000)).await;
+        if plan.faults {
+            nemesis.inject_next_fault().await;
+        }
+    }
+    nemesis.heal();
+    record.record_healed();
+    cluster.restart_all().await;
+    check_write_recovery(&cluster).await;
+    clients.abort_all();
+    while let Some(ended) = clients.join_next().await {
+        if ended.is_err_and(|ended| ended.is_panic()) {
+            record.violation(Rule::NoPanic, "a client panicked");
+        }
+    }
+    cluster.wait_for_convergence().await;
+    keeper.abort();
+    record.check_contended();
+    cluster.finish().await
+}
+
+/// Checks that a write succeeds soon after all faults are reverted.
+async fn check_write_recovery(cluster: &Arc<Cluster>) {
+    let mut client = Client::new(1_000, cluster);
+    let served = timeout(WRITE_RECOVERY_TIMEOUT, async {
+        loop {
+            if let Some(leader) = cluster.leader()
+                && client.write(&leader).await
+            {
+                return;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    });
+    if served.await.is_err() {
+        let programs = cluster.processes();
+        let members = Vec::from_iter(
+            programs
+                .iter()
+                .map(|process| (process.incarnation.member, process.replica.members())),
+        );
+        let why = format!("no write succeeded after all faults were reverted: {members:?}");
+        cluster.record.violation(Rule::ServesAgain, why);
+    }
+}

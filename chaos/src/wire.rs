@@ -1,0 +1,254 @@
+//! The wire-level simulation: unmodified managers and workers, with TLS, authorization and the full API, in
+//! one thread over a simulated network ([`turmoil`]), driven by a simulated operator.
+//!
+//! The safety phase injects faults and checks that no acknowledged write is lost or contradicted. The
+//! liveness phase reverts the faults and checks that the cluster serves requests within seconds and reaches
+//! the desired state. The daemons are real. The network, time, the Raft store's disk and the sandboxes are
+//! simulated.
+
+mod image;
+mod ledger;
+mod machines;
+mod nemesis;
+mod operator;
+mod sandbox;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Once;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bulkhead_proto::wire::Role;
+use bulkhead_raft::state::State;
+
+use self::machines::{Machine, ProcessState};
+use self::operator::{Phase, RunContext};
+use crate::counts::Counter;
+use crate::rules::Rule;
+use crate::sim::record::{EventKind, Record, Report};
+use crate::sim::rng::SimRng;
+use crate::sim::world::{self, STEPPED, SimClock};
+use crate::sim::{Plan, REPLICA_CONVERGENCE_TIMEOUT, START_MS};
+
+/// The port on which each manager listens, at its own address.
+const PORT: u16 = 7_443;
+/// The time slice for which each host runs in turn. Halving it doubles the cost of a run.
+const TICK: Duration = Duration::from_millis(2);
+/// The minimum and maximum message latency on a healthy network.
+const MIN_LATENCY: Duration = Duration::from_millis(1);
+const MAX_LATENCY: Duration = Duration::from_millis(4);
+/// The number of segments in flight per connection before the sender blocks.
+const WINDOW: usize = 64;
+/// The limit on the simulated duration of a run.
+const MAX_RUN_DURATION: Duration = Duration::from_secs(600);
+/// The delay before a daemon that exited on its own is restarted, as a service manager would.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs a plan to completion.
+///
+/// # Panics
+/// Panics if no temporary directory can be created for the daemons' files.
+pub(crate) fn run(plan: Plan) -> Report {
+    capture_panics();
+    // Prefer tmpfs, where flushes are free.
+    let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    let directory = directory.expect("a temporary directory can be created");
+    STEPPED.set(Duration::ZERO);
+    let _up = world::install(plan.seed, SimClock::Turmoil);
+    let record = Record::new(plan, SimClock::Turmoil);
+    let (sim, course) = set_up(&record, directory.path());
+    let mut run = Run {
+        sim,
+        context: &course,
+        crashes: SimRng::new(record.plan.seed, 3),
+        newest: State::default(),
+    };
+    run.run_phases();
+    record.report()
+}
+
+thread_local! {
+    static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Starts recording this thread's panics, which would otherwise go unnoticed in a daemon's spawned tasks.
+fn capture_panics() {
+    static HOOK_INSTALLED: Once = Once::new();
+    HOOK_INSTALLED.call_once(|| {
+        let before = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            PANICS.with_borrow_mut(|panics| panics.push(info.to_string()));
+            before(info);
+        }));
+    });
+    PANICS.take();
+}
+
+/// Builds the simulation, with a host for each machine and one for the operator.
+fn set_up(record: &Record, directory: &Path) -> (turmoil::Sim<'static>, Rc<RunContext>) {
+    let mut sim = turmoil::Builder::new()
+        .simulation_duration(MAX_RUN_DURATION)
+        .tick_duration(TICK)
+        .epoch(UNIX_EPOCH + Duration::from_millis(START_MS))
+        .rng_seed(record.plan.seed)
+        .min_message_latency(MIN_LATENCY)
+        .max_message_latency(MAX_LATENCY)
+        .tcp_capacity(WINDOW)
+        .enable_tokio_io() // a task's secrets are passed over a socket pair
+        .build();
+    let managers = (1..=record.plan.members).map(|id| (Role::Manager, id));
+    let workers = (1..=record.plan.workers).map(|id| (Role::Worker, id));
+    let machine = |(role, id)| {
+        Rc::new(Machine::new(role, id, directory).expect("the machine's directory can be created"))
+    };
+    let machines: Vec<Rc<Machine>> = managers.chain(workers).map(machine).collect();
+    let address = |machine: &Rc<Machine>| format!("{}:{PORT}", sim.lookup(machine.name.as_str()));
+    let addresses: Rc<[String]> = machines
+        .iter()
+        .filter(|host| host.is_manager())
+        .map(address)
+        .collect();
+    for machine in &machines {
+        let host = machine.clone();
+        let record = record.clone();
+        let addresses = addresses.clone();
+        let program = move || host.clone().run(record.clone(), addresses.clone());
+        sim.host(machine.name.as_str(), program);
+    }
+    let course = Rc::new(RunContext {
+        record: record.clone(),
+        addresses,
+        machines,
+        phase: Cell::new(Phase::Starting),
+        first_root: RefCell::default(),
+        revoked: Cell::default(),
+    });
+    sim.client("operator", Box::pin(operator::run(course.clone())));
+    (sim, course)
+}
+
+/// A run in progress. Its faults are in [`nemesis`].
+struct Run<'a> {
+    sim: turmoil::Sim<'static>,
+    context: &'a RunContext,
+    /// The RNG that decides which unsynced data survives a power loss.
+    crashes: SimRng,
+    /// The latest state that any replica has reached.
+    newest: State,
+}
+
+impl Run<'_> {
+    fn run_phases(&mut self) {
+        let RunContext { record, phase, .. } = self.context;
+        let should_continue = || phase.get() != Phase::Finished && !record.violated();
+        while phase.get() == Phase::Starting {
+            self.step();
+        }
+        let pauses = SimRng::new(record.plan.seed, 5);
+        let mut next = self.sim.elapsed();
+        let fault_phase_end = self.sim.elapsed() + record.plan.trouble;
+        while self.sim.elapsed() < fault_phase_end && should_continue() {
+            if self.sim.elapsed() >= next {
+                self.inject_next_fault();
+                next = self.sim.elapsed() + pauses.micros(50_000, 900_000);
+            }
+            self.step();
+        }
+        if !should_continue() {
+            return;
+        }
+        self.heal();
+        self.restart(|_| true);
+        record.record_healed();
+        phase.set(Phase::Healed);
+        while should_continue() {
+            self.step();
+        }
+        self.wait_for_convergence();
+        record.check_contended();
+    }
+
+    /// Advances all hosts by one tick and checks them.
+    fn step(&mut self) {
+        let record = &self.context.record;
+        let stepped = self.sim.step();
+        let now = self.sim.elapsed();
+        STEPPED.set(now);
+        let stopped = stepped
+            .err()
+            .map(|error| format!("the simulation ended: {error}"));
+        for panic in stopped.into_iter().chain(PANICS.take()) {
+            record.violation(Rule::NoPanic, panic);
+            self.context.phase.set(Phase::Finished);
+        }
+        for machine in &self.context.machines {
+            if let Some(replica) = machine.replica() {
+                record.observe(&replica, machine.id, &mut machine.seen.borrow_mut());
+                if replica.index() > self.newest.index() {
+                    let older = std::mem::replace(&mut self.newest, replica.state());
+                    ledger::check(&older, &self.newest, record);
+                }
+            }
+            // A manager may exit if its disk fails. It restarts after a delay.
+            if let Some(why) = machine.exit_reason.take() {
+                self.take_down(machine, ProcessState::RestartAt(now + RESTART_DELAY));
+                if machine.failing.get() {
+                    record.count(Counter::DiskFailures);
+                    record.note(format_args!("{} exited because its disk failed", machine.name));
+                    record.remark(why);
+                } else {
+                    let why = format!("{} exited unexpectedly: {why}", machine.name);
+                    record.violation(Rule::StartsAgain, why);
+                }
+            }
+        }
+        self.restart(|running| matches!(running, ProcessState::RestartAt(time) if time <= now));
+    }
+
+    /// Releases a daemon's resources, as process exit would.
+    fn take_down(&self, machine: &Machine, running: ProcessState) {
+        machine.state.set(running);
+        machine.replica.send_replace(None);
+        machine.seen.take();
+        if machine.is_manager() {
+            self.context.record.event(EventKind::Ends { member: machine.id });
+        }
+    }
+
+    /// Starts the stopped daemons that are due, from the state on their disks.
+    fn restart(&mut self, is_due: impl Fn(ProcessState) -> bool) {
+        for machine in &self.context.machines {
+            if machine.state.get() != ProcessState::Running && is_due(machine.state.get()) {
+                machine.state.set(ProcessState::Running);
+                machine.failing.set(false);
+                machine.disk.crash(&mut |_| 1); // closes the files of a daemon that exited on its own
+                self.sim.bounce(machine.name.as_str());
+            }
+        }
+    }
+
+    /// Runs until all replicas converge, and checks their state against the history.
+    fn wait_for_convergence(&mut self) {
+        let course = self.context;
+        let deadline = self.sim.elapsed() + REPLICA_CONVERGENCE_TIMEOUT;
+        while !course.record.violated() {
+            // Collect the replicas in each iteration: a manager whose disk failed earlier may only now exit
+            // and restart.
+            let replicas = course
+                .machines
+                .iter()
+                .filter_map(|machine| Some((machine.id, machine.replica()?)));
+            let agreed = course
+                .record
+                .check_converged(&Vec::from_iter(replicas), course.addresses.len());
+            match agreed {
+                Ok(()) => return,
+                Err(why) if self.sim.elapsed() > deadline => course.record.violation(Rule::Converges, why),
+                Err(_) => self.step(),
+            }
+        }
+    }
+}

@@ -1,0 +1,451 @@
+//! Parsers for the values of service flags: labels, ports, constraints and environment variables.
+//!
+//! Managers validate these again. Checking them here gives the user an immediate error.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+
+use bulkhead_proto::limits::{MAX_ENVIRONMENT_ENTRIES, MAX_ENVIRONMENT_ENTRY_BYTES, MAX_LABEL_CHARS};
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::selector;
+use bulkhead_proto::text::{is_alphanumeric_or, variable_name};
+use bulkhead_proto::wire::{
+    Constraint, FailureAction, Label, Overlap, PublishMode, PublishedPort, RestartCondition, Sandbox,
+};
+
+use crate::error::{CliError, Code};
+
+/// Maximum size of an environment file. Far below the sum of the per-entry limits, which no real file
+/// approaches.
+pub(crate) const MAX_ENV_FILE_BYTES: usize = 1 << 20;
+
+pub(crate) fn field_error(place: &str, reason: String, help: &str) -> CliError {
+    CliError::new(Code::BadField, place, reason, help)
+}
+
+/// Adapts a parser to the signature of a clap value parser.
+pub(crate) fn clap_parser<T: 'static>(
+    read: fn(&str) -> Result<T, CliError>,
+) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
+    move |text| read(text).map_err(|refusal| refusal.one_line())
+}
+
+/// The keywords for the values of a protobuf enum. If no keyword maps to 0, the last one is the default.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EnumKeywords(&'static [(&'static str, i32)]);
+
+pub(crate) const RESTART_CONDITION: EnumKeywords = EnumKeywords(&[
+    ("none", RestartCondition::None as i32),
+    ("on-failure", RestartCondition::OnFailure as i32),
+    ("any", RestartCondition::Any as i32),
+]);
+pub(crate) const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
+    ("pause", FailureAction::Unspecified as i32),
+    ("continue", FailureAction::Continue as i32),
+    ("rollback", FailureAction::Rollback as i32),
+]);
+/// Whether an update stops the old task or starts the new task first.
+pub(crate) const UPDATE_ORDER: EnumKeywords = EnumKeywords(&[("stop-first", 0), ("start-first", 1)]);
+pub(crate) const OVERLAP: EnumKeywords = EnumKeywords(&[
+    ("skip", Overlap::Unspecified as i32),
+    ("wait", Overlap::Wait as i32),
+    ("replace", Overlap::Replace as i32),
+]);
+pub(crate) const SANDBOX: EnumKeywords = EnumKeywords(&[
+    ("restricted", Sandbox::Restricted as i32),
+    ("baseline", Sandbox::Baseline as i32),
+]);
+
+impl EnumKeywords {
+    /// Describes the accepted keywords, for error messages.
+    pub(crate) fn expected(self) -> String {
+        let words: Vec<&str> = self.0.iter().map(|(word, _)| *word).collect();
+        format!("one of {}", words.join(", "))
+    }
+
+    pub(crate) fn number(self, text: &str) -> Result<i32, String> {
+        let known = self.0.iter().find(|(word, _)| *word == text);
+        known.map(|(_, number)| *number).ok_or_else(|| self.expected())
+    }
+
+    pub(crate) fn word(self, number: i32) -> &'static str {
+        let of = |number: i32| self.0.iter().find(|(_, value)| *value == number);
+        let known = of(number).or(of(0)).or(self.0.last());
+        known.map_or("", |(word, _)| word)
+    }
+
+    /// Returns [`EnumKeywords::number`] as a clap value parser.
+    pub(crate) fn parser(self) -> impl Fn(&str) -> Result<i32, String> + Clone + Send + Sync + 'static {
+        move |text| self.number(text)
+    }
+}
+
+/// Parses `key=value`. A bare `key` has an empty value.
+pub(crate) fn label(text: &str) -> Result<Label, CliError> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    if key.is_empty() || !is_alphanumeric_or(key, "._-/") {
+        let help = "use key=value, where the key consists of letters, digits, '.', '_', '-' and '/'";
+        return Err(field_error(
+            "label",
+            format!("'{key}' is not a valid label key"),
+            help,
+        ));
+    }
+    if key.len() > MAX_LABEL_CHARS || value.chars().count() > MAX_LABEL_CHARS {
+        let reason =
+            format!("label key or value is too long (the limit is {MAX_LABEL_CHARS} characters each)");
+        return Err(CliError::new(Code::OverLimit, "label", reason, "shorten it"));
+    }
+    Ok(Label {
+        key: key.to_owned(),
+        value: value.to_owned(),
+    })
+}
+
+/// Converts a map to labels.
+pub(crate) fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
+    let label = |(key, value): (&String, &String)| Label {
+        key: key.clone(),
+        value: value.clone(),
+    };
+    texts.iter().map(label).collect()
+}
+
+/// Wraps [`label`] as a clap value parser.
+pub(crate) fn label_value(text: &str) -> Result<Label, String> {
+    clap_parser(label)(text)
+}
+
+/// A published port or port range, as the user wrote it.
+#[derive(Debug, Default)]
+pub(crate) struct PublishSpec {
+    /// The port on the workers, if specified.
+    pub(crate) host: Option<String>,
+    /// The port in the tasks.
+    pub(crate) target: Option<String>,
+    /// The worker address to listen on.
+    pub(crate) address: Option<String>,
+    pub(crate) udp: bool,
+    pub(crate) mode: PublishMode,
+}
+
+impl PublishSpec {
+    /// Parses `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
+    pub(crate) fn short(text: &str) -> Result<Self, String> {
+        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let mut parts = ports.rsplitn(3, ':').map(str::to_owned);
+        Ok(Self {
+            target: parts.next(),
+            host: parts.next(),
+            address: parts.next(),
+            udp: is_udp(protocol)?,
+            mode: PublishMode::Unspecified,
+        })
+    }
+
+    /// Parses `published=8080,target=80,mode=host`.
+    fn long(text: &str) -> Result<Self, String> {
+        let mut all = Self::default();
+        for part in text.split(',') {
+            let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
+                Some(_) => Err(format!("'{part}' repeats a key")),
+                None => Ok(()),
+            };
+            match part.split_once('=') {
+                Some(("published", value)) => once(&mut all.host, value)?,
+                Some(("target", value)) => once(&mut all.target, value)?,
+                Some(("host_ip", value)) => once(&mut all.address, value)?,
+                Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
+                Some(("mode", "host")) => all.mode = PublishMode::Host,
+                Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
+                _ => return Err(format!("unknown option '{part}'")),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Pairs each host port with its target port. An unspecified host port is 0.
+    pub(crate) fn ports(&self) -> Result<Vec<PublishedPort>, String> {
+        let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
+        let hosts = self.host.as_deref().map(range).transpose()?;
+        if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
+            return Err("the two port ranges differ in length".to_owned());
+        }
+        let mut like = PublishedPort {
+            udp: self.udp,
+            mode: self.mode.into(),
+            ..PublishedPort::default()
+        };
+        if let Some(text) = &self.address {
+            like = like.with_listen_address(address(text)?);
+        }
+        let one = |(host, target)| PublishedPort {
+            host,
+            target,
+            ..like.clone()
+        };
+        let hosts = hosts.into_iter().flatten().chain(std::iter::repeat(0));
+        Ok(hosts.zip(targets).map(one).collect())
+    }
+}
+
+fn is_udp(protocol: &str) -> Result<bool, String> {
+    match protocol {
+        "tcp" => Ok(false),
+        "udp" => Ok(true),
+        other => Err(format!("'{other}' is neither tcp nor udp")),
+    }
+}
+
+/// Parses the short or long form of `--publish`. The host port defaults to the target port.
+pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError> {
+    let read = match text.contains('=') {
+        true => PublishSpec::long(text),
+        false => PublishSpec::short(text),
+    };
+    let ports = read.and_then(|mut publish| {
+        publish.host = publish.host.or_else(|| publish.target.clone());
+        publish.ports()
+    });
+    let help =
+        "write PORT:TASK_PORT, like 8080:80, 127.0.0.1:8080:80 or 53:53/udp, or published=8080,target=80";
+    ports.map_err(|reason| field_error("publish", reason, help))
+}
+
+/// Parses an IP address. Brackets around an IPv6 address are optional.
+fn address(text: &str) -> Result<IpAddr, String> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let address = bare.unwrap_or(text).parse();
+    match address.map_err(|_| format!("'{text}' is not an IP address"))? {
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
+            "'{text}' is not a specific address: omit it, and start the workers with --publish-address to \
+             publish on it"
+        )),
+        address => Ok(address),
+    }
+}
+
+/// Parses a port or a range such as `6000-6002`.
+fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
+    let port = |number: &str| match number.parse::<u16>() {
+        Ok(port) if port > 0 && number.bytes().all(|b| b.is_ascii_digit()) => Ok(u32::from(port)),
+        _ => Err(format!("'{number}' is not a port from 1 to 65535")),
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (port(first)?, port(last)?);
+    match first <= last {
+        true => Ok(first..last + 1),
+        false => Err(format!("'{text}' is a range whose end is below its start")),
+    }
+}
+
+/// Parses `53` or `53/udp`.
+pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
+    let port = text.strip_suffix("/udp").unwrap_or(text);
+    match port.strip_suffix("/tcp").unwrap_or(port).parse() {
+        Ok(port @ 1..) => Ok(HostPort::new(port, text.ends_with("/udp"))),
+        _ => Err(format!(
+            "'{text}' is not a valid port; write one like 80 or 53/udp"
+        )),
+    }
+}
+
+/// Parses a placement constraint such as `node.labels.zone==eu`.
+pub(crate) fn constraint(text: &str) -> Result<Constraint, CliError> {
+    let help = "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME";
+    let read = text.parse::<bulkhead_proto::constraint::Constraint>();
+    let read = read.map_err(|error| field_error("constraint", error.to_string(), help))?;
+    Ok((&read).into())
+}
+
+/// Validates a mount path: absolute, with no empty, `.` or `..` components.
+pub(crate) fn validate_mount_path(place: &str, path: &str, help: &str) -> Result<String, CliError> {
+    let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
+    if path.starts_with('/') && path[1..].split('/').all(is_name) {
+        return Ok(path.to_owned());
+    }
+    let reason = format!("'{path}' is not a normalized absolute path");
+    Err(field_error(place, reason, help))
+}
+
+/// Validates the name of an existing service or network, including those of stacks.
+pub(crate) fn member_name(text: &str) -> Result<String, String> {
+    match selector::validate_member_name(text) {
+        Ok(()) => Ok(text.to_owned()),
+        Err(error) => Err(format!("{error}; {}", error.hint())),
+    }
+}
+
+/// Validates the name of a secret or volume.
+pub(crate) fn file_name(text: &str) -> Result<String, CliError> {
+    match selector::validate_new_file_name(text) {
+        Ok(()) => Ok(text.to_owned()),
+        Err(error) => Err(field_error("name", error.to_string(), error.hint())),
+    }
+}
+
+/// Validates `NAME=value`. A bare name is rejected, because it would leak a value from the operator's own
+/// environment.
+pub(crate) fn environment_entry(text: &str) -> Result<String, CliError> {
+    let help = "use NAME=value; store sensitive values in a secret";
+    let Some(name) = variable_name(text).filter(|_| !text.contains('\0')) else {
+        // Do not echo the entry: it may contain a secret.
+        return Err(field_error("env", "an entry is not NAME=value".into(), help));
+    };
+    if text.len() > MAX_ENVIRONMENT_ENTRY_BYTES {
+        let reason = format!("'{name}' exceeds the limit of {MAX_ENVIRONMENT_ENTRY_BYTES} bytes");
+        let help = "pass a file in the image, or a secret";
+        return Err(CliError::new(Code::OverLimit, "env", reason, help));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses an environment file: one `NAME=value` per line, `#` comments, and literal values.
+pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, CliError> {
+    let help = "is it the right file?";
+    let binary = |_| field_error("env-file", "the file is not UTF-8".into(), help);
+    let text = std::str::from_utf8(content).map_err(binary)?;
+    let mut entries = Vec::new();
+    for (number, line) in text.lines().enumerate() {
+        let line = line.trim_start();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let place = format!("env-file, line {}", number + 1);
+        let on_line =
+            |error: CliError| CliError::new(error.code(), place, error.one_line(), "correct that line");
+        entries.push(environment_entry(line).map_err(on_line)?);
+    }
+    if entries.len() > MAX_ENVIRONMENT_ENTRIES {
+        let reason = format!(
+            "{} entries; the limit is {MAX_ENVIRONMENT_ENTRIES}",
+            entries.len()
+        );
+        return Err(CliError::new(Code::OverLimit, "env-file", reason, "pass fewer"));
+    }
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::port::format_url_host;
+
+    use super::*;
+
+    #[test]
+    fn ports_have_a_short_and_a_long_form() {
+        use PublishMode::Host;
+        let read = |text: &str| {
+            let one = |port: PublishedPort| {
+                let mode = if port.mode() == Host { " here" } else { "" };
+                let at = port
+                    .listen_address()
+                    .map(|at| format_url_host(at) + ":")
+                    .unwrap_or_default();
+                format!("{at}{}>{}{mode}", port.on_host(), port.target)
+            };
+            published_ports(text).map(|all| all.into_iter().map(one).collect::<Vec<_>>().join(" "))
+        };
+        for (text, ports) in [
+            ("8080:80", "8080>80"),
+            ("80", "80>80"),
+            ("8080:80/tcp", "8080>80"),
+            ("53:5353/udp", "53/udp>5353"),
+            ("127.0.0.1:8080:80", "127.0.0.1:8080>80"),
+            ("[2001:db8::7]:8080:80", "[2001:db8::7]:8080>80"),
+            ("published=80,target=80,host_ip=::1", "[::1]:80>80"),
+            ("0.0.0.0:8080:80", "8080>80"),
+            ("6000-6002:5000-5002", "6000>5000 6001>5001 6002>5002"),
+            ("published=8080,target=80,mode=host", "8080>80 here"),
+            ("target=80,mode=ingress", "80>80"),
+            (
+                "published=53,target=53,protocol=udp,host_ip=10.0.0.1",
+                "10.0.0.1:53/udp>53",
+            ),
+        ] {
+            assert_eq!(read(text).as_deref(), Ok(ports), "{text}");
+        }
+        for text in [
+            "",
+            "0:80",
+            "80:0",
+            "65536:1",
+            "+80",
+            "1:2:3",
+            "80/sctp",
+            "localhost:80:80",
+            "[::]:8080:80",
+            "1-2:3",
+            "2-1:2-1",
+            "published=1",
+            "target=1,target=2",
+        ] {
+            assert_eq!(
+                published_ports(text).map_err(|e| e.code()),
+                Err(Code::BadField),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn constraints_compare_known_keys() {
+        for (text, key, equal, value) in [
+            ("node.role==worker", "node.role", true, "worker"),
+            ("node.labels.zone != a", "node.labels.zone", false, "a"),
+            ("node.labels.x==a!=b", "node.labels.x", true, "a!=b"),
+        ] {
+            let want = Constraint {
+                key: key.into(),
+                equal,
+                value: value.into(),
+                ..Constraint::default()
+            };
+            assert_eq!(constraint(text), Ok(want), "{text}");
+        }
+        for text in [
+            "",
+            "node.role",
+            "node.role=worker",
+            "node.labels.==a",
+            "node.zone==a",
+            "node.role==",
+        ] {
+            assert!(constraint(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_variable_is_not_echoed() {
+        let refusal = environment_entry("1hunter2=x").expect_err("names do not start with a digit");
+        assert!(!refusal.to_string().contains("hunter2"));
+        assert!(environment_entry("HOME").is_err());
+        assert_eq!(environment_entry("A="), Ok("A=".to_owned()));
+    }
+
+    #[test]
+    fn env_file_error_names_the_line() {
+        let entries = environment_file(b"# c\n\nA=1\n  B = \n").expect_err("'B ' is not a name");
+        assert!(entries.to_string().contains("line 4"), "{entries}");
+        assert_eq!(
+            environment_file(b"A=1 # kept\nB=\"q\"\n"),
+            Ok(vec!["A=1 # kept".into(), "B=\"q\"".into()])
+        );
+    }
+
+    #[test]
+    fn labels_have_keys() {
+        assert_eq!(
+            label("a=b=c"),
+            Ok(Label {
+                key: "a".into(),
+                value: "b=c".into()
+            })
+        );
+        assert!(label("=b").is_err() && label("a b=c").is_err());
+        assert_eq!(
+            label(&format!("a={}", "x".repeat(256))).map_err(|e| e.code()),
+            Err(Code::OverLimit)
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads a command's input from a file, or from stdin if the file is called '-'. Every read has a size limit.
+
+use std::fs::File;
+use std::io::{Error, ErrorKind, Read, Result as IoResult};
+use std::path::Path;
+
+use bulkhead_proto::limits::CHUNK_BYTES;
+use zeroize::Zeroizing;
+
+use crate::error::{CliError, CliResultExt as _, Code};
+
+/// Default hint for an unreadable file.
+pub(crate) const CHECK_PATH_HINT: &str = "check the path";
+
+/// The content of an input and the name of its source.
+pub(crate) struct Input {
+    pub(crate) source: String,
+    pub(crate) bytes: Zeroizing<Vec<u8>>,
+}
+
+impl Input {
+    /// Returns the content as text, or an empty string if it is not UTF-8.
+    pub(crate) fn text(&self) -> &str {
+        std::str::from_utf8(&self.bytes).unwrap_or_default()
+    }
+}
+
+fn open(path: &Path) -> IoResult<Box<dyn Read>> {
+    Ok(match path.as_os_str() == "-" {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(File::open(path)?),
+    })
+}
+
+fn source_name(path: &Path) -> String {
+    match path.as_os_str() == "-" {
+        true => "stdin".to_owned(),
+        false => path.display().to_string(),
+    }
+}
+
+/// Reads possibly secret input: at most `limit` + 1 bytes, so that the caller can detect oversized input.
+/// `help` is the hint for a read error.
+pub(crate) fn read(path: &Path, limit: usize, help: &str) -> Result<Input, CliError> {
+    // Allocate once: a growing buffer would leave unwiped copies behind.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 1));
+    let read = open(path).and_then(|from| from.take(limit as u64 + 1).read_to_end(&mut bytes));
+    let place = source_name(path);
+    read.or_cli_error(Code::Unreadable, &place, help)?;
+    Ok(Input { source: place, bytes })
+}
+
+/// Reads a non-secret file. An oversized file is an error and is never truncated.
+pub(crate) fn content(path: &Path, limit: usize) -> IoResult<Vec<u8>> {
+    let mut content = Vec::new();
+    open(path)?.take(limit as u64 + 1).read_to_end(&mut content)?;
+    if content.len() > limit {
+        let why = format!("the file exceeds the limit of {limit} bytes");
+        return Err(Error::new(ErrorKind::FileTooLarge, why));
+    }
+    Ok(content)
+}
+
+/// Like [`content`], but returns a CLI error.
+pub(crate) fn read_required(path: &Path, limit: usize) -> Result<Vec<u8>, CliError> {
+    content(path, limit).map_err(|error| {
+        let code = match error.kind() {
+            ErrorKind::FileTooLarge => Code::OverLimit,
+            _ => Code::Unreadable,
+        };
+        CliError::new(code, source_name(path), error.to_string(), CHECK_PATH_HINT)
+    })
+}
+
+/// Splits a reader's content into chunks that fit a message. A read error ends the iterator early, which the
+/// receiver detects as a short blob.
+pub(crate) fn chunks(mut from: impl Read) -> impl Iterator<Item = Vec<u8>> {
+    std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = from.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        (read.ok()? > 0).then_some(chunk)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_file_is_rejected_not_truncated() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), "1234").expect("written");
+        assert_eq!(read_required(file.path(), 4).as_deref(), Ok(&b"1234"[..]));
+        assert_eq!(
+            read_required(file.path(), 3).map_err(|e| e.code()),
+            Err(Code::OverLimit)
+        );
+    }
+}

@@ -1,0 +1,316 @@
+//! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
+
+use bulkhead_proto::grant::is_device;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
+
+use crate::args::field::{field_error, validate_mount_path};
+use crate::args::quantity::size;
+use crate::error::CliError;
+
+const VOLUME_HINT: &str =
+    "use NAME:/path or NAME:/path:ro; a path alone is an anonymous volume that is deleted with its task";
+const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
+
+/// Placeholder for the replica's slot number in a volume name.
+pub(crate) const SLOT: &str = "{{.Task.Slot}}";
+
+/// One `--mount`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Mount {
+    Volume(VolumeMount),
+    Tmpfs(TmpfsMount),
+    Host(BindMount),
+}
+
+impl Mount {
+    pub(crate) fn volume(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Volume(VolumeMount {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
+    pub(crate) fn host(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Host(BindMount {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
+    /// Adds the mount to `spec`, replacing any mount at the same path.
+    pub(crate) fn add_to(self, spec: &mut ServiceSpec) {
+        let path = match &self {
+            Mount::Volume(mount) => &mount.path,
+            Mount::Tmpfs(mount) => &mount.path,
+            Mount::Host(mount) => &mount.path,
+        };
+        clear(spec, path);
+        match self {
+            Mount::Volume(mount) => spec.volumes.push(mount),
+            Mount::Tmpfs(mount) => spec.tmpfs.push(mount),
+            Mount::Host(mount) => spec.bind_mounts.push(mount),
+        }
+    }
+}
+
+/// Removes any mount at `path` from `spec`.
+pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
+    spec.volumes.retain(|mount| mount.path != path);
+    spec.tmpfs.retain(|mount| mount.path != path);
+    spec.bind_mounts.retain(|mount| mount.path != path);
+}
+
+/// Validates a bind mount, which requires a grant.
+fn bind_mount(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
+    const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
+     a volume: NAME:/path";
+    if source != "/" {
+        validate_mount_path(place, source, HELP)?;
+    }
+    Ok(Mount::host(
+        source,
+        &validate_mount_path(place, path, HELP)?,
+        read_only,
+    ))
+}
+
+/// Parses `NAME:/path`, optionally with `:ro` or `:rw`, or `/path`.
+pub(crate) fn volume(text: &str) -> Result<Mount, CliError> {
+    let place = "volume";
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, path, options) = match parts[..] {
+        [path] => ("", path, ""),
+        [path, options] if path.starts_with('/') && !options.starts_with('/') => ("", path, options),
+        [source, path] => (source, path, ""),
+        [source, path, options] => (source, path, options),
+        _ => {
+            return Err(field_error(
+                place,
+                format!("'{text}' has too many parts"),
+                VOLUME_HINT,
+            ));
+        }
+    };
+    let read_only = match options {
+        "" | "rw" => false,
+        "ro" => true,
+        other => {
+            return Err(field_error(
+                place,
+                format!("'{other}' is neither ro nor rw"),
+                VOLUME_HINT,
+            ));
+        }
+    };
+    if source.starts_with(['/', '.', '~']) {
+        return bind_mount(place, source, path, read_only);
+    }
+    Ok(Mount::volume(
+        source,
+        &validate_mount_path(place, path, VOLUME_HINT)?,
+        read_only,
+    ))
+}
+
+/// Parses `/path` or `/path:size=64m`.
+pub(crate) fn tmpfs(text: &str) -> Result<Mount, CliError> {
+    let help = "write an absolute path, like /cache or /cache:size=64m";
+    let (path, option) = text.split_once(':').unwrap_or((text, ""));
+    let path = validate_mount_path("tmpfs", path, help)?;
+    let size_bytes = match option.strip_prefix("size=") {
+        Some(text) => size(text)?,
+        None if option.is_empty() => limits::TASK_TMP_BYTES,
+        None => return Err(field_error("tmpfs", format!("'{option}' is not an option"), help)),
+    };
+    Ok(Mount::Tmpfs(TmpfsMount { path, size_bytes }))
+}
+
+/// Parses a `--mount` value such as `type=volume,source=NAME,target=/path,readonly`.
+pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
+    let place = "mount";
+    let wrong = |reason| field_error(place, reason, MOUNT_HINT);
+    let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
+    for part in text.split(',') {
+        match part.split_once('=').unwrap_or((part, "true")) {
+            ("type", value) => kind = value,
+            ("source" | "src", value) => source = value,
+            ("target" | "dst" | "destination", value) => target = value,
+            ("readonly" | "ro", "true" | "1") => read_only = true,
+            ("readonly" | "ro", "false" | "0") => read_only = false,
+            ("tmpfs-size", value) => size = Some(value),
+            _ => return Err(wrong(format!("unknown option '{part}'"))),
+        }
+    }
+    match kind {
+        "volume" if size.is_none() => {
+            let path = validate_mount_path(place, target, MOUNT_HINT)?;
+            if source.starts_with(['/', '.', '~']) {
+                let reason = format!("'{source}' is a path, not a volume name");
+                return Err(field_error(place, reason, "use type=bind for a host directory"));
+            }
+            Ok(Mount::volume(source, &path, read_only))
+        }
+        "tmpfs" if source.is_empty() && !read_only => {
+            let size = size.map_or_else(String::new, |size| format!(":size={size}"));
+            tmpfs(&format!("{target}{size}"))
+        }
+        "bind" if size.is_none() => bind_mount(place, source, target, read_only),
+        "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes the options of two types"))),
+        other => Err(wrong(format!("unknown mount type '{other}'"))),
+    }
+}
+
+/// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
+pub(crate) fn device(text: &str) -> Result<Mount, String> {
+    const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
+    let (mut source, mut path, mut read_only) = (None, None, false);
+    for part in text.split(':') {
+        match part {
+            "r" => read_only = true,
+            "rw" | "rwm" | "w" | "rm" | "wm" | "m" => {}
+            part if is_device(part) && source.is_none() => source = Some(part),
+            part if is_device(part) && path.is_none() => path = Some(part),
+            _ => return Err(HELP.into()),
+        }
+    }
+    let source = source.ok_or(HELP)?;
+    Ok(Mount::host(source, path.unwrap_or(source), read_only))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(source: &str, path: &str, read_only: bool) -> VolumeMount {
+        VolumeMount {
+            source: source.into(),
+            path: path.into(),
+            read_only,
+        }
+    }
+
+    #[test]
+    fn volume_flag_uses_docker_syntax() {
+        for (text, want) in [
+            ("data:/data", of("data", "/data", false)),
+            ("db_data:/var/lib/db:ro", of("db_data", "/var/lib/db", true)),
+            (
+                "data-{{.Task.Slot}}:/data:rw",
+                of("data-{{.Task.Slot}}", "/data", false),
+            ),
+            ("/cache", of("", "/cache", false)),
+        ] {
+            assert_eq!(volume(text), Ok(Mount::Volume(want)), "{text}");
+        }
+        for (text, part) in [
+            ("./x:/srv", "not a normalized absolute path"),
+            ("~/x:/srv", "not a normalized absolute path"),
+            ("/srv/../etc:/srv", "not a normalized absolute path"),
+            ("data:data", "not a normalized absolute path"),
+            ("data:/", "not a normalized absolute path"),
+            ("data:/a/../b", "not a normalized absolute path"),
+            ("data:/a:z", "neither ro nor rw"),
+            ("a:/b:ro:c", "too many parts"),
+            ("", "not a normalized absolute path"),
+        ] {
+            let error = volume(text).expect_err(text).to_string();
+            assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn tmpfs_paths_are_plain_and_absolute() {
+        let want = TmpfsMount {
+            path: "/cache".into(),
+            size_bytes: 1 << 20,
+        };
+        assert_eq!(tmpfs("/cache:size=1m"), Ok(Mount::Tmpfs(want)));
+        assert!(
+            matches!(tmpfs("/var/x"), Ok(Mount::Tmpfs(mount)) if mount.size_bytes == limits::TASK_TMP_BYTES)
+        );
+        for bad in [
+            "",
+            "/",
+            "cache",
+            "/a/../b",
+            "/a//b",
+            "/a/",
+            "/a:mode=1",
+            "/a:size=x",
+        ] {
+            assert!(tmpfs(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn device_flag_uses_docker_syntax() {
+        let of = |path: &str, read_only| BindMount {
+            source: "/dev/a".into(),
+            path: path.into(),
+            read_only,
+        };
+        for (text, want) in [
+            ("/dev/a", of("/dev/a", false)),
+            ("/dev/a:/dev/b", of("/dev/b", false)),
+            ("/dev/a:/dev/b:rwm", of("/dev/b", false)),
+            ("/dev/a:r", of("/dev/a", true)),
+        ] {
+            assert_eq!(device(text), Ok(Mount::Host(want)), "{text}");
+        }
+        for bad in [
+            "",
+            "a",
+            "/srv",
+            "/dev/a:b",
+            "/dev/a:/dev/b:/dev/c",
+            "vendor.com/gpu=0",
+        ] {
+            assert!(device(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn mount_flag_uses_docker_syntax() {
+        for (text, want) in [
+            ("type=volume,source=data,target=/data", of("data", "/data", false)),
+            ("src=data,dst=/data,readonly", of("data", "/data", true)),
+            ("type=volume,target=/data,ro=false", of("", "/data", false)),
+        ] {
+            assert_eq!(mount(text), Ok(Mount::Volume(want)), "{text}");
+        }
+        let host = |source: &str, read_only| {
+            Mount::Host(BindMount {
+                source: source.into(),
+                path: "/media".into(),
+                read_only,
+            })
+        };
+        assert_eq!(volume("/srv/media:/media:ro"), Ok(host("/srv/media", true)));
+        assert_eq!(mount("type=bind,source=/,target=/media"), Ok(host("/", false)));
+        let memory = TmpfsMount {
+            path: "/x".into(),
+            size_bytes: 1 << 20,
+        };
+        assert_eq!(
+            mount("type=tmpfs,target=/x,tmpfs-size=1m"),
+            Ok(Mount::Tmpfs(memory))
+        );
+        for (text, part) in [
+            ("type=volume,source=/srv,target=/srv", "not a volume name"),
+            (
+                "type=bind,source=srv,target=/srv",
+                "not a normalized absolute path",
+            ),
+            ("type=npipe,target=/x", "unknown mount type 'npipe'"),
+            ("type=volume,source=a,target=/x,tmpfs-size=1m", "two types"),
+            ("type=volume,source=a", "not a normalized absolute path"),
+            ("source=a,target=/x,colour=blue", "unknown option 'colour=blue'"),
+        ] {
+            let error = mount(text).expect_err(text).to_string();
+            assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+}

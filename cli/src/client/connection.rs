@@ -1,0 +1,692 @@
+//! The connection to a cluster. It finds a responsive manager, and retries requests when that is safe.
+//!
+//! Every change carries client-generated IDs, which make it idempotent, so it can be retried across a broken
+//! connection or an election. If there is still no response, the outcome is reported as unknown, never as
+//! failed.
+
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+
+use bulkhead_proto::object::{IntoObject as _, KindInfo, OPERATOR, Stored, kind_info, plural};
+use bulkhead_proto::wire::control_client::ControlClient;
+use bulkhead_proto::wire::local_client::LocalClient;
+use bulkhead_proto::wire::{
+    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListItem, ListRequest, RemoveRequest,
+};
+use bulkhead_proto::{Code, KeyId, limits};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use bulkhead_identity::platform::local::{self, DialError, SocketError};
+use bulkhead_identity::tls::{self, ExpectedServer};
+
+use crate::client::context::{Context, reorder};
+use crate::client::refresh::{reenroll_with_key, refresh_credentials};
+use crate::error::{CliError, CliResultExt as _, from_status};
+use crate::output::text;
+
+/// A manager that does not respond to a probe within this time is skipped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of one attempt of an ordinary request.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout across all attempts: much longer than an election, but short enough for an interactive user.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(800);
+/// No retry starts with less time left than this, because an attempt that is cut short has an unknown
+/// outcome.
+const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
+
+/// The client of one manager's control service.
+pub(crate) type Control = ControlClient<Channel>;
+
+/// The timeouts of a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestTimeouts {
+    /// The timeout of one attempt.
+    pub(crate) attempt: Duration,
+    /// The timeout across all attempts.
+    pub(crate) total: Duration,
+}
+
+impl Default for RequestTimeouts {
+    fn default() -> Self {
+        Self {
+            attempt: ATTEMPT_TIMEOUT,
+            total: TOTAL_TIMEOUT,
+        }
+    }
+}
+
+impl RequestTimeouts {
+    /// For requests in which a manager may contact an external signer, twice in the case of a rotation.
+    pub(crate) const SIGNING: Self = Self {
+        attempt: ATTEMPT_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
+        total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
+    };
+
+    /// For blob transfers, in which a single attempt may take long.
+    pub(crate) const BLOBS: Self = Self {
+        attempt: Duration::from_secs(600),
+        total: Duration::from_secs(600),
+    };
+}
+
+/// The address of one manager, and a channel that connects lazily.
+#[derive(Debug, Clone)]
+struct Endpoint {
+    address: String,
+    channel: Channel,
+}
+
+/// The side effects of a request, which determine whether it can be retried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// The request changes nothing.
+    Read,
+    /// An idempotent change. It may have been applied even if no response arrived.
+    Change,
+    /// A change that is not idempotent. It is not retried once it may have been sent.
+    Once,
+}
+
+/// The result of a status request to one manager.
+#[derive(Debug)]
+pub(crate) struct ManagerStatusResult {
+    /// The manager's name, or its address if the name is unknown.
+    pub(crate) who: String,
+    /// The status, or the error message.
+    pub(crate) status: Result<ClusterStatus, String>,
+}
+
+/// A connection to the managers of one cluster, or to the local socket of one daemon.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    endpoints: Vec<Endpoint>,
+    /// Index of the endpoint in use, or `None` if one must be selected.
+    chosen: Option<usize>,
+    /// Index at which the search for an endpoint starts.
+    next: usize,
+    /// The ID of the client key in use. `None` for a local socket.
+    key: Option<KeyId>,
+    /// The context, which caches the managers' addresses. `None` for a local socket, which has only one
+    /// endpoint.
+    context: Option<Context>,
+}
+
+impl Connection {
+    /// Connects to the cluster of a context, as its operator.
+    pub(crate) fn from_context(context: Context) -> Result<Self, CliError> {
+        let identity = context.identity()?;
+        let endpoint = |address: String| {
+            let help = "correct the context's list of managers, or create the context again";
+            let channel = tls::channel(&identity, &address, ExpectedServer::AnyManager);
+            let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;
+            Ok(Endpoint { address, channel })
+        };
+        let endpoints = context.managers()?.into_iter().map(endpoint);
+        Ok(Self {
+            endpoints: endpoints.collect::<Result<_, _>>()?,
+            chosen: None,
+            next: 0,
+            key: Some(identity.current().certificate.key_id()),
+            context: Some(context),
+        })
+    }
+
+    /// Connects to the local socket of a daemon.
+    pub(crate) fn to_socket(path: &Path) -> Self {
+        let endpoint = Endpoint {
+            address: path.display().to_string(),
+            channel: local::connect(path),
+        };
+        Self {
+            endpoints: vec![endpoint],
+            chosen: Some(0),
+            next: 0,
+            key: None,
+            context: None,
+        }
+    }
+
+    /// Returns a client for the local API of the daemon at the socket.
+    pub(crate) fn local(&self) -> LocalClient<Channel> {
+        LocalClient::new(self.endpoints[0].channel.clone())
+    }
+
+    /// Sends a read-only request. `subject` names the object in error messages.
+    pub(crate) async fn query<Q: Clone, R>(
+        &mut self,
+        subject: &str,
+        request: Q,
+        method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
+    ) -> Result<R, CliError> {
+        let call = async |mut control| method(&mut control, request.clone()).await;
+        self.call(Effect::Read, RequestTimeouts::default(), subject, call)
+            .await
+    }
+
+    /// Fetches all pages of a list.
+    pub(crate) async fn list(&mut self, mut request: ListRequest) -> Result<Vec<ListItem>, CliError> {
+        let place = list_subject(&request);
+        let mut all = Vec::new();
+        loop {
+            let page = self.query(&place, request.clone(), Control::list_objects).await?;
+            all.extend(page.objects);
+            if page.next.is_empty() {
+                return Ok(all);
+            }
+            request.after = page.next;
+        }
+    }
+
+    /// Lists all objects of a kind, without their derived status.
+    pub(crate) async fn all<T: Stored>(&mut self) -> Result<Vec<T>, CliError> {
+        let all = self.list(ListRequest::of(T::KIND)).await?;
+        Ok(all.iter().filter_map(|listed| listed.of().cloned()).collect())
+    }
+
+    /// Fetches the object that a selector names.
+    pub(crate) async fn one(&mut self, what: KindInfo, selector: &str) -> Result<ListItem, CliError> {
+        let request = ListRequest {
+            selector: selector.to_owned(),
+            ..listing_of(what)
+        };
+        let place = list_subject(&request);
+        let found = self.list(request).await?.into_iter().next();
+        found.ok_or_else(|| {
+            let help = format!("run 'bulkhead {}' to list them", what.list_command);
+            let reason = "no object has this name, ID or ID prefix";
+            CliError::new(Code::NotFound, place, reason, help)
+        })
+    }
+
+    /// Fetches the object that a selector names, without its derived status.
+    pub(crate) async fn get<T: Stored + Default>(&mut self, selector: &str) -> Result<T, CliError> {
+        let found = self.one(T::ABOUT, selector).await?;
+        Ok(found.of().cloned().unwrap_or_default())
+    }
+
+    /// Creates an object that is stored as given, and returns its ID.
+    pub(crate) async fn create<T: Stored>(&mut self, object: T) -> Result<Vec<u8>, CliError> {
+        let place = format!("{} {}", T::ABOUT.noun, object.name().unwrap_or_default());
+        let request = CreateRequest {
+            request_id: text::new_id().to_vec(),
+            object: Some(object.into_object()),
+        };
+        let response = self.change(&place, request, Control::create_object).await?;
+        Ok(response.id)
+    }
+
+    /// Removes an object.
+    pub(crate) async fn remove(&mut self, subject: &str, request: RemoveRequest) -> Result<(), CliError> {
+        let removed = self.change(subject, request, Control::remove_object);
+        removed.await.map(drop)
+    }
+
+    /// Sends an idempotent change. Every attempt sends the same request, including its IDs.
+    pub(crate) async fn change<Q: Clone, R>(
+        &mut self,
+        subject: &str,
+        request: Q,
+        method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
+    ) -> Result<R, CliError> {
+        self.change_within(RequestTimeouts::default(), subject, request, method)
+            .await
+    }
+
+    /// Like [`Connection::change`], with custom timeouts.
+    pub(crate) async fn change_within<Q: Clone, R>(
+        &mut self,
+        timeouts: RequestTimeouts,
+        subject: &str,
+        request: Q,
+        method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
+    ) -> Result<R, CliError> {
+        let call = async |mut control| method(&mut control, request.clone()).await;
+        self.call(Effect::Change, timeouts, subject, call).await
+    }
+
+    /// Sends a request, retrying until it succeeds, fails permanently or times out.
+    pub(crate) async fn call<R>(
+        &mut self,
+        effect: Effect,
+        timeouts: RequestTimeouts,
+        subject: &str,
+        call: impl AsyncFn(Control) -> Result<Response<R>, Status>,
+    ) -> Result<R, CliError> {
+        let deadline = Instant::now() + timeouts.total;
+        let mut backoff = INITIAL_BACKOFF;
+        let mut sent = false;
+        loop {
+            let failure = match self.choose().await {
+                Err(error) => error,
+                Ok(at) => {
+                    let until = deadline.min(Instant::now() + timeouts.attempt);
+                    let (next, error) = match timeout_at(until, call(self.client(at))).await {
+                        Ok(Ok(response)) => return Ok(response.into_inner()),
+                        Ok(Err(status)) => (retry_decision(&status), from_status(&status, subject)),
+                        Err(_) => (
+                            RetryDecision::Retry { sent: true },
+                            self.timeout_error(at, subject),
+                        ),
+                    };
+                    if next == RetryDecision::Fail {
+                        return Err(error);
+                    }
+                    sent |= next == RetryDecision::Retry { sent: true };
+                    self.reset_endpoint();
+                    self.next = at + 1;
+                    error
+                }
+            };
+            if Instant::now() + backoff + MIN_ATTEMPT_TIME >= deadline || (sent && effect == Effect::Once) {
+                return Err(give_up(effect, sent, subject, failure));
+            }
+            sleep(backoff).await;
+            backoff = MAX_BACKOFF.min(backoff * 2);
+        }
+    }
+
+    /// Returns the cluster status, even from a stale manager.
+    pub(crate) async fn status(&mut self) -> Result<ClusterStatus, CliError> {
+        let request = GetClusterStatusRequest {};
+        self.query("cluster status", request, Control::get_cluster_status)
+            .await
+    }
+
+    /// Requests the cluster status from each known manager.
+    pub(crate) async fn each_status(&mut self) -> Result<Vec<ManagerStatusResult>, CliError> {
+        // The list of managers comes from the latest status.
+        let members = self.status().await?.members;
+        let mut all = Vec::new();
+        for (at, endpoint) in self.endpoints.iter().enumerate() {
+            let status = self.probe(at).await.map_err(|status| root_cause(&status));
+            // For a local socket, only the response identifies the manager.
+            let member = members.iter().find(|member| match &status {
+                Ok(status) => member.node_id == status.node_id,
+                Err(_) => member.address == endpoint.address,
+            });
+            let who = member.map_or(&endpoint.address, |member| &member.name).clone();
+            all.push(ManagerStatusResult { who, status });
+        }
+        for who in members.into_iter().map(|member| member.name) {
+            if all.iter().all(|result| result.who != who) {
+                let status = Err("it is not reachable through this connection".to_owned());
+                all.push(ManagerStatusResult { who, status });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Makes the next request select a manager again, as a new command would.
+    pub(crate) fn reset_endpoint(&mut self) {
+        if self.context.is_some() {
+            self.chosen = None;
+        }
+    }
+
+    fn client(&self, at: usize) -> Control {
+        ControlClient::new(self.endpoints[at].channel.clone())
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+    }
+
+    /// Requests one manager's status, with a short timeout and no retry.
+    async fn probe(&self, at: usize) -> Result<ClusterStatus, Status> {
+        let mut control = self.client(at);
+        let response = timeout(
+            PROBE_TIMEOUT,
+            control.get_cluster_status(GetClusterStatusRequest {}),
+        )
+        .await;
+        let late = |_| Status::deadline_exceeded(format!("no response within {} s", PROBE_TIMEOUT.as_secs()));
+        Ok(response.map_err(late)??.into_inner())
+    }
+
+    fn timeout_error(&self, at: usize, subject: &str) -> CliError {
+        let reason = format!("{} did not respond in time", self.endpoints[at].address);
+        let help = "run 'bulkhead cluster status' to see which managers are reachable";
+        CliError::new(Code::Unreachable, subject, reason, help)
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.endpoints
+            .iter()
+            .map(|endpoint| endpoint.address.clone())
+            .collect()
+    }
+
+    /// Returns the endpoint in use. If there is none, selects the first up-to-date manager, or else a stale
+    /// one.
+    async fn choose(&mut self) -> Result<usize, CliError> {
+        if let Some(at) = self.chosen {
+            return Ok(at);
+        }
+        match self.find_manager().await {
+            Err(error) if self.refresh_credentials(&error).await => self.find_manager().await,
+            found => found,
+        }
+    }
+
+    /// Recovers from a rejected certificate, whose root may have been rotated out. Switches to a newer
+    /// certificate that another command has stored, or re-enrolls with the operator's key. Returns whether
+    /// the credentials changed.
+    async fn refresh_credentials(&mut self, error: &CliError) -> bool {
+        let Some(context) = self.context.clone() else {
+            return false;
+        };
+        // Either side may be the one that no longer trusts the other's root.
+        let signs = ["fatal alert", "rotated out", "UnknownIssuer"];
+        let is_rejected = signs.iter().any(|sign| error.reason().contains(sign));
+        let on_disk = context
+            .identity()
+            .map(|identity| identity.current().certificate.key_id());
+        let is_renewed =
+            on_disk.ok() != self.key || (is_rejected && reenroll_with_key(&context, &self.addresses()).await);
+        is_renewed && Self::from_context(context).map(|again| *self = again).is_ok()
+    }
+
+    async fn find_manager(&mut self) -> Result<usize, CliError> {
+        let count = self.endpoints.len();
+        let (mut stale, mut reasons) = (None, Vec::new());
+        for at in (0..count).map(|step| (self.next + step) % count) {
+            let address = &self.endpoints[at].address;
+            match self.probe(at).await {
+                Ok(status) if status.stale => stale = stale.or(Some(at)),
+                Ok(status) => return self.select_manager(at, &status).await,
+                // A denial is final: every other manager would respond the same way.
+                Err(status) if retry_decision(&status) == RetryDecision::Fail => {
+                    return Err(from_status(&status, address));
+                }
+                Err(status) => reasons.push(format!("{address}: {}", root_cause(&status))),
+            }
+        }
+        if let Some(at) = stale {
+            self.chosen = Some(at);
+            return Ok(at);
+        }
+        let reason = if reasons.is_empty() {
+            "the context lists no manager".to_owned()
+        } else {
+            reasons.join("; ")
+        };
+        if is_validity_error(&reason)
+            && let Some(error) = Box::pin(self.diagnose_clock_skew(&reason)).await
+        {
+            return Err(error);
+        }
+        let help = match reason.contains("UnknownIssuer") {
+            true => {
+                "the managers present a root certificate that this context does not trust: the root was \
+                 rotated as compromised or more than once, or they belong to another cluster; join again \
+                 as an operator with a new join token"
+            }
+            false => {
+                "check that the managers are running and that their ports are reachable from this machine"
+            }
+        };
+        Err(CliError::new(Code::Unreachable, "managers", reason, help))
+    }
+
+    /// Returns a clock skew error if skew explains why a certificate failed its validity check.
+    async fn diagnose_clock_skew(&self, reason: &str) -> Option<CliError> {
+        for endpoint in self.endpoints.iter().filter(|_| self.context.is_some()) {
+            let sent_at = text::now_ms();
+            if let Ok(Ok(theirs)) = timeout(PROBE_TIMEOUT, tls::fetch_clock(&endpoint.address)).await {
+                let ours = sent_at.midpoint(text::now_ms());
+                return clock_skew_error(ours, theirs, &endpoint.address, reason);
+            }
+        }
+        None
+    }
+
+    /// Selects an up-to-date manager, saves the managers' addresses in the context, and follows a root
+    /// rotation.
+    async fn select_manager(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, CliError> {
+        self.chosen = Some(at);
+        let Some(context) = self.context.clone() else {
+            return Ok(at);
+        };
+        let members: Vec<String> = status
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
+        if let Some(list) = reorder(&self.addresses(), at, &members) {
+            // This is only a cache. Without it, the next command searches for a manager again.
+            let _ = context.save_managers(&list);
+        }
+        let Endpoint { address, channel } = self.endpoints[at].clone();
+        if refresh_credentials(&context, channel, status).await {
+            // Reconnect to the same manager with the new certificate.
+            *self = Self::from_context(context)?;
+            self.chosen = self
+                .endpoints
+                .iter()
+                .position(|endpoint| endpoint.address == address);
+        }
+        Ok(self.chosen.unwrap_or(0))
+    }
+}
+
+/// Awaits a daemon's response to a request that must not be sent twice. `help` explains how to check the
+/// outcome after a timeout.
+pub(crate) async fn call_once<T>(
+    subject: &str,
+    within: Duration,
+    help: &str,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, CliError> {
+    match timeout(within, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(from_status(&status, subject)),
+        Err(_) => {
+            let reason = format!("no response within {} s", within.as_secs());
+            Err(CliError::new(Code::OutcomeUnknown, subject, reason, help))
+        }
+    }
+}
+
+/// The hint for a manager that did not respond.
+pub(crate) const READ_LOG: &str = "see the manager's log; 'bulkhead health --socket' shows its state";
+
+/// Returns the request that lists all objects of a kind.
+pub(crate) fn listing_of(what: KindInfo) -> ListRequest {
+    ListRequest {
+        operators: what == OPERATOR,
+        ..ListRequest::of(what.kind)
+    }
+}
+
+/// Returns the subject of a list request, for error messages.
+fn list_subject(request: &ListRequest) -> String {
+    let noun = kind_info(request.kind(), request.operators).map_or("object", |kind| kind.noun);
+    match (&*request.selector, &*request.service, &*request.node) {
+        ("", "", "") => plural(noun),
+        ("", "", node) => format!("node {node}"),
+        ("", service, _) => format!("service {service}"),
+        (selector, ..) => format!("{noun} {selector}"),
+    }
+}
+
+/// Returns the request that removes an object by ID. A name is never used: a stalled manager may process the
+/// request long after it was retried elsewhere, and would then remove a newer object with that name.
+pub(crate) fn removal(kind: Kind, id: &[u8]) -> RemoveRequest {
+    RemoveRequest {
+        request_id: text::new_id().to_vec(),
+        kind: kind.into(),
+        selector: text::id(id),
+        ..Default::default()
+    }
+}
+
+/// Returns whether a connection failed because a certificate is expired or not yet valid by one side's clock.
+fn is_validity_error(reason: &str) -> bool {
+    let words = reason.to_lowercase();
+    words.contains("expired") || words.contains("not valid yet")
+}
+
+/// Returns an error that shows both clocks, if they differ by more than the allowed skew.
+fn clock_skew_error(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<CliError> {
+    let apart = Duration::from_millis(ours.abs_diff(theirs));
+    if apart <= limits::MAX_CLOCK_SKEW {
+        return None;
+    }
+    let ours = text::date(ours);
+    let theirs = text::date(theirs);
+    let apart = text::rough_duration(apart);
+    let reason = format!(
+        "this machine's clock reads {ours} and the clock at {address} reads {theirs}: they are {apart} \
+         apart; {reason}"
+    );
+    let help = "synchronize both clocks, preferably with NTP, and try again; 'bulkhead node ls' shows the clocks \
+         of all nodes";
+    Some(CliError::new(Code::ClockSkew, "managers", reason, help))
+}
+
+/// The decision after a failed attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RetryDecision {
+    /// The error is final.
+    Fail,
+    /// Retry. `sent` is true if this attempt may have taken effect.
+    Retry { sent: bool },
+}
+
+fn retry_decision(status: &Status) -> RetryDecision {
+    use tonic::Code as Grpc;
+    if let Some(code) = bulkhead_proto::status_error::code(status) {
+        return match code {
+            // The target object is not ready, not the manager, so a retry would not help.
+            Code::NotReady if status.code() == Grpc::FailedPrecondition => RetryDecision::Fail,
+            Code::NoQuorum | Code::NotReady | Code::Busy => RetryDecision::Retry { sent: false },
+            Code::OutcomeUnknown => RetryDecision::Retry { sent: true },
+            _ => RetryDecision::Fail,
+        };
+    }
+    match DialError::of(status).map(|error| &error.why) {
+        None => {}
+        Some(SocketError::Io(_)) => return RetryDecision::Retry { sent: false },
+        Some(_) => return RetryDecision::Fail,
+    }
+    let sent = !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
+    match status.code() {
+        Grpc::Unavailable => RetryDecision::Retry { sent },
+        Grpc::DeadlineExceeded => RetryDecision::Retry { sent: true },
+        // A status with a source is a transport error; one without comes from the manager.
+        Grpc::Unknown | Grpc::Cancelled | Grpc::Internal if status.source().is_some() => {
+            RetryDecision::Retry { sent }
+        }
+        _ => RetryDecision::Fail,
+    }
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&cause| cause.source())
+}
+
+/// Returns the innermost cause. The outer layers add no information.
+fn root_cause(status: &Status) -> String {
+    let innermost = causes(status).last();
+    innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+fn give_up(effect: Effect, sent: bool, subject: &str, last: CliError) -> CliError {
+    if effect == Effect::Read || !sent {
+        return last;
+    }
+    let reason = format!("the change was sent, but no response arrived: {}", last.reason());
+    let help = "the change may have been applied; check with 'ls' or 'inspect' before you try again";
+    CliError::new(Code::OutcomeUnknown, subject, reason, help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::CODE_KEY;
+
+    fn coded(code: Code) -> Status {
+        with_code(Status::unavailable("x"), code)
+    }
+
+    fn with_code(mut status: Status, code: Code) -> Status {
+        status
+            .metadata_mut()
+            .insert(CODE_KEY, code.as_str().parse().expect("ASCII"));
+        status
+    }
+
+    #[test]
+    fn only_transient_errors_are_retried() {
+        let connect = tonic::ConnectError("refused".into());
+        let refused = Status::from_error(Box::new(connect));
+        let cases = [
+            (refused, RetryDecision::Retry { sent: false }),
+            (Status::unavailable("gone"), RetryDecision::Retry { sent: true }),
+            (
+                Status::deadline_exceeded("late"),
+                RetryDecision::Retry { sent: true },
+            ),
+            (Status::permission_denied("no"), RetryDecision::Fail),
+            (Status::internal("bug"), RetryDecision::Fail),
+            (Status::not_found("no"), RetryDecision::Fail),
+            (coded(Code::NoQuorum), RetryDecision::Retry { sent: false }),
+            (coded(Code::NotReady), RetryDecision::Retry { sent: false }),
+            (
+                with_code(Status::failed_precondition("the node is down"), Code::NotReady),
+                RetryDecision::Fail,
+            ),
+            (coded(Code::OutcomeUnknown), RetryDecision::Retry { sent: true }),
+            (coded(Code::StorageFull), RetryDecision::Fail),
+        ];
+        for (status, want) in cases {
+            assert_eq!(retry_decision(&status), want, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn certificate_validity_error_reports_clock_skew() {
+        let expired = "m1: invalid peer certificate: certificate expired: verification time 1 (UNIX)";
+        for (reason, about) in [
+            (expired, true),
+            ("received fatal alert: CertificateExpired", true),
+            (
+                "invalid peer certificate: certificate not valid yet: verification time 1",
+                true,
+            ),
+            ("invalid peer certificate: UnknownIssuer", false),
+            ("no response within 1 s", false),
+        ] {
+            assert_eq!(is_validity_error(reason), about, "{reason}");
+        }
+        assert_eq!(clock_skew_error(30_000, 0, "m1", expired), None);
+        let error = clock_skew_error(1_000, 7_201_000, "m1", expired).expect("apart");
+        assert_eq!(error.code(), Code::ClockSkew);
+        for part in [
+            "1970-01-01T00:00:01Z",
+            "m1 reads 1970-01-01T02:00:01Z",
+            "2h apart",
+            expired,
+        ] {
+            assert!(error.reason().contains(part), "{error}");
+        }
+    }
+
+    #[test]
+    fn outcome_is_unknown_only_for_a_sent_change() {
+        let last = || CliError::new(Code::NoQuorum, "x", "no leader", "wait");
+        assert_eq!(
+            give_up(Effect::Change, true, "x", last()).code(),
+            Code::OutcomeUnknown
+        );
+        assert_eq!(give_up(Effect::Change, false, "x", last()).code(), Code::NoQuorum);
+        assert_eq!(give_up(Effect::Read, true, "x", last()).code(), Code::NoQuorum);
+        assert_eq!(
+            give_up(Effect::Once, true, "x", last()).code(),
+            Code::OutcomeUnknown
+        );
+    }
+}

@@ -1,0 +1,260 @@
+//! Contexts: the clusters that this operator can manage, each with its key and the managers' addresses.
+//!
+//! A context is a directory `contexts/NAME` (0700) with a key file and a list of addresses. The file
+//! `current` names the context to use if a command specifies none. Only `operator issue -o` writes a key
+//! anywhere else.
+
+use std::fs::DirBuilder;
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::error::{CliError, CliResultExt as _, Code};
+
+/// The name of a new context if none is specified.
+pub(crate) const DEFAULT: &str = "default";
+/// Maximum number of addresses in a context. A cluster has far fewer managers.
+const MAX_ADDRESSES: usize = 64;
+const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
+
+/// Validates a context name, which becomes a directory name.
+pub(crate) fn name(text: &str) -> Result<String, String> {
+    let inner = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    if text.len() <= 63 && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(inner) {
+        return Ok(text.to_owned());
+    }
+    Err("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit".into())
+}
+
+/// The directory that holds all contexts.
+#[derive(Debug, Clone)]
+pub(crate) struct Contexts {
+    root: PathBuf,
+}
+
+/// One context.
+#[derive(Debug, Clone)]
+pub(crate) struct Context {
+    /// The context's name.
+    pub(crate) name: String,
+    directory: PathBuf,
+}
+
+impl Contexts {
+    /// Returns the contexts in a configuration directory, which need not exist.
+    pub(crate) fn under(config: &Path) -> Self {
+        Self {
+            root: config.to_owned(),
+        }
+    }
+
+    /// Returns the names of all contexts, sorted.
+    pub(crate) fn names(&self) -> Result<Vec<String>, CliError> {
+        let directory = self.root.join("contexts");
+        let entries = match std::fs::read_dir(&directory) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.or_cli_error(Code::Unreadable, directory.display(), PERMISSIONS_HINT)?,
+        };
+        let mut names: Vec<String> = entries
+            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+            .filter(|entry| name(entry).is_ok())
+            .collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Returns the name of the current context, as set by `context use`.
+    pub(crate) fn current(&self) -> Option<String> {
+        let text = std::fs::read_to_string(self.root.join("current")).ok()?;
+        name(text.trim()).ok()
+    }
+
+    /// Returns the named context, or the current one if `named` is `None`.
+    pub(crate) fn find(&self, named: Option<&str>) -> Result<Context, CliError> {
+        let chosen = named.map(str::to_owned).or_else(|| self.current());
+        let chosen = chosen.ok_or_else(|| {
+            let reason = "no context is selected, and --context is not set";
+            let help = "on a manager, run the command with sudo; otherwise select a context with 'bulkhead context use', \
+                        or create a cluster with 'bulkhead init' or 'bulkhead dev up'";
+            CliError::new(Code::NoContext, "context", reason, help)
+        })?;
+        let context = self.at(&chosen);
+        if context.directory.is_dir() {
+            return Ok(context);
+        }
+        let reason = format!("context '{chosen}' does not exist");
+        let names = self.names()?;
+        let help = match names.as_slice() {
+            [] => {
+                "no contexts exist yet; create one with 'bulkhead dev up' or 'bulkhead cluster init'".into()
+            }
+            names => format!("available contexts: {}", names.join(", ")),
+        };
+        Err(CliError::new(Code::NoContext, "context", reason, help))
+    }
+
+    /// Creates the directory of a new context.
+    pub(crate) fn create(&self, name: &str) -> Result<Context, CliError> {
+        let context = self.at(name);
+        let parent = self.root.join("contexts");
+        let created = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
+        created.map_err(|e| unwritable(&parent, e))?;
+        match DirBuilder::new().mode(0o700).create(&context.directory) {
+            Ok(()) => Ok(context),
+            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
+                let reason = format!("context '{name}' already exists");
+                let help = format!("choose another name with --context, or run 'bulkhead context rm {name}'");
+                Err(CliError::new(Code::ContextExists, "context", reason, help))
+            }
+            Err(e) => Err(unwritable(&context.directory, e)),
+        }
+    }
+
+    /// Removes a new context that did not get its key, so that it does not block the next attempt.
+    pub(crate) fn discard(&self, context: &Context) {
+        let _ = self.remove(&context.name); // if this fails, the next attempt reports it
+    }
+
+    /// Makes a context the current one.
+    pub(crate) fn select(&self, name: &str) -> Result<(), CliError> {
+        let context = self.find(Some(name))?;
+        replace(&self.root, "current", format!("{}\n", context.name).as_bytes())
+    }
+
+    /// Removes a context, including its key.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), CliError> {
+        let context = self.find(Some(name))?;
+        std::fs::remove_dir_all(&context.directory).map_err(|e| unwritable(&context.directory, e))?;
+        if self.current().as_deref() == Some(name) {
+            let current = self.root.join("current");
+            std::fs::remove_file(&current).map_err(|e| unwritable(&current, e))?;
+        }
+        Ok(())
+    }
+
+    fn at(&self, name: &str) -> Context {
+        Context {
+            name: name.to_owned(),
+            directory: self.root.join("contexts").join(name),
+        }
+    }
+}
+
+impl Context {
+    /// Returns the path of the operator's key file, which [`crate::client::key`] reads and writes.
+    pub(crate) fn key_file(&self) -> PathBuf {
+        self.directory.join("key")
+    }
+
+    /// Returns the managers' addresses, starting with the one that responded last.
+    pub(crate) fn managers(&self) -> Result<Vec<String>, CliError> {
+        let path = self.directory.join("managers");
+        let text = std::fs::read_to_string(&path).or_cli_error(
+            Code::Unreadable,
+            path.display(),
+            PERMISSIONS_HINT,
+        )?;
+        let lines = text.lines().filter(|line| !line.is_empty());
+        Ok(lines.take(MAX_ADDRESSES).map(str::to_owned).collect())
+    }
+
+    /// Saves the managers' addresses.
+    pub(crate) fn save_managers(&self, addresses: &[String]) -> Result<(), CliError> {
+        let kept = addresses.iter().take(MAX_ADDRESSES);
+        let lines: String = kept.map(|address| format!("{address}\n")).collect();
+        replace(&self.directory, "managers", lines.as_bytes())
+    }
+}
+
+/// Returns the new address list: the manager that responded, followed by the cluster's other members. Returns
+/// `None` if the list is unchanged.
+pub(crate) fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
+    let mut list = vec![saved.get(responder)?.clone()];
+    for address in if members.is_empty() { saved } else { members } {
+        if !address.is_empty() && !list.contains(address) {
+            list.push(address.clone());
+        }
+    }
+    (list != saved).then_some(list)
+}
+
+/// Replaces a file atomically, readable only by its owner.
+fn replace(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
+    let path = directory.join(name);
+    let write = || -> std::io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        file.as_file()
+            .set_permissions(std::fs::Permissions::from_mode(0o600))?;
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        Ok(())
+    };
+    write().map_err(|e| unwritable(&path, e))
+}
+
+/// Returns the error for a context file that cannot be written.
+pub(crate) fn unwritable(path: &Path, e: impl ToString) -> CliError {
+    let place = path.display().to_string();
+    CliError::new(Code::Unwritable, place, e.to_string(), PERMISSIONS_HINT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn context_is_created_selected_and_removed() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let contexts = Contexts::under(&directory.path().join("bulkhead"));
+        assert_eq!(
+            contexts.find(None).map(|_| ()).map_err(|e| e.code()),
+            Err(Code::NoContext)
+        );
+        let created = contexts.create("a").expect("a new context");
+        let mode = std::fs::metadata(&created.directory)
+            .expect("it is there")
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o777, 0o700);
+        assert_eq!(
+            contexts.create("a").map(|_| ()).map_err(|e| e.code()),
+            Err(Code::ContextExists)
+        );
+        contexts.select("a").expect("it is there");
+        created
+            .save_managers(&["127.0.0.1:1".into()])
+            .expect("its directory is writable");
+        let found = contexts.find(None).expect("the current one");
+        assert_eq!(found.managers().expect("it was kept"), ["127.0.0.1:1"]);
+        assert_eq!(contexts.select("b").map_err(|e| e.code()), Err(Code::NoContext));
+        contexts.remove("a").expect("it is there");
+        assert_eq!(contexts.current(), None);
+        assert!(contexts.names().expect("readable").is_empty());
+    }
+
+    #[test]
+    fn name_with_path_traversal_is_rejected() {
+        for bad in ["", ".", "..", "../x", "a/b", "-x", ".hidden"] {
+            assert!(name(bad).is_err(), "{bad}");
+        }
+        assert!(name("prod-1.eu").is_ok());
+    }
+
+    #[test]
+    fn reorder_puts_responder_first_and_drops_removed_managers() {
+        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        for (kept, answered, members, want) in [
+            ("a b c", 1, "a b d", Some("b a d")),
+            ("a b", 0, "a b", None),
+            ("a", 0, "", None),
+            ("a", 0, "b b", Some("a b")),
+        ] {
+            assert_eq!(
+                reorder(&list(kept), answered, &list(members)),
+                want.map(list),
+                "{kept} {members}"
+            );
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Keeps an operator's context valid through a root rotation. The context adopts the cluster's trust bundle,
+//! has its certificate signed by the new root, and re-enrolls with its key if the previous root is already
+//! gone. The certificate's expiry does not change.
+
+use std::time::Duration;
+
+use bulkhead_identity::Bundle;
+use bulkhead_identity::enrollment::reenroll::reenroll;
+use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
+use bulkhead_identity::tls::ExpectedServer;
+use bulkhead_proto::wire::ClusterStatus;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+use crate::client::context::Context;
+
+/// Time limit for a refresh, which the current command does not depend on.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Updates the context's key file to match the cluster's roots, and returns whether it changed. Errors are
+/// ignored: the current command does not depend on the refresh, and the next one retries it.
+pub(crate) async fn refresh_credentials(context: &Context, channel: Channel, status: &ClusterStatus) -> bool {
+    let followed = timeout(REFRESH_TIMEOUT, try_refresh(context, channel, status)).await;
+    matches!(followed, Ok(Ok(true)))
+}
+
+async fn try_refresh(context: &Context, channel: Channel, status: &ClusterStatus) -> anyhow::Result<bool> {
+    let mut changed = false;
+    let mut current = context.identity()?.current();
+    let trust = AnnouncedRoots {
+        roots: &status.roots,
+        former: None,
+        issuer: &status.issuer,
+    };
+    if next_action(&current, &trust) == Some(RotationAction::Trust) {
+        let bundle = Bundle::from_ders(status.roots.clone())?;
+        current = context.replace(current.with_bundle(bundle))?;
+        changed = true;
+    }
+    if next_action(&current, &trust) == Some(RotationAction::Renew) {
+        context.replace(Renewal::new(&SystemEntropy)?.send(channel).await?)?;
+        changed = true;
+    }
+    Ok(changed)
+}
+
+/// Asks each manager in turn to re-enroll this operator. Returns whether one did.
+pub(crate) async fn reenroll_with_key(context: &Context, addresses: &[String]) -> bool {
+    let Ok(identity) = context.identity() else {
+        return false;
+    };
+    let current = identity.current();
+    for address in addresses {
+        if let Ok(credentials) = reenroll(&current, address, ExpectedServer::AnyManager, &SystemEntropy).await
+            && context.replace(credentials).is_ok()
+        {
+            return true;
+        }
+    }
+    false
+}

@@ -1,0 +1,60 @@
+//! Waits, with a timeout, until the cluster has carried out a change. Ctrl-C ends the wait and does not undo
+//! the change.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::args::quantity;
+use crate::error::{CliError, Code};
+
+/// Polling interval of a waiting command. Faster updates would not be readable.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The `--wait-timeout` flag.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct WaitTimeout {
+    /// Stop waiting after this time; 0 waits indefinitely
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    pub(crate) wait_timeout: Duration,
+}
+
+/// Flags that control whether and how long a command waits.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct WaitOptions {
+    /// Exit immediately instead of waiting for the cluster to complete the change
+    #[arg(short, long)]
+    pub(crate) detach: bool,
+    #[command(flatten)]
+    pub(crate) patience: WaitTimeout,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    quantity::duration(text).map_err(|e| e.one_line())
+}
+
+/// Waits for `done` until the timeout or Ctrl-C. `help` tells the user how to follow the progress afterward.
+pub(crate) async fn with_timeout<T>(
+    timeout: WaitTimeout,
+    place: &str,
+    help: &str,
+    done: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    let over = async {
+        if timeout.wait_timeout.is_zero() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(timeout.wait_timeout).await;
+    };
+    tokio::select! {
+        biased;
+        end = done => end,
+        _ = tokio::signal::ctrl_c() => {
+            Err(CliError::new(Code::Interrupted, place, "the operation continues in the cluster", help))
+        }
+        () = over => {
+            let reason = format!("timed out after {}", crate::output::text::rough_duration(timeout.wait_timeout));
+            Err(CliError::new(Code::NotConverged, place, reason, help))
+        }
+    }
+}

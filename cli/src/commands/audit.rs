@@ -1,0 +1,314 @@
+//! `audit`: shows who changed the cluster's identities, secrets and keys, and verifies that this log has not
+//! been tampered with.
+
+mod verify;
+
+use bulkhead_proto::audit::{Head, action_name};
+use bulkhead_proto::object;
+use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef, Role};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::args::quantity::{Since, since};
+use crate::commands::node::hex;
+use crate::error::CliError;
+use crate::output::{Filters, Listing, Row, text};
+
+/// Flags of `audit`.
+#[derive(Debug, Args)]
+pub(crate) struct AuditOptions {
+    /// Show only records since a relative time such as 10m, or a timestamp such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "WHEN", value_parser = since)]
+    since: Option<Since>,
+    /// Show only records of this operator, node, join token or user: a name, or a principal such as
+    /// operator/ID
+    #[arg(long, value_name = "NAME")]
+    actor: Option<String>,
+    /// Show only records about this object. KIND is cluster, node, operator, join token (join token), secret or
+    /// service; NAME is a name or ID
+    #[arg(long, value_name = "KIND/NAME", value_parser = parse_object_filter)]
+    object: Option<ObjectFilter>,
+    #[command(flatten)]
+    filters: Filters,
+    /// Verify the whole log, and that every reachable manager has the same one; with -q, print only its head
+    #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters"])]
+    verify: bool,
+    /// Also verify that nothing was rewritten since this head was printed: the head, or a file that contains
+    /// it
+    #[arg(long, value_name = "HEAD|FILE", requires = "verify", value_parser = verify::parse_head)]
+    head: Option<Head>,
+}
+
+pub(crate) async fn run(audit: AuditOptions, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    if audit.verify {
+        return verify::run(&mut connection, audit.head, app).await;
+    }
+    let since = audit
+        .since
+        .map_or(i64::MIN, |since| since.resolve(text::now_ms()));
+    let log = verify::fetch(&mut connection).await?;
+    let wanted = |record: &&AuditRecord| {
+        record.at >= since
+            && audit
+                .actor
+                .as_ref()
+                .is_none_or(|actor| matches_actor(record, actor))
+            && audit.object.as_ref().is_none_or(|object| object.matches(record))
+    };
+    let listing = Listing {
+        headers: &["TIME", "ACTION", "OBJECT", "BY", "DETAIL"],
+        keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
+        rows: log.records.iter().filter(wanted).map(row).collect(),
+    };
+    app.list(listing, &audit.filters)
+}
+
+/// The value of `--object`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ObjectFilter {
+    kind: &'static str,
+    /// A name or ID prefix. Empty matches any object of the kind.
+    name: String,
+}
+
+const OBJECT_KINDS: [&str; 6] = ["cluster", "node", "operator", "token", "secret", "service"];
+
+fn parse_object_filter(text: &str) -> Result<ObjectFilter, String> {
+    let (noun, name) = text.split_once('/').unwrap_or((text, ""));
+    let unknown = || {
+        format!(
+            "expected KIND/NAME, where KIND is one of {} and NAME is a name or ID",
+            OBJECT_KINDS.join(", ")
+        )
+    };
+    let noun = OBJECT_KINDS
+        .into_iter()
+        .find(|kind| *kind == noun)
+        .ok_or_else(unknown)?;
+    let name = name.to_owned();
+    Ok(ObjectFilter { kind: noun, name })
+}
+
+impl ObjectFilter {
+    fn matches(&self, record: &AuditRecord) -> bool {
+        let fits = |reference: &Option<ObjectRef>, name: &str, role: Role| {
+            reference.as_ref().is_some_and(|object| {
+                // An operator is stored as a node with the operator role.
+                kind_name(object.kind(), role) == self.kind
+                    && (name == self.name || text::id(&object.id).starts_with(&self.name))
+            })
+        };
+        fits(&record.object, &record.name, record.role())
+            || fits(&record.related, &record.related_name, Role::Unspecified)
+    }
+}
+
+/// Returns whether the record's actor has this name, principal or ID.
+fn matches_actor(record: &AuditRecord, actor: &str) -> bool {
+    let id = record.actor.split_once('/').map_or("", |(_, id)| id);
+    record.actor == actor || (record.actor_name == actor && !actor.is_empty()) || id == actor
+}
+
+fn kind_name(kind: Kind, role: Role) -> &'static str {
+    match (kind, role) {
+        (Kind::Node, Role::Operator) => "operator",
+        (kind, _) => object::noun(kind),
+    }
+}
+
+/// Formats an object reference for a table cell.
+fn format_object(reference: &ObjectRef, name: &str, role: Role) -> String {
+    let noun = kind_name(reference.kind(), role);
+    match (reference.kind(), name) {
+        (Kind::Cluster, _) => noun.to_owned(),
+        (_, "") => format!("{noun}/{}", text::short(&text::id(&reference.id))),
+        (_, name) => format!("{noun}/{name}"),
+    }
+}
+
+fn format_actor(record: &AuditRecord) -> String {
+    let (class, id) = record.actor.split_once('/').unwrap_or((&record.actor, ""));
+    let who = match (id, record.actor_name.as_str()) {
+        ("", _) => class.to_owned(),
+        (id, "") => format!("{class}/{}", text::short(id)),
+        (_, name) => format!("{class}/{name}"),
+    };
+    match record.address.as_str() {
+        "" => who,
+        address => format!("{who} from {address}"),
+    }
+}
+
+/// Formats the action-specific fields of a record.
+fn detail(record: &AuditRecord) -> String {
+    // Omit the related object if it is the actor.
+    let other = |_: &&ObjectRef| record.related_name.is_empty() || record.related_name != record.actor_name;
+    let related = record.related.as_ref().filter(other);
+    let related = related.map(|object| format_object(object, &record.related_name, Role::Unspecified));
+    let related = related.map(|related| match record.action() {
+        AuditAction::Join => format!("by {related}"),
+        AuditAction::Refuse => format!("claims to be {related}"),
+        AuditAction::Unlock => format!("of {related}"),
+        _ => format!("to {related}"),
+    });
+    let role = match (record.action(), record.object.as_ref().map(ObjectRef::kind)) {
+        (AuditAction::Join, _) | (_, Some(Kind::JoinToken)) => text::role(record.role()),
+        _ => "",
+    };
+    let key = record.key_id.get(..8).map(|start| format!("key {}", hex(start)));
+    let until = text::time(record.until)
+        .as_str()
+        .map(|time| format!("until {time}"));
+    let count = (record.count > 1).then(|| format!("{} times", record.count));
+    let [related, key, until, count] = [related, key, until, count].map(Option::unwrap_or_default);
+    text::joined(&[role, &record.detail, &related, &key, &until, &count], "; ")
+}
+
+fn row(record: &AuditRecord) -> Row {
+    let object = record.object.as_ref();
+    Row {
+        id: record.sequence.to_string(),
+        cells: vec![
+            text::date(record.at),
+            action_name(record.action()).to_owned(),
+            object.map_or_else(
+                || "-".to_owned(),
+                |object| format_object(object, &record.name, record.role()),
+            ),
+            format_actor(record),
+            detail(record),
+        ],
+        json: json(record),
+    }
+}
+
+fn json(record: &AuditRecord) -> Value {
+    let reference = |reference: &Option<ObjectRef>, name: &str, role: Role| {
+        let object = reference.as_ref()?;
+        Some(json!({ "kind": kind_name(object.kind(), role), "id": text::id(&object.id), "name": name }))
+    };
+    json!({
+        "sequence": record.sequence,
+        "index": record.index,
+        "at": text::time(record.at),
+        "action": action_name(record.action()),
+        "object": reference(&record.object, &record.name, record.role()),
+        "role": (record.role() != Role::Unspecified).then(|| text::role(record.role())),
+        "actor": record.actor,
+        "actor_name": record.actor_name,
+        "address": record.address,
+        "related": reference(&record.related, &record.related_name, Role::Unspecified),
+        "key_id": hex(&record.key_id),
+        "until": text::time(record.until),
+        "detail": record.detail,
+        "count": record.count,
+        "request_id": text::id(&record.request_id),
+        "hash": hex(&record.hash),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reference(kind: Kind, n: u8) -> Option<ObjectRef> {
+        Some(ObjectRef {
+            kind: kind.into(),
+            id: vec![n; 16],
+        })
+    }
+
+    fn join() -> AuditRecord {
+        AuditRecord {
+            sequence: 3,
+            at: 1_000,
+            action: AuditAction::Join.into(),
+            actor: format!("token/{}", text::id(&[7; 16])),
+            object: reference(Kind::Node, 1),
+            name: "worker-1".into(),
+            role: Role::Worker.into(),
+            related: reference(Kind::JoinToken, 7),
+            key_id: vec![0xAB; 32],
+            until: 2_000,
+            count: 1,
+            ..Default::default()
+        }
+    }
+
+    fn denial() -> AuditRecord {
+        AuditRecord {
+            action: AuditAction::Refuse.into(),
+            actor: "anonymous".into(),
+            address: "10.0.0.9".into(),
+            related: reference(Kind::Node, 2),
+            related_name: "manager-1".into(),
+            detail: "join: BH-E0081 join token refused".into(),
+            count: 40,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn record_is_formatted_as_table_row() {
+        let join_token = text::short(&text::id(&[7; 16]));
+        assert_eq!(
+            row(&join()).cells,
+            [
+                "1970-01-01T00:00:01Z",
+                "join",
+                "node/worker-1",
+                &format!("token/{join_token}"),
+                &format!("worker; by token/{join_token}; key abababababababab; until 1970-01-01T00:00:02Z"),
+            ]
+        );
+        assert_eq!(
+            row(&denial()).cells[1..],
+            [
+                "refuse",
+                "-",
+                "anonymous from 10.0.0.9",
+                "join: BH-E0081 join token refused; claims to be node/manager-1; 40 times",
+            ]
+        );
+        assert_eq!(json(&join())["object"]["kind"], "node");
+        assert_eq!(json(&denial())["object"], Value::Null);
+    }
+
+    #[test]
+    fn records_are_filtered_by_object_and_actor() {
+        let object = |text: &str| parse_object_filter(text).expect("an object");
+        for (given, found) in [
+            ("node/worker-1", true),
+            ("node/worker", false),
+            ("node", true),
+            (&format!("node/{}", &text::id(&[1; 16])[..8]), true),
+            ("token", true),
+            ("operator/worker-1", false),
+            ("secret", false),
+        ] {
+            assert_eq!(object(given).matches(&join()), found, "{given}");
+        }
+        assert!(
+            object("node/manager-1").matches(&denial()),
+            "the claimed identity matches"
+        );
+        assert!(parse_object_filter("colour/red").is_err());
+        let operator = AuditRecord {
+            actor: format!("operator/{}", text::id(&[5; 16])),
+            actor_name: "alice".into(),
+            ..join()
+        };
+        for (given, found) in [
+            ("alice", true),
+            ("bob", false),
+            ("", false),
+            (operator.actor.as_str(), true),
+            (&text::id(&[5; 16]), true),
+        ] {
+            assert_eq!(matches_actor(&operator, given), found, "{given}");
+        }
+        assert!(matches_actor(&denial(), "anonymous"));
+    }
+}

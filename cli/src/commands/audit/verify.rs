@@ -1,0 +1,412 @@
+//! `audit --verify`: checks the hash chain from the first retained record, and compares it with each
+//! manager's head and with a previously saved head. All verification happens in the CLI; no manager is
+//! trusted to do it.
+
+use bulkhead_proto::audit::Head;
+use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::client::connection::{Connection, Control, ManagerStatusResult};
+use crate::client::wait::POLL_INTERVAL;
+use crate::error::{CliError, Code};
+use crate::output::lines;
+
+/// Maximum number of attempts to read the log, which keeps changing while it is read.
+const MAX_ATTEMPTS: usize = 5;
+/// The subject of most errors in this module.
+const LOG: &str = "audit log";
+/// Maximum size of a file that contains a head.
+const MAX_HEAD_FILE_BYTES: u64 = 4 << 10;
+
+/// The retained part of the audit log.
+#[derive(Debug, Default)]
+pub(super) struct AuditLog {
+    /// The head of the chain just before the first retained record.
+    anchor: Head,
+    pub(super) records: Vec<AuditRecord>,
+}
+
+/// Parses `--head`: the head itself, or the path of a file that contains it.
+pub(super) fn parse_head(value: &str) -> Result<Head, String> {
+    let from_file = || -> anyhow::Result<Head> {
+        let size = std::fs::metadata(value)?.len();
+        anyhow::ensure!(size <= MAX_HEAD_FILE_BYTES, "the file is too large");
+        Ok(std::fs::read_to_string(value)?.trim().parse()?)
+    };
+    let head = value.parse().or_else(|_| from_file());
+    head.map_err(|error| format!("expected a head such as 42:3f9c… or a file that contains one: {error}"))
+}
+
+/// Reads the whole log.
+pub(super) async fn fetch(connection: &mut Connection) -> Result<AuditLog, CliError> {
+    for _ in 0..MAX_ATTEMPTS {
+        if let Some(log) = try_fetch(connection).await? {
+            return Ok(log);
+        }
+    }
+    let reason = "the oldest records were deleted faster than they could be read";
+    Err(CliError::new(Code::Busy, LOG, reason, "try again"))
+}
+
+/// Reads the log once. Returns `None` if records were compacted away during the read.
+async fn try_fetch(connection: &mut Connection) -> Result<Option<AuditLog>, CliError> {
+    let mut log = AuditLog::default();
+    loop {
+        let first = log.records.is_empty();
+        let after = log.records.last().map_or(0, |record| record.sequence);
+        let request = ListAuditRequest { after };
+        let response = connection.query(LOG, request, Control::list_audit).await?;
+        let head = response.head.as_ref().and_then(Head::from_wire);
+        let anchor = response.anchor.as_ref().and_then(Head::from_wire);
+        let (Some(head), Some(anchor)) = (head, anchor) else {
+            return Err(integrity_error(
+                LOG,
+                "the manager's response does not include the head of the audit log",
+            ));
+        };
+        if first {
+            log.anchor = anchor;
+        } else if anchor.sequence > after {
+            return Ok(None);
+        }
+        if response.records.is_empty()
+            || response.records.last().map(|record| record.sequence) >= Some(head.sequence)
+        {
+            log.records.extend(response.records);
+            return Ok(Some(log));
+        }
+        // Require progress, so that a manager that repeats the same page cannot hang the command.
+        if response.records.first().map(|record| record.sequence) <= Some(after) {
+            return Err(integrity_error(
+                LOG,
+                "the manager sent records that were not requested",
+            ));
+        }
+        log.records.extend(response.records);
+    }
+}
+
+/// The log head that one manager reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ReportedHead {
+    who: String,
+    /// The head, or the reason why the manager reported none.
+    head: Result<Head, String>,
+}
+
+/// The result of comparing a manager's head with the log that was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum HeadComparison {
+    /// The head is a record of this log, or its anchor.
+    Agrees(u64),
+    /// The head is newer than the log that was read, so the log must be read again.
+    Ahead,
+    /// The head is older than the retained records.
+    Behind(u64),
+    Unavailable(String),
+}
+
+/// The result of a successful verification.
+#[derive(Debug, PartialEq, Eq)]
+struct Verification {
+    anchor: Head,
+    head: Head,
+    managers: Vec<(String, HeadComparison)>,
+    earlier: Option<Head>,
+}
+
+impl Verification {
+    fn needs_retry(&self) -> bool {
+        self.managers
+            .iter()
+            .any(|(_, comparison)| *comparison == HeadComparison::Ahead)
+    }
+}
+
+pub(super) async fn run(
+    connection: &mut Connection,
+    earlier: Option<Head>,
+    app: &mut App<'_>,
+) -> Result<(), CliError> {
+    let mut round = 0;
+    let verdict = loop {
+        // Get the heads first, so that the log that is read afterwards includes them, whichever manager sends
+        // it.
+        let heads: Vec<ReportedHead> = connection
+            .each_status()
+            .await?
+            .into_iter()
+            .map(reported_head)
+            .collect();
+        let log = fetch(connection).await?;
+        let verdict = verify_chain(&log, &heads, earlier)?;
+        round += 1;
+        if !verdict.needs_retry() || round == MAX_ATTEMPTS {
+            break verdict;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    match app.global.quiet {
+        true => app.print(&format!("{}\n", verdict.head)),
+        false => app.show(|| format_text(&verdict), || json(&verdict)),
+    }
+}
+
+fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ReportedHead {
+    let head = status.and_then(|status| {
+        let head = status.audit.as_ref().and_then(Head::from_wire);
+        head.ok_or_else(|| "it runs an older version that reports no audit log head".to_owned())
+    });
+    ReportedHead { who, head }
+}
+
+/// Verifies the hash chain, and checks each manager's head and the saved head against it.
+fn verify_chain(
+    log: &AuditLog,
+    reported: &[ReportedHead],
+    earlier: Option<Head>,
+) -> Result<Verification, CliError> {
+    let mut head = log.anchor;
+    for record in &log.records {
+        head.verify_next(record)
+            .map_err(|error| integrity_error(LOG, error.to_string()))?;
+    }
+    let hash_at = |sequence: u64| -> Option<[u8; 32]> {
+        if sequence == log.anchor.sequence {
+            return Some(log.anchor.hash);
+        }
+        let index = usize::try_from(sequence.checked_sub(log.anchor.sequence + 1)?).ok()?;
+        log.records.get(index)?.hash.as_slice().try_into().ok()
+    };
+    let mut managers = Vec::new();
+    for ReportedHead { who, head: theirs } in reported {
+        let comparison = match theirs {
+            Err(reason) => HeadComparison::Unavailable(reason.clone()),
+            Ok(theirs) if theirs.sequence > head.sequence => HeadComparison::Ahead,
+            Ok(theirs) if theirs.sequence < log.anchor.sequence => HeadComparison::Behind(theirs.sequence),
+            Ok(theirs) if hash_at(theirs.sequence) == Some(theirs.hash) => {
+                HeadComparison::Agrees(theirs.sequence)
+            }
+            Ok(Head { sequence, .. }) => {
+                let reason =
+                    format!("record {sequence} on {who} differs from the one on the manager that was read");
+                return Err(integrity_error(who, reason));
+            }
+        };
+        managers.push((who.clone(), comparison));
+    }
+    if let Some(earlier) = earlier {
+        check_saved_head(&log.anchor, &head, earlier, hash_at(earlier.sequence))?;
+    }
+    Ok(Verification {
+        anchor: log.anchor,
+        head,
+        managers,
+        earlier,
+    })
+}
+
+/// Checks that a previously saved head is part of this log.
+fn check_saved_head(
+    anchor: &Head,
+    head: &Head,
+    earlier: Head,
+    hash: Option<[u8; 32]>,
+) -> Result<(), CliError> {
+    let kept = earlier.sequence;
+    let first = anchor.sequence + 1;
+    let last = head.sequence;
+    if kept < anchor.sequence {
+        let reason =
+            format!("the head refers to record {kept}, but the managers retain only records from {first} on");
+        let help = "verify against a newer head; save one with 'bulkhead audit --verify -q' more often than old \
+         records are deleted";
+        return Err(CliError::new(Code::Compacted, "--head", reason, help));
+    }
+    if kept > last {
+        let reason = format!("the log ends at record {last}, but the head refers to record {kept}");
+        return Err(integrity_error("--head", reason));
+    }
+    if hash != Some(earlier.hash) {
+        let reason = format!("record {kept}, or one before it, has been altered");
+        return Err(integrity_error("--head", reason));
+    }
+    Ok(())
+}
+
+fn integrity_error(subject: &str, reason: impl Into<String>) -> CliError {
+    let help = "preserve the managers' data, and compare the output of 'bulkhead --context NAME audit --format \
+     jsonl' for each; see docs/reference/audit.md";
+    CliError::new(Code::AuditBroken, subject, reason, help)
+}
+
+fn format_text(verdict: &Verification) -> String {
+    let (first, last) = (verdict.anchor.sequence + 1, verdict.head.sequence);
+    let mut out = vec![match last + 1 - first {
+        0 => "verified      the log is empty".to_owned(),
+        count => {
+            format!("verified      {count} records, {first} to {last}; the hash chain is intact")
+        }
+    }];
+    for (who, comparison) in &verdict.managers {
+        let comparison = match comparison {
+            HeadComparison::Agrees(sequence) => format!("matches up to record {sequence}"),
+            HeadComparison::Ahead => "is ahead of the records that were read; not compared".to_owned(),
+            HeadComparison::Behind(sequence) => {
+                format!("is at {sequence}, before the retained records; not compared")
+            }
+            HeadComparison::Unavailable(why) => format!("not compared: {why}"),
+        };
+        out.push(format!("manager       {who} {comparison}"));
+    }
+    if let Some(Head { sequence, .. }) = verdict.earlier {
+        out.push(format!(
+            "saved head    nothing up to record {sequence} was rewritten"
+        ));
+    }
+    out.push(format!("head          {}", verdict.head));
+    lines(&out)
+}
+
+fn json(verdict: &Verification) -> Value {
+    let managers = verdict.managers.iter().map(|(who, comparison)| {
+        let (agrees, sequence, why) = match comparison {
+            HeadComparison::Agrees(sequence) => (true, Some(*sequence), None),
+            HeadComparison::Ahead => (false, None, Some("ahead of the records that were read")),
+            HeadComparison::Behind(sequence) => (false, Some(*sequence), Some("before the retained records")),
+            HeadComparison::Unavailable(why) => (false, None, Some(why.as_str())),
+        };
+        json!({ "manager": who, "agrees": agrees, "sequence": sequence, "why_not": why })
+    });
+    json!({
+        "first": verdict.anchor.sequence + 1,
+        "last": verdict.head.sequence,
+        "anchor": verdict.anchor.to_string(),
+        "head": verdict.head.to_string(),
+        "managers": managers.collect::<Vec<_>>(),
+        "earlier_head": verdict.earlier.map(|head| head.to_string()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a log of `length` records that retains the last `kept`. Also returns the head after each
+    /// record.
+    fn log(length: u64, kept: usize) -> (AuditLog, Vec<Head>) {
+        let (mut head, mut heads, mut records) = (Head::default(), vec![Head::default()], Vec::new());
+        for n in 0..length {
+            let record = AuditRecord {
+                index: n,
+                detail: format!("record {n}"),
+                ..Default::default()
+            };
+            records.push(head.append(record));
+            heads.push(head);
+        }
+        let gone = records.len() - kept;
+        let log = AuditLog {
+            anchor: heads[gone],
+            records: records.split_off(gone),
+        };
+        (log, heads)
+    }
+
+    fn manager(head: Head) -> ReportedHead {
+        ReportedHead {
+            who: "manager-1".into(),
+            head: Ok(head),
+        }
+    }
+
+    fn code(log: &AuditLog, reported: &[ReportedHead], earlier: Option<Head>) -> Result<(), Code> {
+        verify_chain(log, reported, earlier)
+            .map(|_| ())
+            .map_err(|error| error.code())
+    }
+
+    #[test]
+    fn intact_log_verifies() {
+        let (whole, heads) = log(6, 4);
+        let verdict = verify_chain(&whole, &[manager(heads[5])], Some(heads[3])).expect("sound");
+        assert_eq!((verdict.anchor, verdict.head), (heads[2], heads[6]));
+        assert_eq!(
+            verdict.managers,
+            [("manager-1".to_owned(), HeadComparison::Agrees(5))]
+        );
+        let text = format_text(&verdict);
+        assert!(
+            text.contains("4 records, 3 to 6") && text.contains("nothing up to record 3"),
+            "{text}"
+        );
+        let nothing = verify_chain(&AuditLog::default(), &[manager(Head::default())], None).expect("sound");
+        assert!(format_text(&nothing).contains("the log is empty"));
+        // This head is the anchor, just before the retained records, and can still be verified.
+        assert_eq!(code(&whole, &[manager(heads[2])], Some(heads[2])), Ok(()));
+    }
+
+    #[test]
+    fn rewritten_record_is_detected() {
+        for at in 0..4 {
+            let (mut log, heads) = log(6, 4);
+            log.records[at].detail.push('.');
+            assert_eq!(code(&log, &[], None), Err(Code::AuditBroken), "{at}");
+            // If all hashes are recomputed, a manager's head or a saved head still detects the change.
+            let (whole, _) = self::log(6, 4);
+            let mut head = whole.anchor;
+            log.records = log
+                .records
+                .into_iter()
+                .map(|record| head.append(record))
+                .collect();
+            assert_eq!(code(&log, &[], None), Ok(()), "{at}");
+            assert_eq!(
+                code(&log, &[manager(heads[6])], None),
+                Err(Code::AuditBroken),
+                "{at}"
+            );
+            assert_eq!(code(&log, &[], Some(heads[6])), Err(Code::AuditBroken), "{at}");
+        }
+    }
+
+    #[test]
+    fn truncated_log_is_detected() {
+        let (mut log, heads) = log(6, 6);
+        log.records.truncate(4);
+        assert_eq!(code(&log, &[], Some(heads[5])), Err(Code::AuditBroken));
+        let verdict = verify_chain(&log, &[manager(heads[5])], None).expect("it may only lag");
+        assert!(verdict.needs_retry());
+    }
+
+    #[test]
+    fn managers_that_cannot_be_compared_are_reported() {
+        let (log, heads) = log(6, 2);
+        let silent = ReportedHead {
+            who: "manager-2".into(),
+            head: Err("no response".into()),
+        };
+        let verdict = verify_chain(&log, &[manager(heads[1]), silent], None).expect("sound");
+        let text = format_text(&verdict);
+        assert!(
+            text.contains("is at 1, before the retained records")
+                && text.contains("not compared: no response"),
+            "{text}"
+        );
+        assert_eq!(code(&log, &[], Some(heads[3])), Err(Code::Compacted));
+    }
+
+    #[test]
+    fn head_is_parsed_from_argument_or_file() {
+        let (_, heads) = log(2, 2);
+        let text = heads[2].to_string();
+        assert_eq!(parse_head(&text), Ok(heads[2]));
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, format!("{text}\n")).expect("its own");
+        let path = file.path().to_str().expect("UTF-8");
+        assert_eq!(parse_head(path), Ok(heads[2]));
+        std::fs::write(&file, "nothing of the kind").expect("its own");
+        assert!(parse_head(path).is_err() && parse_head("/nowhere").is_err());
+    }
+}

@@ -1,0 +1,418 @@
+//! `cluster`: commands to create, join, leave and inspect the cluster.
+
+mod backup;
+mod ca;
+pub(crate) mod join;
+pub(crate) mod join_token;
+mod key_ring;
+mod lock;
+mod recover;
+mod recovery_key;
+mod status;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bulkhead_identity::Key;
+use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS, Timeouts, as_millis};
+use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
+use clap::{Args, Subcommand};
+
+use crate::app::App;
+use crate::client::connection::{Connection, READ_LOG, call_once};
+use crate::command::duration_in;
+use crate::commands::health;
+use crate::commands::host::{self, Daemon};
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+
+pub(crate) use join::{JoinChecklist, JoinTokenArgs, read_join_token};
+pub(crate) use join_token::JoinToken;
+
+/// Timeout for `cluster init`, which generates two keys, commits once and opens a listener. A slow disk
+/// dominates.
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The hint for a failed key generation.
+const NO_ENTROPY: &str = "check that /dev/urandom is available";
+/// Timeout for `cluster leave`, which includes handing over the node's responsibilities.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Subcommands of `cluster`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Create a cluster with the manager at --socket as its first node
+    Init(InitArgs),
+    /// Join the daemon at --socket to a cluster
+    Join(join::ClusterJoinArgs),
+    /// Remove this server, or the daemon at --socket, from its cluster
+    Leave {
+        /// Leave even if the cluster cannot be notified or would lose its quorum
+        #[arg(long)]
+        force: bool,
+    },
+    /// Show a summary of the cluster
+    Status,
+    /// Update the cluster's settings
+    Update(ca::Update),
+    /// Rotate the key ring, which encrypts secrets and the root CA key
+    #[command(subcommand)]
+    KeyRing(key_ring::KeyRingCommand),
+    /// Unlock the manager at --socket with the unlock key
+    Unlock(lock::Unlock),
+    /// Show or rotate the unlock key that managers require when autolock is on
+    #[command(subcommand)]
+    UnlockKey(lock::UnlockKeyCommand),
+    /// Show or rotate the root CA
+    #[command(subcommand)]
+    Ca(ca::CaCommand),
+    /// Create or show the recovery key, which decrypts backups
+    #[command(subcommand)]
+    RecoveryKey(recovery_key::RecoveryKeyCommand),
+    /// Create backups, and inspect them offline
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Restore a backup on the empty manager at --socket. Workers reconnect at the previous managers'
+    /// addresses
+    Restore(recover::Restore),
+    /// Recover the cluster from the single manager at --socket after a permanent loss of quorum
+    Recover(recover::Recover),
+    /// Create, list and revoke join tokens
+    JoinToken(join_token::JoinTokenArgs),
+}
+
+/// The listen and advertise addresses of a manager.
+#[derive(Debug, Default, Args)]
+struct Addresses {
+    /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
+    listen: Option<String>,
+    /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
+    advertise: Option<String>,
+}
+
+/// The timeouts of failure detection.
+#[derive(Debug, Default, Clone, Copy, Args)]
+pub(crate) struct TimeoutFlags {
+    /// Time without a heartbeat from the leader after which the managers elect a new one: 450ms to 10s [initially 3s]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(ELECTION_TIMEOUTS))]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Time without a heartbeat after which a worker is down and its tasks are replaced: 2500ms to 10m [initially 15s]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(NODE_TIMEOUTS))]
+    pub(crate) node_timeout: Option<Duration>,
+}
+
+/// Flags of `cluster init`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct InitArgs {
+    #[command(flatten)]
+    addresses: Addresses,
+    #[command(flatten)]
+    timeouts: TimeoutFlags,
+    /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
+    #[arg(long = "allow-fault-injection")]
+    lab: bool,
+    /// Require an unlock key when a manager restarts. The key is printed after the node ID
+    #[arg(long)]
+    autolock: bool,
+    /// Name of this node [default: the host name]
+    #[arg(long)]
+    name: Option<String>,
+    /// Name of the first operator [default: the current user]
+    #[arg(long, value_name = "NAME")]
+    operator: Option<String>,
+    /// Succeed if the manager is already in a cluster. With --token-dir, the join tokens are still written
+    #[arg(long)]
+    if_needed: bool,
+    /// Also write join tokens to manager/token and worker/token in this directory
+    #[arg(long, value_name = "DIR")]
+    token_dir: Option<PathBuf>,
+    /// Number of nodes that can join with each of those tokens
+    #[arg(long, value_name = "COUNT", default_value_t = limits::JOIN_TOKEN_USES, requires = "token_dir",
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOIN_TOKEN_USES_MAX)))]
+    token_uses: u32,
+}
+
+pub(crate) async fn run(command: ClusterCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
+        ClusterCommand::Init(options) => init(options, app).await,
+        ClusterCommand::Join(options) => join::run(options, app).await,
+        ClusterCommand::Leave { force } => leave(force, app).await,
+        ClusterCommand::Status => status::run(app).await,
+        ClusterCommand::Update(options) => ca::update(options, app).await,
+        ClusterCommand::KeyRing(command) => key_ring::run(command, app).await,
+        ClusterCommand::Unlock(options) => lock::unlock(options, app).await,
+        ClusterCommand::UnlockKey(command) => lock::run(command, app).await,
+        ClusterCommand::Ca(command) => ca::run(command, app).await,
+        ClusterCommand::RecoveryKey(command) => recovery_key::run(command, app).await,
+        ClusterCommand::Backup(command) => backup::run(command, app).await,
+        ClusterCommand::Restore(options) => recover::restore(options, app).await,
+        ClusterCommand::Recover(options) => recover::recover(options, app).await,
+        ClusterCommand::JoinToken(arguments) => join_token::run(arguments, app).await,
+    }
+}
+
+impl InitArgs {
+    /// Returns the options for a development cluster on this machine.
+    pub(crate) fn local(address: String, name: String, timeouts: Timeouts) -> Self {
+        let listen = Some(address);
+        let advertise = None;
+        Self {
+            addresses: Addresses { listen, advertise },
+            timeouts: TimeoutFlags {
+                election_timeout: Some(timeouts.election),
+                node_timeout: Some(timeouts.node),
+            },
+            lab: true,
+            name: Some(name),
+            ..Self::default()
+        }
+    }
+}
+
+async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
+    if options.if_needed {
+        let status = health::status(&mut app.connect_daemon()?.local()).await?;
+        if status.phase() == Phase::Member {
+            let name = status.name;
+            app.info(&format!("{name} is already in a cluster; nothing was created"));
+            return write_join_tokens(&options, app).await;
+        }
+    }
+    let response = create_cluster(&options, app).await?;
+    app.print_id(&response.node_id)?;
+    if !response.unlock_key.is_empty() {
+        app.print(&format!("{}\n", response.unlock_key))?;
+        app.info(lock::STORE_KEY_NOTICE);
+    }
+    app.info(&format!(
+        "the cluster is up; its first manager is {}",
+        response.name
+    ));
+    print_context_notice(app);
+    app.info("next: 'bulkhead cluster join-token create --role worker' prints the command to join a worker;");
+    app.info("      'bulkhead cluster status' shows the cluster");
+    write_join_tokens(&options, app).await
+}
+
+/// Writes the join token files. This is the last step, so that a rerun with `--if-needed` can repeat it after
+/// a failure.
+async fn write_join_tokens(options: &InitArgs, app: &App<'_>) -> Result<(), CliError> {
+    if let Some(directory) = &options.token_dir {
+        // Use a new connection: one that was opened before the cluster existed can only initialize it.
+        join_token::write_files(&mut app.connect_daemon()?, directory, options.token_uses).await?;
+    }
+    Ok(())
+}
+
+/// Returns the operator's name, which defaults to the current user.
+fn operator_name(given: Option<&str>, app: &App<'_>) -> String {
+    let user = Some(&*app.environment.user).filter(|user| !user.is_empty());
+    given.or(user).unwrap_or("operator").to_owned()
+}
+
+/// Initializes a cluster on the manager at the socket, and creates and selects a context for it.
+pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Result<InitResponse, CliError> {
+    let (listen, advertise) = options.addresses.resolve()?;
+    let help =
+        "a manager belongs to its cluster permanently; start another one with an empty --data directory";
+    let manager = connect_empty_manager(app, "cluster init", help).await?;
+    let init = async |operator_csr| {
+        let request = InitRequest {
+            listen,
+            advertise,
+            allow_fault_injection: options.lab,
+            autolock: options.autolock,
+            election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
+            node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
+            operator_csr,
+            operator_id: text::new_id().to_vec(),
+            operator_name: operator_name(options.operator.as_deref(), app),
+            name: options.name.clone().unwrap_or_default(),
+        };
+        call_once(
+            "cluster init",
+            INIT_TIMEOUT,
+            READ_LOG,
+            manager.local().init(request),
+        )
+        .await
+    };
+    become_operator(app, init, |response| response.operator.clone()).await
+}
+
+/// Connects to the manager at `--socket`, which must not be in a cluster yet.
+async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Result<Connection, CliError> {
+    let manager = app.connect_daemon()?;
+    let before = health::status(&mut manager.local()).await?;
+    if before.phase() != Phase::Uninitialized {
+        let reason = format!("the manager is {}", health::phase(&before));
+        return Err(CliError::new(Code::AlreadyMember, subject, reason, help));
+    }
+    Ok(manager)
+}
+
+/// Generates an operator key, runs `start` with its CSR to bring up a cluster, and stores the key in a new
+/// context, which is then selected.
+async fn become_operator<T>(
+    app: &App<'_>,
+    start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
+    certificate: fn(&T) -> Option<EnrollResponse>,
+) -> Result<T, CliError> {
+    let (key, csr) = new_key()?;
+    let contexts = app.contexts();
+    // Create the context first, so that a cluster is never created whose only operator key cannot be stored.
+    let context = contexts.create(&app.new_context_name())?;
+    let started = start(csr).await.inspect_err(|_| contexts.discard(&context))?;
+    context.save_credentials(key, &certificate(&started).unwrap_or_default())?;
+    contexts.select(&context.name)?;
+    Ok(started)
+}
+
+fn print_context_notice(app: &mut App<'_>) {
+    let name = app.new_context_name();
+    app.info(&format!(
+        "your key is stored in the context '{name}', which is now selected"
+    ));
+}
+
+/// Generates a key and its certificate signing request.
+pub(crate) fn new_key() -> Result<(Key, Vec<u8>), CliError> {
+    let key = Key::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
+    let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY)?;
+    Ok((key, csr))
+}
+
+async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+    app.confirm("Permanently remove this node from its cluster?")?;
+    let mut daemons = Vec::new();
+    if app.global.socket.is_none() && app.global.context.is_none() {
+        if !force {
+            host::check_may_leave().await?;
+        }
+        // The worker leaves first, because it may need the local manager to notify the cluster.
+        for daemon in [Daemon::Worker, Daemon::Manager] {
+            daemons.extend(daemon.membership().await.map(|_| daemon.connect()));
+        }
+    }
+    if daemons.is_empty() {
+        daemons.push(app.connect_daemon()?);
+    }
+    for daemon in daemons {
+        leave_with(&daemon, force, app).await?;
+    }
+    Ok(())
+}
+
+async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut client = daemon.local();
+    let help = "run 'bulkhead node ls' to check whether the node has left";
+    let call = client.leave(LeaveRequest { force });
+    let LeaveResponse {
+        name,
+        deregistered: told,
+        ..
+    } = call_once("cluster leave", LEAVE_TIMEOUT, help, call).await?;
+    app.info(&match told {
+        true => format!("{name} has left the cluster and was removed from the node list"),
+        false => {
+            format!("{name} has left, but the cluster was not notified; run 'bulkhead node rm {name}' against the \
+             cluster")
+        }
+    });
+    Ok(())
+}
+
+/// Parses a listen address of the form IP:PORT.
+pub(crate) fn parse_listen_address(text: &str) -> Result<String, String> {
+    match text.parse::<SocketAddr>() {
+        Ok(address) => Ok(address.to_string()),
+        Err(_) => Err(format!(
+            "expected IP:PORT, for example 0.0.0.0:{}",
+            limits::MANAGER_PORT
+        )),
+    }
+}
+
+/// Parses an advertise address of the form HOST:PORT. The port defaults to the standard manager port.
+pub(crate) fn parse_advertise_address(text: &str) -> Result<String, String> {
+    let invalid = || {
+        format!(
+            "expected HOST:PORT, for example manager-1.example:{}",
+            limits::MANAGER_PORT
+        )
+    };
+    if let Ok(ip) = text.parse::<std::net::IpAddr>() {
+        return Ok(SocketAddr::new(ip, limits::MANAGER_PORT).to_string());
+    }
+    if text.parse::<SocketAddr>().is_ok() {
+        return Ok(text.to_owned());
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) => (host, port.parse::<u16>().map_err(|_| invalid())?),
+        None => (text, limits::MANAGER_PORT),
+    };
+    let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+    if host.is_empty() || host.len() > 253 || port == 0 || !host.chars().all(plain) {
+        return Err(invalid());
+    }
+    Ok(format!("{host}:{port}"))
+}
+
+impl Addresses {
+    /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
+    /// advertised.
+    fn resolve(&self) -> Result<(String, String), CliError> {
+        let everywhere = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
+        let listen = self.listen.clone().unwrap_or_else(everywhere);
+        let is_wildcard = listen
+            .parse()
+            .is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+        if is_wildcard && self.advertise.is_none() {
+            let reason =
+                format!("the manager listens on {listen}, which other nodes cannot use as its address");
+            let help = "add --advertise HOST:PORT; 'ip address' lists this machine's addresses";
+            return Err(CliError::new(Code::BadField, "--advertise", reason, help));
+        }
+        Ok((listen.clone(), self.advertise.clone().unwrap_or(listen)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_get_default_port_or_are_rejected() {
+        for (text, want) in [
+            ("10.0.0.1", Some("10.0.0.1:7443")),
+            ("10.0.0.1:99", Some("10.0.0.1:99")),
+            ("manager-1", Some("manager-1:7443")),
+            ("[::1]:5", Some("[::1]:5")),
+            ("a:0", None),
+            ("a:b", None),
+            ("", None),
+            ("a b:1", None),
+        ] {
+            assert_eq!(parse_advertise_address(text).ok().as_deref(), want, "{text}");
+        }
+        assert!(parse_listen_address("localhost:1").is_err() && parse_listen_address("127.0.0.1:1").is_ok());
+    }
+
+    #[test]
+    fn wildcard_listen_address_requires_advertise() {
+        let some = |text: &str| Some(text.to_owned());
+        let addresses = |listen, advertise| Addresses { listen, advertise }.resolve();
+        assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));
+        assert_eq!(
+            addresses(some("10.0.0.1:1"), None),
+            Ok(("10.0.0.1:1".into(), "10.0.0.1:1".into()))
+        );
+        assert_eq!(
+            addresses(None, some("a:1")),
+            Ok(("0.0.0.0:7443".into(), "a:1".into()))
+        );
+    }
+}

@@ -1,0 +1,315 @@
+//! `cluster backup`: creates a backup, or examines a backup file without a cluster.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bulkhead_identity::backup::{BackupError, Opener, read_header};
+use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_proto::object::{noun, plural};
+use bulkhead_proto::wire::{
+    AuditRecord, BackupHeader, BackupManifest, CreateBackupRequest, Object, object::Object as Any,
+};
+use bulkhead_proto::{StateDigest, limits};
+use clap::Subcommand;
+use prost::Message as _;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use zeroize::Zeroize as _;
+
+use super::{ca, recovery_key};
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::error::{CliError, CliResultExt as _, Code, from_status};
+use crate::output::new_file::{create_private, discard, unwritable};
+use crate::output::{lines, text};
+
+/// Maximum time to wait for the next chunk from the manager.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The hint for a corrupt backup.
+const OTHER_COPY: &str = "use another copy of the file, or an older backup";
+/// The hint for a recovery key that does not decrypt a backup.
+pub(super) const OTHER_KEY: &str = "use the recovery key that was active when the backup was created";
+
+/// Subcommands of `cluster backup`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Back up the cluster's state without pausing it. The backup is encrypted to the recovery key
+    Create {
+        /// File to create
+        #[arg(short, long, value_name = "FILE")]
+        output: PathBuf,
+    },
+    /// Show a backup's header and, with the recovery key, a summary of its contents
+    Inspect {
+        /// Backup file
+        file: PathBuf,
+        /// File that contains the recovery key, or '-' for stdin
+        #[arg(long, value_name = "FILE")]
+        recovery_key: Option<PathBuf>,
+    },
+    /// Decrypt a whole backup and verify its integrity
+    Verify {
+        /// Backup file
+        file: PathBuf,
+        /// File that contains the recovery key, or '-' for stdin
+        #[arg(long, value_name = "FILE")]
+        recovery_key: PathBuf,
+    },
+}
+
+pub(super) async fn run(command: BackupCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
+        BackupCommand::Create { output } => create(&output, app).await,
+        BackupCommand::Inspect { file, recovery_key } => match recovery_key {
+            Some(key) => verify_backup(&file, &recovery_key::read(&key, app)?)?.show(app),
+            None => inspect_header(&file)?.show(app),
+        },
+        BackupCommand::Verify { file, recovery_key } => {
+            let summary = verify_backup(&file, &recovery_key::read(&recovery_key, app)?)?;
+            app.info("all chunks were decrypted, and the state is complete");
+            summary.show(app)
+        }
+    }
+}
+
+async fn create(path: &Path, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let mut file = create_private(path)?;
+    let download = async {
+        let request = CreateBackupRequest {};
+        let mut parts = connection
+            .query("backup", request, Control::create_backup)
+            .await?;
+        loop {
+            let Ok(part) = timeout(CHUNK_TIMEOUT, parts.message()).await else {
+                let reason = format!("the manager sent nothing for {} s", CHUNK_TIMEOUT.as_secs());
+                return Err(CliError::new(Code::Unreachable, "backup", reason, "try again"));
+            };
+            let Some(part) = part.map_err(|status| from_status(&status, "backup"))? else {
+                file.sync_all().map_err(|error| unwritable(path, &error))?;
+                return inspect_header(path);
+            };
+            file.write_all(&part.data).map_err(|e| unwritable(path, &e))?;
+        }
+    };
+    let summary = download.await.inspect_err(|_| discard(path))?;
+    app.info("the backup does not include images; keep their archives and push them again after a restore");
+    let path = path.display();
+    app.info(&format!(
+        "to verify it, run 'bulkhead cluster backup verify {path} --recovery-key FILE'"
+    ));
+    summary.show(app)
+}
+
+/// A summary of a backup file.
+pub(super) struct BackupSummary {
+    pub(super) header: BackupHeader,
+    bytes: u64,
+    /// Available only with the recovery key.
+    contents: Option<BackupContents>,
+}
+
+impl BackupSummary {
+    fn show(&self, app: &mut App<'_>) -> Result<(), CliError> {
+        app.show(|| format_text(self), || format_json(self))
+    }
+}
+
+/// A summary of the chunks that have been decrypted so far.
+#[derive(Default)]
+struct BackupContents {
+    chunks: u64,
+    /// The manifest, with its keys zeroized.
+    manifest: BackupManifest,
+    objects: u64,
+    digest: StateDigest,
+    /// The signing root, as `cluster ca status` displays it.
+    root: String,
+    kinds: BTreeMap<String, u64>,
+}
+
+impl BackupContents {
+    /// Adds the next chunk to the summary. Returns the reason if it is corrupt.
+    fn add_chunk(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
+        self.chunks += 1;
+        if self.chunks == 1 {
+            self.manifest = BackupManifest::decode(chunk).or(Err("the manifest cannot be decoded"))?;
+            self.manifest
+                .keys
+                .iter_mut()
+                .for_each(|entry| entry.key.zeroize());
+        }
+        // The second chunk is the state's header, which only a restore reads. The objects follow, and then
+        // the audit log.
+        while self.chunks > 2 && !chunk.is_empty() {
+            if self.objects == self.manifest.objects {
+                let record = AuditRecord::decode_length_delimited(&mut chunk);
+                record.or(Err("an audit log record cannot be decoded"))?;
+                *self.kinds.entry("audit records".to_owned()).or_default() += 1;
+                continue;
+            }
+            let object = Object::decode_length_delimited(&mut chunk);
+            let object = object.or(Err("an object cannot be decoded"))?;
+            self.objects += 1;
+            self.digest.toggle(&object);
+            if let Some(Any::Cluster(cluster)) = &object.object {
+                self.root = root(&cluster.root_certificate);
+            }
+            *self.kinds.entry(kind(&object)).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    fn epochs(&self) -> Vec<u32> {
+        self.manifest.keys.iter().map(|key| key.epoch).collect()
+    }
+}
+
+fn format_text(
+    BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    }: &BackupSummary,
+) -> String {
+    let images = if header.images { "included" } else { "not included" };
+    let mut out = vec![
+        format!("cluster       {}", text::id(&header.cluster_id)),
+        format!("created       {}", text::from_now(header.at)),
+        format!("state         index {} of epoch {}", header.index, header.epoch),
+        format!("encrypted to  {}", fingerprint(&header.recovery_key)),
+        format!("images        {images}"),
+        format!("version       {}", header.binary_version),
+        format!("size          {}", text::bytes(*bytes)),
+    ];
+    if let Some(held) = held {
+        let kinds = held.kinds.iter().filter(|(kind, _)| *kind != CLUSTERS);
+        let counted = kinds.map(|(kind, count)| match count {
+            1 => format!("1 {}", kind.trim_end_matches('s')),
+            count => format!("{count} {kind}"),
+        });
+        let epochs: Vec<String> = held.epochs().iter().map(u32::to_string).collect();
+        out.push(format!("root          {}", held.root));
+        out.push(format!("contains      {}", Vec::from_iter(counted).join(", ")));
+        out.push(format!("key ring      epochs {}", epochs.join(", ")));
+    }
+    lines(&out)
+}
+
+fn format_json(
+    BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    }: &BackupSummary,
+) -> Value {
+    json!({
+        "cluster_id": text::id(&header.cluster_id),
+        "epoch": header.epoch,
+        "index": header.index,
+        "at": text::time(header.at),
+        "recovery_key": fingerprint(&header.recovery_key),
+        "images": header.images,
+        "level": header.feature_version,
+        "program_version": header.binary_version,
+        "bytes": bytes,
+        "verified": held.is_some(),
+        "root": held.as_ref().map(|held| &held.root),
+        "objects": held.as_ref().map(|held| &held.kinds),
+        "key_ring": held.as_ref().map(BackupContents::epochs),
+    })
+}
+
+/// Reads the unencrypted header of a backup.
+pub(super) fn inspect_header(path: &Path) -> Result<BackupSummary, CliError> {
+    let file = File::open(path).or_unreadable(path)?;
+    let bytes = file.metadata().or_unreadable(path)?.len();
+    let mut start = Vec::new();
+    let mut file = file.take(2 * limits::MAX_BACKUP_HEADER_BYTES as u64);
+    let offset = file.read_to_end(&mut start).or_unreadable(path)? as u64;
+    let header = read_header(&start).and_then(|header| header.ok_or(BackupError::Truncated { offset }));
+    let header = header.map_err(|error| backup_error(path, &error))?;
+    let held = None;
+    Ok(BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    })
+}
+
+fn backup_error(path: &Path, error: &BackupError) -> CliError {
+    let (code, help) = match error {
+        BackupError::NotBackup | BackupError::Version => (
+            Code::NotBackup,
+            "specify a file that was created by 'bulkhead cluster backup create'",
+        ),
+        BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY),
+        BackupError::Header
+        | BackupError::Chunk { .. }
+        | BackupError::Truncated { .. }
+        | BackupError::TrailingData { .. }
+        | BackupError::TooLarge => (Code::DamagedBackup, OTHER_COPY),
+    };
+    CliError::new(code, path.display().to_string(), error.to_string(), help)
+}
+
+/// Decrypts a whole backup and verifies that its objects match the manifest.
+fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
+    let corrupt = |reason| {
+        CliError::new(
+            Code::DamagedBackup,
+            path.display().to_string(),
+            reason,
+            OTHER_COPY,
+        )
+    };
+    let mut file = File::open(path).or_unreadable(path)?;
+    let mut opener = Opener::new(key);
+    let mut buffer = vec![0; limits::CHUNK_BYTES];
+    let mut held = BackupContents::default();
+    let mut bytes = 0;
+    while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
+        bytes += read as u64;
+        for chunk in opener.push(&buffer[..read]).map_err(|e| backup_error(path, &e))? {
+            held.add_chunk(&chunk).map_err(corrupt)?;
+        }
+    }
+    let header = opener.header().cloned();
+    opener.finish().map_err(|error| backup_error(path, &error))?;
+    if held.chunks == 0 {
+        return Err(corrupt("the manifest is missing"));
+    }
+    if held.manifest.objects != held.objects || held.manifest.digest != held.digest.bytes() {
+        return Err(corrupt("the objects do not match the manifest"));
+    }
+    let header = header.ok_or_else(|| corrupt("the header is missing"))?;
+    let held = Some(held);
+    Ok(BackupSummary {
+        header,
+        bytes,
+        contents: held,
+    })
+}
+
+/// Returns the short ID of a root certificate.
+pub(super) fn root(der: &[u8]) -> String {
+    Root::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
+}
+
+/// Every backup has exactly one cluster object, so the summary omits it.
+const CLUSTERS: &str = "clusters";
+
+/// Returns the plural name of an object's kind.
+fn kind(object: &Object) -> String {
+    match &object.object {
+        Some(Any::Node(node)) => plural(text::role(node.role())),
+        Some(Any::Image(_)) => "image records".to_owned(),
+        Some(Any::Volume(_)) => "records of volumes".to_owned(),
+        Some(other) => plural(noun(other.kind())),
+        None => "objects of a newer version".to_owned(),
+    }
+}

@@ -1,0 +1,362 @@
+//! `cluster ca`, which shows and rotates the root CA, and `cluster update`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bulkhead_identity::platform::external_tls::Url;
+use bulkhead_identity::x509::pem::{self, PemError};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    CancelRotationRequest, ExternalSigner, GetRotationRequest, MoveSignerRequest, RotateRootRequest,
+    RotationNode, RotationPhase, RotationStatus, SignerStatus, UpdateClusterRequest,
+};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::lock;
+use crate::app::App;
+use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::args::quantity::in_millis;
+use crate::client::connection::{Connection, Control, RequestTimeouts};
+use crate::client::wait::{self, WaitOptions};
+use crate::command::duration_in;
+use crate::error::{CliError, Code};
+use crate::output::{lines, table, text};
+
+/// The subject of rotation errors.
+const ROTATE: &str = "cluster ca rotate";
+
+/// Subcommands of `cluster ca`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum CaCommand {
+    /// Create a new root CA, migrate every node to it, and wait until the old root is removed
+    Rotate(Rotate),
+    /// Show the root CA and the progress of a rotation for each node
+    Status,
+    /// Cancel a rotation while the old root is still signing. The new root and its key are deleted
+    Cancel,
+    /// Print the trusted root certificates as PEM, for an external signer or other tools
+    Roots,
+    /// Change the URL or TLS CA of a root's external signer
+    MoveSigner(MoveSigner),
+}
+
+/// Flags of `cluster ca move-signer`.
+#[derive(Debug, Args)]
+pub(crate) struct MoveSigner {
+    /// URL of the signer: https://HOST:PORT/PATH
+    #[arg(long, value_name = "URL")]
+    external_signer: Url,
+    /// CA certificate (PEM, exactly one) that verifies the signer's TLS certificate
+    #[arg(long, value_name = "FILE")]
+    external_signer_ca: PathBuf,
+}
+
+/// Flags of `cluster ca rotate`.
+#[derive(Debug, Args)]
+pub(crate) struct Rotate {
+    /// How long to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINE_RANGE))]
+    deadline: Duration,
+    /// The old root's key is compromised. The new root is not cross-signed, so offline nodes must join again
+    #[arg(long)]
+    compromised: bool,
+    /// Use your own root certificate (PEM) instead of generating one: P-256, O=<cluster id>, valid for at
+    /// least 366 days
+    #[arg(long, value_name = "FILE", requires = "holder")]
+    ca_cert: Option<PathBuf>,
+    /// Private key for --ca-cert (PEM, unencrypted PKCS#8). It is stored encrypted in the cluster and cannot
+    /// be retrieved
+    #[arg(long, value_name = "FILE", requires = "ca_cert", group = "holder")]
+    ca_key: Option<PathBuf>,
+    /// External signer that holds the private key, instead of --ca-key: https://HOST:PORT/PATH
+    #[arg(long, value_name = "URL", requires_all = ["ca_cert", "external_signer_ca"], group = "holder")]
+    external_signer: Option<Url>,
+    /// CA certificate (PEM, exactly one) that verifies the signer's TLS certificate
+    #[arg(long, value_name = "FILE", requires = "external_signer")]
+    external_signer_ca: Option<PathBuf>,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+/// Flags of `cluster update`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
+    .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout"]))]
+pub(crate) struct Update {
+    /// Validity period of node certificates, from their next renewal: 5m to 365d
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
+    cert_expiry: Option<Duration>,
+    /// Require an unlock key when a manager restarts; `on` prints the key
+    #[arg(long, value_name = "on|off", value_parser = parse_on_off)]
+    autolock: Option<bool>,
+    /// Rotation period of the key ring, which encrypts secrets and the root CA key: 1h to 3653d
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::KEY_ROTATION_INTERVAL_RANGE))]
+    key_rotation: Option<Duration>,
+    #[command(flatten)]
+    timeouts: super::TimeoutFlags,
+}
+
+fn parse_on_off(text: &str) -> Result<bool, String> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("expected on or off".to_owned()),
+    }
+}
+
+pub(super) async fn update(update: Update, app: &mut App<'_>) -> Result<(), CliError> {
+    let request = UpdateClusterRequest {
+        request_id: text::new_id().to_vec(),
+        node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
+        autolock: update.autolock,
+        key_rotation_ms: update.key_rotation.map_or(0, in_millis),
+        election_timeout_ms: update.timeouts.election_timeout.map_or(0, in_millis),
+        node_timeout_ms: update.timeouts.node_timeout.map_or(0, in_millis),
+    };
+    let mut connection = app.connect()?;
+    let updated = connection.change("cluster", request, Control::update_cluster);
+    app.print_id(&updated.await?.id)?;
+    match update.autolock {
+        Some(true) => lock::show_new(&mut connection, app).await,
+        Some(false) => lock::wait_for_adoption(&mut connection, 0, app).await,
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn run(command: CaCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match command {
+        CaCommand::Rotate(options) => rotate(options, app).await,
+        CaCommand::Status => show(&mut app.connect()?, app).await,
+        CaCommand::Cancel => {
+            let request_id = text::new_id().to_vec();
+            let mut connection = app.connect()?;
+            let request = CancelRotationRequest { request_id };
+            let cancelled = connection.change("cluster ca cancel", request, Control::cancel_rotation);
+            cancelled.await?;
+            show(&mut connection, app).await
+        }
+        CaCommand::Roots => {
+            let roots = app.connect()?.status().await?.roots;
+            app.print(&String::from_iter(roots.iter().map(|root| pem::encode(root))))
+        }
+        CaCommand::MoveSigner(to) => {
+            let request = MoveSignerRequest {
+                request_id: text::new_id().to_vec(),
+                external_signer: Some(signer(&to.external_signer, &to.external_signer_ca)?),
+            };
+            let mut connection = app.connect()?;
+            let subject = "cluster ca move-signer";
+            let moved =
+                connection.change_within(RequestTimeouts::SIGNING, subject, request, Control::move_signer);
+            moved.await?;
+            show(&mut connection, app).await
+        }
+    }
+}
+
+fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, CliError> {
+    Ok(ExternalSigner {
+        url: url.to_string(),
+        ca: read_pem(ca, pem::certificate)?,
+    })
+}
+
+/// Reads a PEM file and parses it with `parse`.
+fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, CliError> {
+    let limit = limits::MAX_PEM_BYTES;
+    let Input { source: place, bytes } = input::read(path, limit, CHECK_PATH_HINT)?;
+    if bytes.len() > limit {
+        let reason = format!("the file is too large for one certificate or key (the limit is {limit} bytes)");
+        let help = "use a file that contains only the certificate or key";
+        return Err(CliError::new(Code::OverLimit, place, reason, help));
+    }
+    parse(&bytes).map_err(|e| CliError::new(Code::BadRoot, place, e.to_string(), e.hint()))
+}
+
+async fn rotation_status(connection: &mut Connection) -> Result<RotationStatus, CliError> {
+    let request = GetRotationRequest {};
+    connection
+        .query("cluster ca", request, Control::get_rotation)
+        .await
+}
+
+/// Prints the root and the state of its rotation.
+async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    let status = rotation_status(connection).await?;
+    app.show(|| format_text(&status), || json(&status))
+}
+
+async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), CliError> {
+    if options.compromised {
+        app.confirm("Rotate without cross-signing by the old root? Nodes that are down now must join again")?;
+    }
+    let root = options.ca_cert.map(|path| read_pem(&path, pem::certificate));
+    let root_key = options.ca_key.map(|path| read_pem(&path, pem::private_key));
+    let external = options.external_signer.zip(options.external_signer_ca);
+    let request = RotateRootRequest {
+        request_id: text::new_id().to_vec(),
+        deadline_ms: in_millis(options.deadline),
+        compromised: options.compromised,
+        root: root.transpose()?.unwrap_or_default(),
+        root_key: root_key.transpose()?.unwrap_or_default().to_vec(),
+        external_signer: external.map(|(url, ca)| signer(&url, &ca)).transpose()?,
+    };
+    let mut connection = app.connect()?;
+    let begun = connection.change_within(RequestTimeouts::SIGNING, ROTATE, request, Control::rotate_root);
+    begun.await?;
+    if !options.waiting.detach {
+        let help = "run 'bulkhead cluster ca status' to see the progress";
+        let ended = watch_rotation(&mut connection, app);
+        wait::with_timeout(options.waiting.patience, ROTATE, help, ended).await?;
+        connection = app.connect()?;
+    }
+    show(&mut connection, app).await
+}
+
+/// Shows the progress of a rotation until it finishes.
+async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut progress = app.progress();
+    let mut next = Vec::new();
+    loop {
+        // Treat each poll as a new command, so that the operator's own certificate is renewed during the
+        // rotation.
+        connection.reset_endpoint();
+        let status = rotation_status(connection).await?;
+        if status.phase() == RotationPhase::Unspecified {
+            if next.is_empty() || status.issuer == next {
+                return Ok(());
+            }
+            let reason = "the rotation was canceled; the old root is still signing";
+            let help = "run 'bulkhead cluster ca rotate' to start a new one";
+            return Err(CliError::new(Code::Conflict, ROTATE, reason, help));
+        }
+        next.clone_from(&status.next);
+        let left = text::relative_time(status.deadline, status.now);
+        progress.set(
+            "phase",
+            &format!("{}; the deadline is {left}", describe_phase(&status)),
+        );
+        if !status.paused.is_empty() {
+            progress.set("paused", &status.paused);
+        }
+        for node in &status.nodes {
+            progress.set(&node.name, &describe_node(node));
+        }
+        tokio::time::sleep(wait::POLL_INTERVAL).await;
+    }
+}
+
+fn describe_phase(status: &RotationStatus) -> &'static str {
+    match status.phase() {
+        RotationPhase::Unspecified => "no rotation is in progress",
+        RotationPhase::Bundle => "distributing the new root to all nodes; the old root is still signing",
+        RotationPhase::Issue => "the new root is signing; nodes are renewing their certificates",
+    }
+}
+
+fn describe_node(node: &RotationNode) -> String {
+    let root = if node.trusts { "the new" } else { "the old" };
+    let certificate = if node.uses { "a new" } else { "an old" };
+    let state = format!("trusts {root} root, has {certificate} certificate");
+    text::joined(&[&state, &node.lag_reason], ": ")
+}
+
+/// Returns the short ID of a root: the first 16 characters of its key ID.
+pub(super) fn root(id: &[u8]) -> String {
+    bulkhead_proto::KeyId::try_from(id).map_or_else(|_| "-".into(), |id| id.to_string()[..16].to_owned())
+}
+
+fn format_text(status: &RotationStatus) -> String {
+    let when = |at| text::relative_time(at, status.now);
+    let mut out = vec![
+        format!("root      {} signs", root(&status.issuer)),
+        format!("rotation  {}", describe_phase(status)),
+    ];
+    if status.phase() != RotationPhase::Unspecified {
+        out.push(format!("new root  {}", root(&status.next)));
+        out.push(format!("deadline  {}", when(status.deadline)));
+    }
+    if !status.paused.is_empty() {
+        out.push(format!("PAUSED    {}", status.paused));
+    }
+    for signer in &status.signers {
+        out.push(format!("signer    {}", format_signer_status(signer, status.now)));
+    }
+    if status.previous_root_expires_at != 0 {
+        let who = "nodes that trust only the previous root can re-enroll with their key";
+        out.push(format!(
+            "offline   {who}; this expires {}",
+            when(status.previous_root_expires_at)
+        ));
+    }
+    if status.nodes.is_empty() {
+        return lines(&out);
+    }
+    let row = |node: &RotationNode| {
+        let marks = [node.trusts, node.uses, node.waited_for];
+        let [trusts, uses, waited] = marks.map(|yes| if yes { "yes" } else { "-" });
+        let role = text::role(node.role());
+        Vec::from([&node.name, role, trusts, uses, waited, &node.lag_reason].map(str::to_owned))
+    };
+    let headers = [
+        "NODE",
+        "ROLE",
+        "TRUSTS NEW",
+        "USES NEW",
+        "WAITED FOR",
+        "WHY NOT YET",
+    ];
+    lines(&out) + "\n" + &table(&headers, status.nodes.iter().map(row))
+}
+
+/// Formats the status of an external signer on one line.
+pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
+    let of = root(&signer.root);
+    let how = match (signer.failing_since, signer.worked_at) {
+        (0, 0) => "has not been used yet".to_owned(),
+        (0, at) => format!("signed {}", text::relative_time(at, now)),
+        (since, _) => format!(
+            "is failing (first failure {}): {}",
+            text::relative_time(since, now),
+            signer.reason
+        ),
+    };
+    format!("{} of root {of} {how}", signer.url)
+}
+
+pub(super) fn signers_json(signers: &[SignerStatus]) -> Value {
+    let of = |signer: &SignerStatus| {
+        json!({
+            "root": root(&signer.root),
+            "url": signer.url,
+            "failing_since": text::time(signer.failing_since),
+            "reason": (!signer.reason.is_empty()).then_some(&signer.reason),
+            "worked_at": text::time(signer.worked_at),
+        })
+    };
+    signers.iter().map(of).collect()
+}
+
+fn json(status: &RotationStatus) -> Value {
+    let phase = match status.phase() {
+        RotationPhase::Unspecified => Value::Null,
+        RotationPhase::Bundle => "bundle".into(),
+        RotationPhase::Issue => "issue".into(),
+    };
+    json!({
+        "index": status.index,
+        "phase": phase,
+        "issuer": root(&status.issuer),
+        "new_root": (!status.next.is_empty()).then(|| root(&status.next)),
+        "started_at": text::time(status.started_at),
+        "deadline": text::time(status.deadline),
+        "former_until": text::time(status.previous_root_expires_at),
+        "paused": (!status.paused.is_empty()).then_some(&status.paused),
+        "signers": signers_json(&status.signers),
+        "nodes": status.nodes.iter().map(|node| json!({
+            "id": text::id(&node.node_id), "name": node.name, "role": text::role(node.role()),
+            "trusts": node.trusts, "uses": node.uses, "waited_for": node.waited_for, "lags": node.lag_reason,
+        })).collect::<Vec<_>>(),
+    })
+}

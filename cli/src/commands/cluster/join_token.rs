@@ -1,0 +1,364 @@
+//! `cluster join-token`: creates, lists and revokes the tokens with which nodes and operators join.
+
+use std::ops::RangeInclusive;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::time::Duration;
+
+use bulkhead_identity::keys::key_file::replace;
+use bulkhead_proto::limits;
+use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::wire::{
+    self, CreateJoinTokenRequest, CreateJoinTokenResponse, Label, ListItem, RevokeAllJoinTokensRequest, Role,
+};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::app::App;
+use crate::args::field;
+use crate::args::quantity;
+use crate::client::connection::{Connection, Control};
+use crate::command::duration_in;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::{Filters, text};
+use crate::resource::{self, Identify, Printable};
+
+/// The text of a join token, which is a secret.
+pub(crate) type JoinToken = Zeroizing<String>;
+
+/// Subcommands of `cluster join-token`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum JoinTokenCommand {
+    /// Create a join token and print it. It cannot be shown again
+    Create(Create),
+    /// List join tokens, without their secrets
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Revoke join tokens. Nodes that have already joined with them are not affected
+    #[command(visible_alias = "rm")]
+    Revoke {
+        /// IDs or unique ID prefixes
+        #[arg(required_unless_present = "all", value_name = "JOIN_TOKEN")]
+        join_tokens: Vec<String>,
+        /// Revoke all join tokens atomically
+        #[arg(long, conflicts_with = "join_tokens")]
+        all: bool,
+    },
+}
+
+/// Flags of `cluster join-token create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Role that the token grants: worker, manager, standby or operator
+    #[arg(long, value_parser = parse_any_role)]
+    role: Role,
+    /// How long the token is valid
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(TTL_RANGE))]
+    ttl: Duration,
+    /// Number of times the token can be used
+    #[arg(long, value_name = "COUNT", default_value_t = limits::JOIN_TOKEN_USES,
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOIN_TOKEN_USES_MAX)))]
+    uses: u32,
+    /// Label for the nodes that join with the token, as key=value
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+    label: Vec<Label>,
+    /// Name for the joining node; no other node can use the token
+    #[arg(long, value_name = "NAME")]
+    for_node: Option<String>,
+    /// Add the role to this existing node, which runs only a worker or only a manager
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["for_node", "uses"])]
+    add_to_node: Option<String>,
+    /// Require 'bulkhead node approve' for each node that joins with the token
+    #[arg(long)]
+    approve: bool,
+}
+
+impl Create {
+    /// Returns the default options for a token that can be used `uses` times.
+    pub(crate) fn for_uses(role: Role, uses: u32) -> Self {
+        Self {
+            role,
+            ttl: limits::JOIN_TOKEN_VALIDITY,
+            uses,
+            label: Vec::new(),
+            for_node: None,
+            add_to_node: None,
+            approve: false,
+        }
+    }
+
+    /// Returns the options for a single-use token that adds a role to the machine of an existing node.
+    pub(crate) fn for_node_id(role: Role, node_id: &[u8]) -> Self {
+        Self {
+            add_to_node: Some(text::id(node_id)),
+            ..Self::for_uses(role, 1)
+        }
+    }
+}
+
+/// The allowed range of token lifetimes.
+const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=limits::JOIN_TOKEN_VALIDITY_MAX;
+
+/// Parses a node role.
+pub(crate) fn parse_node_role(text: &str) -> Result<Role, String> {
+    match text {
+        "manager" => Ok(Role::Manager),
+        "worker" => Ok(Role::Worker),
+        _ => Err("expected worker or manager".into()),
+    }
+}
+
+fn parse_any_role(text: &str) -> Result<Role, String> {
+    match text {
+        "operator" => Ok(Role::Operator),
+        "standby" => Ok(Role::Standby),
+        text => parse_node_role(text).map_err(|_| "expected worker, manager, standby or operator".into()),
+    }
+}
+
+/// Arguments of `cluster join-token`: a role, as in Docker Swarm, or a subcommand.
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    arg_required_else_help = true,
+    subcommand_negates_reqs = true
+)]
+pub(crate) struct JoinTokenArgs {
+    /// Create a token with the default options for this role: worker or manager
+    #[arg(value_parser = parse_node_role, required = true)]
+    role: Option<Role>,
+    #[command(subcommand)]
+    command: Option<JoinTokenCommand>,
+}
+
+pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut App<'_>) -> Result<(), CliError> {
+    let Some(command) = arguments.command else {
+        let role = arguments.role.expect("clap requires a role without a subcommand");
+        return create(Create::for_uses(role, limits::JOIN_TOKEN_USES), app).await;
+    };
+    match command {
+        JoinTokenCommand::Create(options) => create(options, app).await,
+        JoinTokenCommand::Ls(filters) => resource::ls::<wire::JoinToken>(app, &filters).await,
+        JoinTokenCommand::Revoke { all: true, .. } => {
+            app.confirm("Revoke all join tokens?")?;
+            let mut connection = app.connect()?;
+            let place = "cluster join-token revoke --all";
+            let request_id = text::new_id().to_vec();
+            let request = RevokeAllJoinTokensRequest { request_id };
+            let revoked = connection.change(place, request, Control::revoke_all_join_tokens);
+            let ids = revoked.await?.ids;
+            ids.iter().try_for_each(|id| app.print_id(id))?;
+            app.info(&format!("revoked {} join tokens", ids.len()));
+            Ok(())
+        }
+        JoinTokenCommand::Revoke { join_tokens, .. } => {
+            resource::rm(app, wire::JoinToken::ABOUT, &join_tokens, false, Identify::ById).await
+        }
+    }
+}
+
+/// Requests a join token from the cluster.
+pub(crate) async fn issue(
+    connection: &mut Connection,
+    options: &Create,
+) -> Result<CreateJoinTokenResponse, CliError> {
+    let request = CreateJoinTokenRequest {
+        request_id: text::new_id().to_vec(),
+        join_token_id: text::new_id().to_vec(),
+        role: options.role.into(),
+        ttl_ms: quantity::in_millis(options.ttl),
+        uses: options.uses,
+        labels: options.label.clone(),
+        for_node: options.for_node.clone().unwrap_or_default(),
+        approve: options.approve,
+        add_to_node: options.add_to_node.clone().unwrap_or_default(),
+    };
+    connection
+        .change("cluster join-token", request, Control::create_join_token)
+        .await
+}
+
+/// Creates a token that can be used `uses` times, with the default lifetime.
+pub(crate) async fn issue_for(
+    connection: &mut Connection,
+    role: Role,
+    uses: u32,
+) -> Result<JoinToken, CliError> {
+    let mut response = issue(connection, &Create::for_uses(role, uses)).await?;
+    Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
+}
+
+/// Creates a single-use token that adds a role to the machine of an existing node.
+pub(crate) async fn issue_for_node(
+    connection: &mut Connection,
+    role: Role,
+    node_id: &[u8],
+) -> Result<JoinToken, CliError> {
+    let options = Create::for_node_id(role, node_id);
+    Ok(Zeroizing::new(issue(connection, &options).await?.join_token))
+}
+
+pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut response = issue(&mut app.connect()?, &options).await?;
+    let join_token: JoinToken = Zeroizing::new(std::mem::take(&mut response.join_token));
+    let managers: Vec<&str> = response.managers.iter().map(|m| m.address.as_str()).collect();
+    let json = || {
+        json!({
+            "id": text::id(&response.id), "token": join_token.as_str(), "role": text::role(options.role),
+            "expires_at": text::time(response.expires_at), "uses": options.uses, "managers": managers,
+            "for_node": options.for_node, "approve": options.approve,
+        })
+    };
+    app.show(|| format!("{}\n", join_token.as_str()), json)?;
+    if !app.global.quiet {
+        for line in next_steps(&options, response.expires_at) {
+            app.info(&line);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the instructions that are printed with a new token.
+fn next_steps(options: &Create, expires_at: i64) -> Vec<String> {
+    let (role, uses) = (options.role, options.uses);
+    let until = text::time(expires_at);
+    let as_name = options.for_node.as_ref().map(|name| format!(" as '{name}'"));
+    let first = format!(
+        "this token lets {uses} {}{} join{} until {}; it is shown only once",
+        text::role(role),
+        if uses == 1 { "" } else { "s" },
+        as_name.unwrap_or_default(),
+        until.as_str().unwrap_or("it is revoked")
+    );
+    let command = match role {
+        Role::Operator => "bulkhead operator join --token-file FILE",
+        Role::Standby => {
+            "bulkhead cluster join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT"
+        }
+        Role::Manager | Role::Worker | Role::Unspecified => "sudo bulkhead join TOKEN",
+    };
+    let mut steps = vec![
+        first,
+        "run this on the joining machine:".into(),
+        format!("  {command}"),
+    ];
+    if options.approve {
+        steps.push(
+            "a joining node waits for approval; list it with 'bulkhead node ls' and approve it with \
+             'bulkhead node approve NAME'"
+                .into(),
+        );
+    }
+    steps
+}
+
+impl Printable for wire::JoinToken {
+    const HEADERS: &'static [&'static str] = &["ID", "ROLE", "USES LEFT", "EXPIRES", "FOR NODE", "APPROVAL"];
+    const KEYS: &'static [&'static str] = &["id", "role"];
+
+    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+        vec![
+            app.id_cell(&text::id(&self.id)),
+            text::role(self.role()).into(),
+            self.uses_left.to_string(),
+            text::from_now(self.expires_at),
+            text::or_dash(&self.for_node),
+            match self.approve {
+                false => "-".into(),
+                true => format!("{} pending", self.waiting.len()),
+            },
+        ]
+    }
+
+    fn json(&self, _: &ListItem) -> Value {
+        json!({
+            "id": text::id(&self.id), "role": text::role(self.role()), "uses_left": self.uses_left,
+            "expires_at": text::time(self.expires_at), "labels": text::labels(&self.labels),
+            "for_node": self.for_node, "approve": self.approve, "waiting": self.waiting.len(),
+        })
+    }
+}
+
+/// Writes `manager/token` and `worker/token` for nodes that join automatically. Each role has its own
+/// directory, so that workers can be given their token without the managers'.
+pub(super) async fn write_files(
+    connection: &mut Connection,
+    directory: &Path,
+    uses: u32,
+) -> Result<(), CliError> {
+    for role in [Role::Manager, Role::Worker] {
+        let join_token = issue_for(connection, role, uses).await?;
+        write_file(&directory.join(text::role(role)), &join_token)?;
+    }
+    Ok(())
+}
+
+/// Writes a token to the file `join token` in a directory, readable only by its owner. The file appears
+/// atomically, because a daemon may be polling for it.
+fn write_file(directory: &Path, join_token: &str) -> Result<(), CliError> {
+    let path = directory.join("token");
+    let write = || {
+        match std::fs::DirBuilder::new().mode(0o700).create(directory) {
+            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {} // an existing directory, such as a mount point, keeps its mode
+        }
+        replace(&path, format!("{join_token}\n").as_bytes())
+    };
+    let help = "specify an existing, writable directory";
+    write().or_cli_error(Code::Unwritable, path.display(), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_steps_include_complete_join_command() {
+        let steps = next_steps(&Create::for_uses(Role::Worker, 2), 1_000);
+        assert!(
+            steps[0].starts_with("this token lets 2 workers join until 1970-01-01"),
+            "{steps:?}"
+        );
+        assert_eq!(steps[2], "  sudo bulkhead join TOKEN");
+    }
+
+    #[test]
+    fn token_file_is_readable_only_by_owner() {
+        use std::os::unix::fs::PermissionsExt;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let worker = directory.path().join("worker");
+        let mode = |path: &Path| {
+            let facts = std::fs::metadata(path).expect("it is there");
+            facts.permissions().mode() & 0o777
+        };
+        for text in ["T", "U"] {
+            write_file(&worker, text).expect("a writable directory");
+            let join_token = worker.join("token");
+            assert_eq!(
+                std::fs::read_to_string(&join_token).expect("it is there"),
+                format!("{text}\n")
+            );
+            assert_eq!((mode(&worker), mode(&join_token)), (0o700, 0o600));
+        }
+        assert!(write_file(&directory.path().join("none/worker"), "T").is_err());
+    }
+
+    #[test]
+    fn roles_and_lifetimes_are_bounded() {
+        assert!(
+            parse_node_role("operator").is_err()
+                && parse_any_role("operator").is_ok()
+                && parse_any_role("root").is_err()
+        );
+        for (text, good) in [
+            ("1h", true),
+            ("30d", true),
+            ("31d", false),
+            ("0", false),
+            ("10ms", false),
+        ] {
+            assert_eq!(duration_in(TTL_RANGE)(text).is_ok(), good, "{text}");
+        }
+    }
+}

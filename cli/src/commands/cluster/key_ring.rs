@@ -1,0 +1,104 @@
+//! `cluster key-ring`: rotates the keys that encrypt secrets in the cluster state and the data on each
+//! manager's disk.
+
+use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
+use clap::Subcommand;
+
+use super::status::describe_reencryption;
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::client::wait::{self, WaitOptions};
+use crate::error::CliError;
+use crate::output::text;
+
+/// Subcommands of `cluster key-ring`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeyRingCommand {
+    /// Start a new key epoch, re-encrypt all secrets and the root CA key, and wait until the old key is gone
+    /// from every manager's disk
+    Rotate(WaitOptions),
+}
+
+pub(super) async fn run(command: KeyRingCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    let KeyRingCommand::Rotate(WaitOptions { detach, patience }) = command;
+    let mut connection = app.connect()?;
+    let subject = "cluster key-ring rotate";
+    let request_id = text::new_id().to_vec();
+    let request = RotateKeyRingRequest { request_id };
+    let begun = connection.change(subject, request, Control::rotate_key_ring);
+    app.print_id(&begun.await?.id)?;
+    if detach {
+        return Ok(());
+    }
+    let mut progress = app.progress();
+    let done = async {
+        loop {
+            let status = connection.status().await?;
+            if let Some(message) = completion_message(&status) {
+                progress.set("key ring", &message);
+                return Ok(());
+            }
+            progress.set("key ring", &progress_message(&status));
+            tokio::time::sleep(wait::POLL_INTERVAL).await;
+        }
+    };
+    let help = "run 'bulkhead cluster status' to see the progress; a manager that is down catches up when it \
+         returns";
+    wait::with_timeout(patience, subject, help, done).await
+}
+
+fn completion_message(status: &ClusterStatus) -> Option<String> {
+    let stores_done = status.members.iter().all(|m| m.resealed >= status.reseal);
+    let done = !status.stale && status.key_ring_epochs == 1 && stores_done;
+    let ring = &status.key_ring;
+    done.then(|| format!("{ring}; the old key and its data are gone from every manager's disk"))
+}
+
+fn progress_message(status: &ClusterStatus) -> String {
+    match status.key_ring_epochs {
+        0 | 1 => describe_reencryption(status),
+        _ => format!(
+            "{} values are still encrypted with an older epoch",
+            status.key_ring_left
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::MemberStatus;
+
+    use super::*;
+
+    #[test]
+    fn rotation_completes_when_one_epoch_remains_and_all_stores_are_reencrypted() {
+        let member = |name: &str, resealed| MemberStatus {
+            name: name.into(),
+            resealed,
+            ..Default::default()
+        };
+        let status = |epochs, resealed| ClusterStatus {
+            key_ring: "epoch 2, opened by 2 of 2 managers".into(),
+            key_ring_epochs: epochs,
+            key_ring_left: 5,
+            reseal: 3,
+            members: vec![member("m1", 3), member("m2", resealed)],
+            ..Default::default()
+        };
+        assert_eq!(completion_message(&status(2, 3)), None);
+        assert_eq!(
+            progress_message(&status(2, 3)),
+            "5 values are still encrypted with an older epoch"
+        );
+        assert_eq!(completion_message(&status(1, 2)), None);
+        assert!(progress_message(&status(1, 2)).ends_with("on the disk of m2"));
+        assert!(
+            completion_message(&status(1, 3)).is_some_and(|message| message.contains("are gone from every"))
+        );
+        let stale = ClusterStatus {
+            stale: true,
+            ..status(1, 3)
+        };
+        assert_eq!(completion_message(&stale), None);
+    }
+}

@@ -1,0 +1,254 @@
+//! `cluster unlock` and `cluster unlock-key`: enter and manage the key that a manager needs to start when
+//! autolock is on.
+
+use std::io::{BufRead as _, Read as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bulkhead_identity::UnlockKey;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    ConfirmUnlockKeyRequest, GetUnlockKeyRequest, GetUnlockKeyResponse, MemberStatus, RotateUnlockKeyRequest,
+    UnlockRequest, UnlockResponse,
+};
+use clap::{Args, Subcommand};
+use nix::sys::termios::{self, LocalFlags, SetArg};
+use tokio::time::{Instant, sleep};
+use zeroize::Zeroizing;
+
+use crate::app::App;
+use crate::args::input::{self, CHECK_PATH_HINT};
+use crate::client::connection::{Connection, Control, READ_LOG, call_once};
+use crate::client::wait;
+use crate::commands::health;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+
+/// Timeout for an unlock. The manager replays its log before it responds.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the managers to adopt a new key. A running manager does so within seconds.
+const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The subject of errors in this module.
+const KEY: &str = "unlock key";
+/// The notice that is printed with every new unlock key.
+pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
+     unlocked";
+
+/// Flags of `cluster unlock`.
+#[derive(Debug, Args)]
+pub(crate) struct Unlock {
+    /// File that contains the unlock key, or '-' for stdin [default: prompt for it]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+/// Subcommands of `cluster unlock-key`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UnlockKeyCommand {
+    /// Print the unlock key. A new key that has not been shown yet takes effect now
+    Show {
+        /// Print an older key, for a manager that has been down since that key was current [default: the
+        /// latest]
+        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+        generation: Option<u32>,
+    },
+    /// Generate a new unlock key and print it. Running managers switch to it automatically
+    Rotate,
+}
+
+pub(super) async fn run(command: UnlockKeyCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    match command {
+        UnlockKeyCommand::Show { generation } => {
+            let key = fetch_key(&mut connection, generation.unwrap_or_default()).await?;
+            app.print(&format!("{}\n", key.unlock_key))?;
+            match connection.status().await?.unlock_pending {
+                pending if pending == key.generation => confirm(&mut connection, key.generation, app).await,
+                _ => Ok(()),
+            }
+        }
+        UnlockKeyCommand::Rotate => {
+            let place = "cluster unlock-key rotate";
+            let request_id = text::new_id().to_vec();
+            let request = RotateUnlockKeyRequest { request_id };
+            connection
+                .change(place, request, Control::rotate_unlock_key)
+                .await?;
+            show_new(&mut connection, app).await
+        }
+    }
+}
+
+async fn fetch_key(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, CliError> {
+    let request = GetUnlockKeyRequest { generation };
+    connection.query(KEY, request, Control::get_unlock_key).await
+}
+
+/// Prints the latest key, and waits until the running managers are locked with it.
+pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    let key = fetch_key(connection, 0).await?;
+    app.print(&format!("{}\n", key.unlock_key))?;
+    confirm(connection, key.generation, app).await
+}
+
+/// Confirms that a key was shown to the user, so that the managers start using it.
+async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), CliError> {
+    app.info(STORE_KEY_NOTICE);
+    let request_id = text::new_id().to_vec();
+    let request = ConfirmUnlockKeyRequest {
+        request_id,
+        generation,
+    };
+    connection
+        .change(KEY, request, Control::confirm_unlock_key)
+        .await?;
+    wait_for_adoption(connection, generation, app).await
+}
+
+/// Waits briefly until every manager is locked with this key generation (0: autolock is off), and reports
+/// those that are not.
+pub(super) async fn wait_for_adoption(
+    connection: &mut Connection,
+    generation: u32,
+    app: &mut App<'_>,
+) -> Result<(), CliError> {
+    let until = Instant::now() + KEY_ADOPTION_TIMEOUT;
+    loop {
+        let status = connection.status().await?;
+        if status.unlock_generation != generation {
+            let reason = "the autolock setting was changed concurrently";
+            let help = "'bulkhead cluster status' shows the current setting";
+            return Err(CliError::new(Code::Conflict, "autolock", reason, help));
+        }
+        let mut late = status.members;
+        late.retain(|member| member.unlock_key_generation != generation);
+        if late.is_empty() {
+            app.info(&match generation {
+                0 => "no manager is locked anymore".to_owned(),
+                key => format!("every manager is locked with unlock key {key}"),
+            });
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            for MemberStatus {
+                name,
+                unlock_key_generation: locked_with,
+                ..
+            } in late
+            {
+                app.info(&match locked_with {
+                    0 => format!("{name} is not locked yet; it may be down"),
+                    key => format!("{name} is down and still requires unlock key {key}; it catches up automatically once \
+                     it is unlocked"),
+                });
+            }
+            return Ok(());
+        }
+        sleep(wait::POLL_INTERVAL).await;
+    }
+}
+
+pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), CliError> {
+    let manager = app.connect_daemon()?;
+    let status = health::status(&mut manager.local()).await?;
+    if status.unlock_key_generation == 0 {
+        let reason = format!("the daemon is {}", health::phase(&status));
+        let help = "there is nothing to unlock";
+        return Err(CliError::new(Code::Invalid, "cluster unlock", reason, help));
+    }
+    let key = match &options.key_file {
+        Some(path) => from_file(path)?,
+        None => prompt_for_key(app, status.unlock_key_generation)?,
+    };
+    let unlocked = match send(&manager, &key).await {
+        // The key was rotated after this manager was locked. Another manager can still provide the old one.
+        Err(error) if key.generation() != status.unlock_key_generation => {
+            let Some(older) = from_cluster(app, status.unlock_key_generation).await else {
+                return Err(error);
+            };
+            let needed = older.generation();
+            let given = key.generation();
+            app.info(&format!(
+                "the manager is locked with unlock key {needed}, not {given}; using key {needed}"
+            ));
+            send(&manager, &older).await?
+        }
+        sent => sent?,
+    };
+    app.print_id(&unlocked.node_id)?;
+    app.info(&format!("{} is unlocked", unlocked.name));
+    Ok(())
+}
+
+async fn send(manager: &Connection, key: &UnlockKey) -> Result<UnlockResponse, CliError> {
+    let unlock_key = key.to_text().to_string();
+    let call = async { manager.local().unlock(UnlockRequest { unlock_key }).await };
+    call_once("cluster unlock", UNLOCK_TIMEOUT, READ_LOG, call).await
+}
+
+/// Fetches an older unlock key from the cluster of the selected context. Returns `None` on any failure.
+async fn from_cluster(app: &App<'_>, generation: u32) -> Option<UnlockKey> {
+    let context = app.contexts().find(app.global.context.as_deref()).ok()?;
+    let mut connection = Connection::from_context(context).ok()?;
+    let response = fetch_key(&mut connection, generation).await.ok()?;
+    Zeroizing::new(response.unlock_key).parse().ok()
+}
+
+fn from_file(path: &Path) -> Result<UnlockKey, CliError> {
+    let input = input::read(path, limits::MAX_UNLOCK_KEY_TEXT_BYTES, CHECK_PATH_HINT)?;
+    parse(input.text(), &input.source)
+}
+
+fn parse(text: &str, place: &str) -> Result<UnlockKey, CliError> {
+    let help =
+        "copy the complete key; 'bulkhead cluster unlock-key show' prints it if another manager is running";
+    text.parse().or_cli_error(Code::WrongUnlockKey, place, help)
+}
+
+/// Prompts for the key without echo. Without a terminal, reads it from stdin.
+fn prompt_for_key(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, CliError> {
+    if !app.environment.stdin_terminal {
+        return from_file(Path::new("-"));
+    }
+    app.info(&format!("unlock key {generation}:"));
+    let text =
+        read_line_without_echo().or_cli_error(Code::Unreadable, "the terminal", "pass it with --key-file")?;
+    parse(&text, "the terminal")
+}
+
+/// Reads a line from the terminal with echo disabled.
+fn read_line_without_echo() -> std::io::Result<Zeroizing<String>> {
+    let stdin = std::io::stdin();
+    let before = termios::tcgetattr(&stdin)?;
+    let mut silent = before.clone();
+    silent.local_flags.remove(LocalFlags::ECHO);
+    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent)?;
+    let limit = limits::MAX_UNLOCK_KEY_TEXT_BYTES + 1;
+    let mut text = Zeroizing::new(String::with_capacity(limit));
+    let line = stdin.lock().take(limit as u64).read_line(&mut text);
+    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &before)?;
+    line.map(|_| text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_key_is_rejected_without_being_echoed() {
+        let key = UnlockKey::from_bytes(2, &[5; 32]).expect("its length").to_text();
+        let text = format!("{}\n", key.as_str());
+        assert_eq!(parse(&text, "stdin").expect("a key").generation(), 2);
+        for wrong in [
+            &text[..text.len() - 3],
+            "",
+            "BULKHEAD-1-a-b",
+            &"x".repeat(1 << 20),
+        ] {
+            let error = parse(wrong, "stdin").expect_err("no key");
+            assert_eq!(error.code(), Code::WrongUnlockKey);
+            assert!(!format!("{error:?}").contains(&text[30..50]));
+        }
+    }
+}

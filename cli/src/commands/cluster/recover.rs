@@ -1,0 +1,235 @@
+//! `cluster restore` and `cluster recover`: disaster recovery after the loss of all managers or of their
+//! quorum.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bulkhead_identity::keys::recovery_key::fingerprint;
+use bulkhead_proto::wire::{
+    Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest,
+    restore_request::Message,
+};
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Addresses, backup, become_operator, connect_empty_manager, operator_name, print_context_notice,
+    recovery_key,
+};
+use crate::app::App;
+use crate::args::input::chunks;
+use crate::client::connection::{Connection, READ_LOG, call_once};
+use crate::commands::health;
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+
+/// Timeout for a restore, which uploads and reads the whole backup, creates a store and elects a leader.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for a recover request, which only reads the state before it responds.
+const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a recovery, in which the old member stops, its log is read, and a new member starts.
+const RECOVER_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Flags of `cluster restore`.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// Backup file
+    file: PathBuf,
+    /// File that contains the recovery key, or '-' for stdin
+    #[arg(long, value_name = "FILE")]
+    recovery_key: PathBuf,
+    #[command(flatten)]
+    addresses: Addresses,
+    /// Name of this node [default: the host name]
+    #[arg(long)]
+    name: Option<String>,
+    /// Your operator name [default: the current user]
+    #[arg(long, value_name = "NAME")]
+    operator: Option<String>,
+    /// Node or operator that must not rejoin, by name or full ID; may be repeated
+    #[arg(long, value_name = "NODE")]
+    forget: Vec<String>,
+}
+
+/// Flags of `cluster recover`.
+#[derive(Debug, Args)]
+pub(crate) struct Recover {
+    /// Node or operator that must not rejoin, by name or full ID; may be repeated
+    #[arg(long, value_name = "NODE")]
+    forget: Vec<String>,
+    /// Only show what would be done
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), CliError> {
+    let (listen, advertise) = options.addresses.resolve()?;
+    let key = recovery_key::read(&options.recovery_key, app)?;
+    // Validate what can be checked locally before changing anything.
+    let header = backup::inspect_header(&options.file)?.header;
+    if header.recovery_key != key.public() {
+        let needed = fingerprint(&header.recovery_key);
+        let given = key.fingerprint();
+        let reason = format!("the backup is encrypted to recovery key {needed}, but this key is {given}");
+        let place = options.file.display().to_string();
+        let help = backup::OTHER_KEY;
+        return Err(CliError::new(Code::WrongRecoveryKey, place, reason, help));
+    }
+    let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
+     'bulkhead cluster recover'";
+    let program = connect_empty_manager(app, "cluster restore", help).await?;
+    let restore = async |operator_csr| {
+        let order = RestoreOptions {
+            recovery_key: key.expose().to_vec(),
+            listen,
+            advertise: advertise.clone(),
+            name: options.name.unwrap_or_default(),
+            forget: options.forget,
+            operator_csr,
+            operator_id: text::new_id().to_vec(),
+            operator_name: operator_name(options.operator.as_deref(), app),
+        };
+        let file = File::open(&options.file).or_unreadable(&options.file)?;
+        let messages = std::iter::once(Message::Order(order)).chain(chunks(file).map(Message::Data));
+        let messages = tokio_stream::iter(messages.map(|message| RestoreRequest {
+            message: Some(message),
+        }));
+        let mut manager = program.local();
+        call_once(
+            "cluster restore",
+            RESTORE_TIMEOUT,
+            READ_LOG,
+            manager.restore(messages),
+        )
+        .await
+    };
+    let restored = become_operator(app, restore, |response| response.operator.clone()).await?;
+    app.print_id(&restored.node_id)?;
+    let summary = restored.raised.unwrap_or_default();
+    let when = text::from_now(header.at);
+    let index = summary.from_index;
+    let name = restored.name;
+    app.info(&format!(
+        "the cluster was restored to its state of {when} (index {index}); {name} is its only manager"
+    ));
+    print_context_notice(app);
+    let roots = restored.operator.unwrap_or_default().roots;
+    let root = roots.first().map_or_else(String::new, |der| backup::root(der));
+    app.info(&format!(
+        "its root CA is {root}; check that this is the root you expect, because anyone who has the public \
+         recovery key can forge a backup"
+    ));
+    print_consequences(app, &summary);
+    app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
+    app.info(&format!(
+        "workers reconnect at the previous managers' addresses; a worker that does not know {advertise} \
+         must join again with a join token"
+    ));
+    app.info(
+        "next: a root CA rotation starts automatically ('bulkhead cluster ca status'); create a backup when \
+     it is complete,",
+    );
+    app.info("      and add managers: 'bulkhead cluster join-token create --role manager'");
+    Ok(())
+}
+
+pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), CliError> {
+    let manager = app.connect_daemon()?;
+    let preview = request_recovery(&manager, &options.forget, true).await?;
+    let summary = preview.raised.unwrap_or_default();
+    let id = text::id(&preview.cluster_id);
+    let name = preview.name;
+    let index = summary.from_index;
+    app.info(&format!(
+        "cluster {id} would continue with {name} as its only manager, from index {index} plus any further \
+         entries in its log"
+    ));
+    print_consequences(app, &summary);
+    app.info(
+        "changes that only the lost managers had committed will be lost. If a majority of the managers \
+         can still be started, do that instead. After the recovery, make sure that they never run again: \
+         they would form a separate cluster (split brain)",
+    );
+    if options.dry_run {
+        return Ok(());
+    }
+    app.confirm("Permanently continue without the lost managers?")?;
+    let response = request_recovery(&manager, &options.forget, false).await?;
+    let epoch = response.raised.unwrap_or_default().epoch;
+    let name = response.name;
+    wait_for_recovery(&manager, epoch).await?;
+    app.print_id(&response.cluster_id)?;
+    app.info(&format!(
+        "the cluster is up at epoch {epoch}; {name} is its only manager"
+    ));
+    app.info(
+        "next: add managers ('bulkhead cluster join-token create --role manager'), each with an empty \
+         data directory;",
+    );
+    app.info("      a root CA rotation starts automatically: 'bulkhead cluster ca status'");
+    Ok(())
+}
+
+async fn request_recovery(
+    manager: &Connection,
+    forget: &[String],
+    dry_run: bool,
+) -> Result<RecoverResponse, CliError> {
+    let forget = forget.to_vec();
+    let call = async { manager.local().recover(RecoverRequest { dry_run, forget }).await };
+    call_once("cluster recover", RECOVER_REQUEST_TIMEOUT, READ_LOG, call).await
+}
+
+/// Waits until the manager is ready in the new epoch. Fails if it returns to the old one.
+async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliError> {
+    let until = Instant::now() + RECOVER_TIMEOUT;
+    let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";
+    while Instant::now() < until {
+        // The manager does not respond while it restarts its server.
+        if let Ok(status) = health::status(&mut manager.local()).await
+            && status.phase() == Phase::Member
+        {
+            if status.epoch != epoch {
+                let reason = "the recovery failed, and the manager is unchanged";
+                return Err(CliError::new(Code::Internal, "cluster recover", reason, help));
+            }
+            if status.ready {
+                return Ok(());
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    let reason = format!("the manager is not ready after {} s", RECOVER_TIMEOUT.as_secs());
+    Err(CliError::new(Code::NotReady, "cluster recover", reason, help))
+}
+
+/// Prints the consequences of the restore or recovery for the other nodes.
+fn print_consequences(app: &mut App<'_>, summary: &RecoverySummary) {
+    let lists = [&summary.managers, &summary.forgotten, &summary.workers];
+    let [managers, forgotten, workers] = lists.map(|names| names.join(", "));
+    if !managers.is_empty() {
+        app.info(&format!(
+            "permanently removed: the managers {managers}; each can join again with a join token and an \
+             empty data directory"
+        ));
+    }
+    if !forgotten.is_empty() {
+        app.info(&format!("removed, with their keys revoked: {forgotten}"));
+    }
+    if summary.new_root {
+        let notice = "the root CA is new, because its external signer does not know this manager; every node must join \
+         again with a join token";
+        app.info(&text::joined(&[notice, &workers], ": the workers and standbys "));
+    } else if !workers.is_empty() {
+        let until = text::date(summary.reenroll_until);
+        app.info(&format!(
+            "rejoining automatically: {workers}; those whose key is newer than this state can do so only \
+         until {until}"
+        ));
+    }
+    if summary.join_tokens > 0 {
+        app.info(&format!("revoked: {} join tokens", summary.join_tokens));
+    }
+}

@@ -1,0 +1,393 @@
+//! `cluster status`: shows the state of the cluster on one screen.
+
+use bulkhead_identity::keys::recovery_key::fingerprint;
+use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus, Role};
+use serde_json::{Value, json};
+
+use super::ca;
+use crate::app::App;
+use crate::commands::node::Machine;
+use crate::error::CliError;
+use crate::output::{lines, table, text};
+
+/// A node certificate is renewed before four fifths of its validity have passed. With less than this share left, it is overdue.
+const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
+/// Maximum number of nodes that are listed by name under "Needs attention".
+const MAX_LISTED_NODES: usize = 10;
+
+pub(super) async fn run(app: &mut App<'_>) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let status = connection.status().await?;
+    // A stale manager serves no other request.
+    let nodes: Vec<Node> = if status.stale {
+        Vec::new()
+    } else {
+        connection.all().await?
+    };
+    let machines = Machine::group(&nodes);
+    let now = text::now_ms();
+    app.show(
+        || format_text(&status, &machines, now),
+        || {
+            let mut json = json(&status);
+            json["nodes"] = json!((!status.stale).then_some(machines.len()));
+            json["nodes_ready"] = json!((!status.stale).then_some(count_ready(&machines)));
+            json["attention"] = attention(&status, &machines, now).into();
+            json
+        },
+    )
+}
+
+fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
+    let lab = status
+        .allow_fault_injection
+        .then_some(" (fault injection is allowed)");
+    let id = text::id(&status.cluster_id);
+    let mut out = vec![format!("cluster    {id}{}", lab.unwrap_or_default())];
+    if status.stale {
+        out.push("managers   NO QUORUM: the responding manager has no contact with a majority; its data may be outdated".into());
+    } else {
+        out.push(format!("managers   {}", managers(status)));
+        out.push(format!(
+            "nodes      {} of {} ready",
+            count_ready(machines),
+            machines.len()
+        ));
+    }
+    out.push(format!(
+        "tasks      {} running, {} pending",
+        status.running_tasks, status.pending_tasks
+    ));
+    if status.unlock_generation != 0 {
+        out.push(format!("autolock   {}", autolock(status)));
+    }
+    let items = attention(status, machines, now);
+    if !items.is_empty() {
+        out.extend([String::new(), "Needs attention:".into()]);
+        out.extend(items.iter().map(|item| format!("  - {item}")));
+    }
+    let rows = status.members.iter().map(|member| row(member, status));
+    lines(&out) + "\n" + &table(&["MANAGER", "ADDRESS", "STATE"], rows)
+}
+
+fn managers(status: &ClusterStatus) -> String {
+    let reachable = status.members.iter().filter(|member| member.reachable).count();
+    let margin = match status.can_lose {
+        0 => "can lose none".to_owned(),
+        more => format!("can lose {more} more"),
+    };
+    format!("{reachable} of {} reachable; {margin}", status.members.len())
+}
+
+fn count_ready(machines: &[Machine]) -> usize {
+    machines
+        .iter()
+        .filter(|machine| machine.state() == "ready")
+        .count()
+}
+
+/// Returns one sentence for each condition that an operator should know about or act on.
+fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<String> {
+    let mut items = Vec::new();
+    if status.stale {
+        items.push(
+            "start the other managers, or restore the network between them; running tasks are not affected"
+                .into(),
+        );
+    }
+    for member in status
+        .members
+        .iter()
+        .filter(|member| !member.reachable && !status.stale)
+    {
+        items.push(format!(
+            "manager {} ({}) is unreachable",
+            member.name, member.address
+        ));
+    }
+    let records = machines.iter().flat_map(Machine::records);
+    let unready = records.filter(|node| node.role() != Role::Manager && node.status() != NodeStatus::Ready);
+    let unready: Vec<&Node> = unready.collect();
+    for node in unready.iter().take(MAX_LISTED_NODES) {
+        let reason = text::or(&node.status_reason, "it has not connected yet");
+        items.push(format!(
+            "{} {} is not ready: {reason}",
+            text::role(node.role()),
+            node.name
+        ));
+    }
+    if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NODES) {
+        items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
+    }
+    items.extend(quorum_advice(
+        status.members.iter().filter(|member| member.voter).count(),
+    ));
+    if status.pending_tasks > 0 {
+        items.push("some tasks have no node; 'bulkhead service explain SERVICE' shows why".into());
+    }
+    let expires = status.oldest_certificate_not_after;
+    let overdue = status.node_certificate_validity_ms / OVERDUE_CERTIFICATE_DIVISOR;
+    if expires != 0 && expires < now.saturating_add_unsigned(overdue) {
+        items.push(format!(
+            "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
+            text::relative_time(expires, now)
+        ));
+    }
+    if status.roots.len() > 1 {
+        items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());
+    }
+    let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
+    items.extend(failing.map(|signer| format!("external signer {}", ca::format_signer_status(signer, now))));
+    if status.key_ring_epochs > 1 {
+        items.push(format!("the key ring is being rotated: {}", key_ring(status)));
+    }
+    if status
+        .members
+        .iter()
+        .any(|member| member.resealed < status.reseal)
+    {
+        items.push(describe_reencryption(status));
+    }
+    if status.unlock_generation == 0
+        && (status.unlock_pending != 0
+            || status
+                .members
+                .iter()
+                .any(|member| member.unlock_key_generation != 0))
+    {
+        items.push(format!("autolock is {}", autolock(status)));
+    }
+    if status.reenroll_until > now {
+        items.push(format!("epoch {}", epoch(status, now)));
+    }
+    if status.recovery_key.is_none() {
+        items.push("backups need a recovery key: run 'bulkhead cluster recovery-key create'".into());
+    }
+    if machines.iter().any(|machine| {
+        machine
+            .companion
+            .as_ref()
+            .is_some_and(|node| node.role() == Role::Manager)
+    }) {
+        items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
+    }
+    items
+}
+
+fn epoch(status: &ClusterStatus, now: i64) -> String {
+    let epoch = format!("{}: this cluster was restored or recovered", status.epoch);
+    let end = text::relative_time(status.reenroll_until, now);
+    format!(
+        "{epoch}; workers can re-enroll with a key that is newer than the state; this window closes {end}"
+    )
+}
+
+fn key_ring(status: &ClusterStatus) -> String {
+    let ring = &status.key_ring;
+    let left = status.key_ring_left;
+    let epochs = status.key_ring_epochs;
+    format!("{ring}; {epochs} epochs are retained, {left} values are still encrypted with an older one")
+}
+
+/// Describes which managers still have data on disk that has not been re-encrypted.
+pub(super) fn describe_reencryption(status: &ClusterStatus) -> String {
+    let late = status.members.iter().filter(|m| m.resealed < status.reseal);
+    match Vec::from_iter(late.map(|m| &*m.name)).join(", ").as_str() {
+        "" => "no old keys or entries remain on any manager's disk".to_owned(),
+        late => format!("older keys and entries are still on the disk of {late}"),
+    }
+}
+
+/// Describes the autolock setting, and lists the managers that need a key other than the latest.
+fn autolock(status: &ClusterStatus) -> String {
+    let mut text = match status.unlock_generation {
+        0 => "off: a restarted manager needs no unlock key".to_owned(),
+        key => format!("on: a restarted manager waits for unlock key {key}"),
+    };
+    if let key @ 1.. = status.unlock_pending {
+        text += &format!("; key {key} has not been shown yet: run 'bulkhead cluster unlock-key show'");
+    }
+    for member in &status.members {
+        match member.unlock_key_generation {
+            key if key == status.unlock_generation => {}
+            0 => text += &format!("; {} is not locked yet", member.name),
+            key => text += &format!("; {} still waits for key {key}", member.name),
+        }
+    }
+    text
+}
+
+/// Returns a warning if the number of voters is 1 or even.
+fn quorum_advice(voters: usize) -> Option<String> {
+    const HOW: &str = "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
+    match voters {
+        0 => None,
+        1 => Some(format!(
+            "1 manager: if it fails, the cluster cannot be changed; 3 managers tolerate one failure; {HOW}"
+        )),
+        even if even % 2 == 0 => {
+            let (quorum, spare) = (even / 2 + 1, even / 2 - 1);
+            let spare = match spare {
+                0 => "so the failure of either one stops the cluster".to_owned(),
+                spare => format!("so {spare} may fail, the same as with {}", even - 1),
+            };
+            Some(format!("{even} managers: a quorum is {quorum}, {spare}; {HOW}"))
+        }
+        _ => None,
+    }
+}
+
+fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
+    let state = match member {
+        MemberStatus { reachable: false, .. } if status.stale => "unknown",
+        MemberStatus { reachable: false, .. } => "unreachable",
+        MemberStatus { voter: false, .. } => "joining",
+        MemberStatus { leader: true, .. } if !status.stale => "leader",
+        MemberStatus { .. } => "reachable",
+    };
+    vec![member.name.clone(), member.address.clone(), state.into()]
+}
+
+fn json(status: &ClusterStatus) -> Value {
+    json!({
+        "cluster_id": text::id(&status.cluster_id),
+        "index": status.index,
+        "applied": status.applied,
+        "stale": status.stale,
+        "term": status.term,
+        "leader_member": (status.leader_member != 0).then_some(status.leader_member),
+        "leader": status.members.iter().find(|m| m.leader).map(|m| m.name.clone()),
+        "can_lose": status.can_lose,
+        "lab": status.allow_fault_injection,
+        "autolock": status.autolock,
+        "key_ring_epochs": status.key_ring_epochs,
+        "key_ring_left": status.key_ring_left,
+        "reseal": status.reseal,
+        "unlock_key_pending": (status.unlock_pending != 0).then_some(status.unlock_pending),
+        "unlock_key": (status.unlock_generation != 0).then_some(status.unlock_generation),
+        "key_ring": status.key_ring,
+        "epoch": status.epoch,
+        "recovery_key": status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
+        "return_until": text::time(status.reenroll_until),
+        "level": status.feature_version,
+        "election_timeout_ms": status.election_timeout_ms,
+        "node_timeout_ms": status.node_timeout_ms,
+        "roots": status.roots.iter()
+            .map(|der| bulkhead_proto::Digest::of(der).to_string()).collect::<Vec<_>>(),
+        "signers": ca::signers_json(&status.signers),
+        "node_certificate_validity_ms": status.node_certificate_validity_ms,
+        "oldest_certificate_not_after": text::time(status.oldest_certificate_not_after),
+        "pending_tasks": status.pending_tasks,
+        "running_tasks": status.running_tasks,
+        "node_id": text::id(&status.node_id),
+        "members": status.members.iter().map(|m| json!({
+            "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
+            "voter": m.voter, "reachable": m.reachable, "leader": m.leader, "matched": m.matched,
+            "resealed": m.resealed,
+            "locked_with": (m.unlock_key_generation != 0).then_some(m.unlock_key_generation),
+        })).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_or_even_manager_count_gets_advice() {
+        for (voters, want) in [
+            (1, Some("1 manager: if it fails, the cluster cannot be changed")),
+            (2, Some("2 managers: a quorum is 2, so the failure of either")),
+            (
+                4,
+                Some("4 managers: a quorum is 3, so 1 may fail, the same as with 3"),
+            ),
+            (3, None),
+            (5, None),
+        ] {
+            let got = quorum_advice(voters);
+            match want {
+                None => assert_eq!(got, None, "{voters}"),
+                Some(want) => assert!(
+                    got.as_ref().is_some_and(|text| text.starts_with(want)),
+                    "{voters}: {got:?}"
+                ),
+            }
+        }
+    }
+
+    #[test]
+    fn status_names_unreachable_managers_and_omits_healthy_internals() {
+        let member = |id: u64, leader| MemberStatus {
+            member_id: id,
+            node_id: vec![u8::try_from(id).expect("small"); 16],
+            name: format!("manager-{id}"),
+            address: format!("127.77.0.{id}:7443"),
+            voter: true,
+            matched: if leader { 9 } else { 0 },
+            leader,
+            reachable: id != 3,
+            ..Default::default()
+        };
+        let status = ClusterStatus {
+            index: 9,
+            applied: 9,
+            cluster_id: vec![0; 16],
+            term: 2,
+            members: vec![member(1, true), member(2, false), member(3, false)],
+            recovery_key: Some(Default::default()),
+            roots: vec![vec![1]],
+            node_certificate_validity_ms: 90 * 86_400_000,
+            oldest_certificate_not_after: 90 * 86_400_000,
+            running_tasks: 3,
+            node_id: vec![2; 16],
+            key_ring: "epoch 1, opened by 2 of 2".into(),
+            ..Default::default()
+        };
+        let want = "\
+cluster    aaaaaaaaaaaaaaaaaaaaaaaaaa
+managers   2 of 3 reachable; can lose none
+nodes      0 of 0 ready
+tasks      3 running, 0 pending
+
+Needs attention:
+  - manager manager-3 (127.77.0.3:7443) is unreachable
+
+MANAGER    ADDRESS          STATE
+manager-1  127.77.0.1:7443  leader
+manager-2  127.77.0.2:7443  reachable
+manager-3  127.77.0.3:7443  unreachable
+";
+        assert_eq!(format_text(&status, &[], 0), want);
+        let renewed = ClusterStatus {
+            reseal: 2,
+            key_ring_epochs: 2,
+            key_ring_left: 7,
+            ..status.clone()
+        };
+        assert!(format_text(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));
+        assert!(format_text(&renewed, &[], 0).contains("7 values are still encrypted with an older one"));
+        let mut locked = ClusterStatus {
+            autolock: true,
+            unlock_generation: 3,
+            ..status
+        };
+        locked.members.pop();
+        locked.members[0].unlock_key_generation = 3;
+        let describe = |locked: &ClusterStatus| autolock(locked);
+        assert_eq!(
+            describe(&locked),
+            "on: a restarted manager waits for unlock key 3; manager-2 is not locked yet"
+        );
+        locked.members[1].unlock_key_generation = 2;
+        assert_eq!(
+            describe(&locked),
+            "on: a restarted manager waits for unlock key 3; manager-2 still waits for key 2"
+        );
+        let stale = ClusterStatus {
+            stale: true,
+            ..ClusterStatus::default()
+        };
+        assert!(format_text(&stale, &[], 0).contains("NO QUORUM"));
+    }
+}

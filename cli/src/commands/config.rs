@@ -1,0 +1,157 @@
+//! `config`: configuration files for services. Anyone with read access to the cluster can read them.
+
+use std::path::PathBuf;
+
+use bulkhead_proto::limits;
+use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::args::field;
+use crate::client::connection::{Connection, Control};
+use crate::commands::secret::{VALUE_HEADERS, file_name, read_bounded, value_cells};
+use crate::commands::service::{self, WaitOptions};
+use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::output::{Filters, text};
+use crate::resource::{self, Identify, Printable, Selectors};
+
+/// Subcommands of `config`.
+#[derive(Debug, Subcommand)]
+#[command(
+    after_help = "Anyone with read access to the cluster can read a config. For passwords and keys, use 'bulkhead \
+     secret create'."
+)]
+pub(crate) enum ConfigCommand {
+    /// Create a config
+    Create {
+        /// Name of the config
+        #[arg(value_parser = file_name)]
+        name: String,
+        /// File with the content, or '-' for stdin
+        file: PathBuf,
+        /// Label, as key=value
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+        label: Vec<Label>,
+        /// Expand placeholders such as {{.Task.Slot}}, {{.Service.Name}} and {{env "NAME"}} for each task
+        #[arg(long)]
+        template: bool,
+    },
+    /// Replace a config's content, and update the tasks that use it according to their services' update
+    /// settings
+    #[command(visible_alias = "update")]
+    Rotate {
+        /// Name of the config
+        #[arg(value_parser = file_name)]
+        name: String,
+        /// File with the new content, or '-' for stdin
+        file: PathBuf,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// List configs
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Print the raw content of a config
+    #[command(visible_alias = "cat")]
+    Show {
+        /// Name or ID; the first 12 characters of an ID are enough
+        config: String,
+    },
+    /// Show detailed information about configs
+    Inspect(Selectors<Config>),
+    /// Remove configs that no service uses
+    #[command(visible_alias = "remove")]
+    Rm(Selectors<Config>),
+}
+
+pub(crate) async fn run(command: ConfigCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
+        ConfigCommand::Create {
+            name,
+            file,
+            label,
+            template,
+        } => {
+            let new = CreateConfigRequest {
+                name,
+                value: content(&file)?,
+                labels: label,
+                template,
+                ..Default::default()
+            };
+            let id = store(&mut app.connect()?, new).await?;
+            app.print_id(&id)?;
+        }
+        ConfigCommand::Rotate { name, file, waiting } => {
+            let mut connection = app.connect()?;
+            let old: Config = connection.get(&name).await?;
+            let new = CreateConfigRequest {
+                name: old.name,
+                value: content(&file)?,
+                labels: old.labels,
+                template: old.template,
+                replace: true,
+                ..Default::default()
+            };
+            let id = store(&mut connection, new).await?;
+            return service::wait_for_rotation(app, &mut connection, (&old.id, &id), waiting).await;
+        }
+        ConfigCommand::Ls(filters) => resource::ls::<Config>(app, &filters).await?,
+        ConfigCommand::Show { config } => {
+            let config: Config = app.connect()?.get(&config).await?;
+            let written = app.out.write_all(&config.value).and_then(|()| app.out.flush());
+            written.or_cli_error(
+                Code::Unwritable,
+                "output",
+                "check whether the disk is full or the pipe is closed",
+            )?;
+        }
+        ConfigCommand::Inspect(args) => resource::inspect::<Config>(app, &args.selectors).await?,
+        ConfigCommand::Rm(args) => {
+            resource::rm(app, Config::ABOUT, &args.selectors, false, Identify::ById).await?
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Stores a config under a new ID, and returns the ID.
+pub(crate) async fn store(
+    connection: &mut Connection,
+    new: CreateConfigRequest,
+) -> Result<Vec<u8>, CliError> {
+    let request = CreateConfigRequest {
+        request_id: text::new_id().to_vec(),
+        config_id: text::new_id().to_vec(),
+        ..new
+    };
+    let place = format!("config {}", request.name);
+    let stored = connection.change(&place, request, Control::create_config);
+    stored.await.map(|response| response.id)
+}
+
+fn content(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
+    let help = "put large data in the image or on a volume";
+    read_bounded(file, "config", limits::MAX_CONFIG_BYTES, help).map(|bytes| bytes.to_vec())
+}
+
+impl Printable for Config {
+    const HEADERS: &'static [&'static str] = VALUE_HEADERS;
+    const KEYS: &'static [&'static str] = &["id", "name"];
+
+    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+        value_cells(app, self, &self.name, self.size)
+    }
+
+    fn json(&self, _: &ListItem) -> Value {
+        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
+        let own = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
+        let mut shown = resource::with_common_fields(self, &self.name, &self.labels, own);
+        // List responses omit the content.
+        if !self.value.is_empty() {
+            shown["content"] = String::from_utf8_lossy(&self.value).into();
+        }
+        shown
+    }
+}

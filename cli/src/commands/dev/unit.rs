@@ -1,0 +1,213 @@
+//! A node's unit stands in for the service manager of a real machine: it runs the node's daemon and restarts
+//! it when it exits.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use bulkhead_proto::mutants;
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error};
+use crate::error::{CliError, Code, Exit};
+
+/// Initial and maximum delay before a daemon is restarted.
+const RESTART_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// Uptime after which the restart delay is reset.
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
+/// Exit codes of a manager that a restart cannot fix: a corrupt store and an invalid configuration.
+const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
+
+/// Offset from a worker's user id to that of its proxy. Larger than the maximum number of nodes.
+const PROXY_UID_OFFSET: u32 = 0x100;
+/// Prefix of the log lines that the unit itself writes.
+const EXIT_LOG_PREFIX: &str = "unit: ";
+
+/// Returns how often a node's daemon has exited, and its last log line.
+pub(super) fn exit_history(log: &Path) -> (usize, String) {
+    let log = std::fs::read(log).unwrap_or_default(); // there is none yet
+    let log = String::from_utf8_lossy(&log);
+    let ends = log
+        .lines()
+        .filter(|line| line.starts_with(EXIT_LOG_PREFIX))
+        .count();
+    let last = log.lines().rfind(|line| !line.starts_with(EXIT_LOG_PREFIX));
+    (ends, last.unwrap_or("its daemon exits immediately").to_owned())
+}
+
+/// Returns the path of a binary in the same directory as this one.
+pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
+    let own = std::env::current_exe()
+        .map_err(|e| CliError::new(Code::DevFailed, "programs", e.to_string(), "is /proc mounted?"))?;
+    let path = own.with_file_name(name);
+    if path.is_file() {
+        return Ok(path);
+    }
+    let help = "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker and bulkhead-proxy in one \
+     directory; 'make' builds them all";
+    Err(path_error(&path, Code::DevFailed, "binary not found", help))
+}
+
+/// Starts a node's unit, which outlives this command.
+pub(super) fn spawn(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+    let log = directory.log(node);
+    let output = || {
+        let file = std::fs::File::options().create(true).append(true).open(&log);
+        file.map_err(|e| io_error(&log, &e))
+    };
+    let own = std::env::current_exe().map_err(|e| io_error(directory.path(), &e))?;
+    std::process::Command::new(own)
+        .args(["dev", "--dir"])
+        .arg(directory.path())
+        .args(["unit", &node.name])
+        .env_clear()
+        .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_LOG" || name == mutants::VARIABLE))
+        .current_dir("/")
+        .stdin(std::process::Stdio::null())
+        .stdout(output()?)
+        .stderr(output()?)
+        .spawn()
+        .map(drop) // not awaited: the unit exits with the node
+        .map_err(|e| io_error(directory.path(), &e))
+}
+
+/// Runs until SIGTERM, or until the daemon exits and should not be restarted.
+pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliError> {
+    let cluster = directory.cluster()?;
+    let node = cluster.node(name)?;
+    let failed =
+        |e: std::io::Error| CliError::new(Code::DevFailed, name, e.to_string(), "read the node's log");
+    // Detach from the controlling terminal.
+    nix::unistd::setsid().map_err(|e| failed(e.into()))?;
+    directory.group_of(&cluster, node).enter().map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut children = signal(SignalKind::child()).map_err(failed)?;
+    let mut wait = RESTART_DELAYS.0;
+    loop {
+        let started = tokio::time::Instant::now();
+        let mut child = command(directory, &cluster, node)?.spawn().map_err(failed)?;
+        let ended = tokio::select! {
+            biased;
+            _ = terminate.recv() => {
+                send_sigterm(&mut child);
+                let _ = child.wait().await; // it exits, or the cgroup is killed
+                break;
+            }
+            ended = wait_for_exit(&mut child, &mut children) => ended.map_err(failed)?,
+        };
+        eprintln!("{EXIT_LOG_PREFIX}{} exited: {ended}", node.kind.program());
+        let Some(after) = restart_delay(ended, started.elapsed(), wait) else {
+            break;
+        };
+        wait = (after * 2).min(RESTART_DELAYS.1);
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => break,
+            () = tokio::time::sleep(after) => {}
+        }
+    }
+    // Rootless tasks are found through their unit, so it stays until they exit.
+    while reap(None) {
+        children.recv().await;
+    }
+    Ok(Exit::Done)
+}
+
+/// Waits for the daemon to exit, and reaps adopted processes in the meantime.
+async fn wait_for_exit(child: &mut Child, children: &mut Signal) -> std::io::Result<ExitStatus> {
+    loop {
+        tokio::select! {
+            biased;
+            ended = child.wait() => return ended,
+            _ = children.recv() => drop(reap(child.id())),
+        }
+    }
+}
+
+/// Reaps adopted processes that have exited. `own` is awaited elsewhere. Returns whether any child is left.
+fn reap(own: Option<u32>) -> bool {
+    let ended = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
+    loop {
+        let pid = match waitid(Id::All, ended | WaitPidFlag::WNOWAIT) {
+            Ok(status) => status.pid(),
+            Err(_) => return false, // there is no child
+        };
+        match pid {
+            Some(pid) if u32::try_from(pid.as_raw()).ok() != own => drop(waitid(Id::Pid(pid), ended)),
+            _ => return true,
+        }
+    }
+}
+
+/// Returns the delay before the next start, or `None` if a restart would not help.
+fn restart_delay(ended: ExitStatus, ran: Duration, wait: Duration) -> Option<Duration> {
+    match ended.code() {
+        Some(0) => None,
+        Some(code) if FATAL_EXIT_CODES.contains(&code) => None,
+        _ if ran >= STABLE_UPTIME => Some(RESTART_DELAYS.0),
+        _ => Some(wait),
+    }
+}
+
+fn send_sigterm(child: &mut Child) {
+    let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+    if let Some(pid) = pid {
+        // The child has not been reaped yet, so its pid cannot have been reused.
+        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM);
+    }
+}
+
+fn command(directory: &ClusterDir, cluster: &Cluster, node: &Node) -> Result<Command, CliError> {
+    let mut command = Command::new(binary_path(node.kind.program())?);
+    if node.kind == Kind::Simulated {
+        command.args(["dev", "simulate", &cluster.simulated.to_string()]);
+        command.args(cluster.of(Kind::Manager).map(Node::listen));
+    }
+    command.arg("--data").arg(directory.data(node));
+    if node.kind == Kind::Standby {
+        command.arg("--standby");
+    }
+    if node.kind == Kind::Worker {
+        command.args(["--worker-uid", &node.uid.to_string()]);
+        command.args(["--proxy-uid", &(node.uid + PROXY_UID_OFFSET).to_string()]);
+        if directory.allowlist().exists() {
+            command.arg("--allowlist").arg(directory.allowlist());
+        }
+        command.args(["--", "--publish-address", &node.address.to_string()]);
+        command.args(["--name", &node.name]);
+        command.args(cluster.send_logs.iter().flat_map(|place| ["--send-logs", place]));
+    } else if nix::unistd::geteuid().is_root() {
+        // Setting the user drops the supplementary groups, too.
+        command.uid(node.uid).gid(node.uid);
+    }
+    Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn daemon_is_restarted_unless_exit_is_clean_or_fatal() {
+        let exited = |code: i32| ExitStatus::from_raw(code << 8);
+        let (short, long, wait) = (
+            Duration::from_millis(5),
+            Duration::from_secs(60),
+            Duration::from_secs(1),
+        );
+        for (ended, ran, want) in [
+            (exited(0), long, None),
+            (exited(65), long, None),
+            (exited(78), short, None),
+            (exited(70), short, Some(wait)),
+            (exited(74), long, Some(RESTART_DELAYS.0)),
+            (ExitStatus::from_raw(9), short, Some(wait)),
+        ] {
+            assert_eq!(restart_delay(ended, ran, wait), want, "{ended}");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! `dev up`: creates a local cluster with the same steps that an operator would take.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::wire::{JoinRequest, Role};
+use clap::Args;
+use futures::future::try_join_all;
+
+use super::group::cgroup2_mount_point;
+use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error, subnet};
+use super::{nodes, simulated, unit};
+use crate::app::App;
+use crate::client::connection::Connection;
+use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join, join_token};
+use crate::commands::node;
+use crate::error::{CliError, Code, Exit};
+use crate::output::Progress;
+
+/// Name of the context to create if none is given.
+const DEFAULT_CONTEXT: &str = "dev";
+/// Nodes are normally ready within seconds, but a loaded machine takes longer.
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Limited by the capacity of one machine and by the last octet of an address.
+const MAX_WORKERS: i64 = 100;
+
+/// Flags of `dev up`.
+#[derive(Debug, Args)]
+pub(super) struct Up {
+    /// Number of managers; an odd number gives the best fault tolerance for its size
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    managers: u8,
+    /// Number of workers
+    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=MAX_WORKERS))]
+    workers: u8,
+    /// Number of standbys: manager daemons that wait to be promoted
+    #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=9))]
+    standbys: u8,
+    /// Number of simulated workers, to test a large cluster; each has its own keys and session but runs no
+    /// tasks
+    #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=simulated::MAX_WORKERS))]
+    simulated_workers: u16,
+    /// Allowlist of host directories and devices for the workers, in the format of /etc/bulkhead/allowlist
+    #[arg(long = "allowlist", value_name = "FILE")]
+    offers: Option<PathBuf>,
+    /// Destination to which the workers forward task logs, in the format of bulkhead-worker's --send-logs
+    #[arg(long, value_name = "DESTINATION")]
+    send_logs: Option<String>,
+    /// Use the shortest election and node timeouts for fast failover; a slow machine may then report false
+    /// failures
+    #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
+    fast_failover: bool,
+    /// First three octets of the nodes' loopback network
+    #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", default_value = "127.77.0",
+          value_parser = subnet)]
+    subnet: [u8; 3],
+}
+
+pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) -> Result<Exit, CliError> {
+    if let Some(running) = directory.load()? {
+        return Err(already_exists_error(directory, &running));
+    }
+    for kind in [Kind::Manager, Kind::Worker] {
+        for program in kind.programs() {
+            unit::binary_path(program)?;
+        }
+    }
+    let context = app
+        .global
+        .context
+        .clone()
+        .unwrap_or_else(|| DEFAULT_CONTEXT.into());
+    if app.contexts().names()?.contains(&context) {
+        let reason = format!("context '{context}' already exists for another cluster");
+        let help = format!("run 'bulkhead context rm {context}', or choose another name with --context");
+        return Err(CliError::new(Code::ContextExists, "dev up", reason, help));
+    }
+    let group = match nix::unistd::geteuid().is_root() {
+        true => Some(cgroup2_mount_point()?.join(cgroup_name(directory))),
+        false => None,
+    };
+    let counts = [
+        (Kind::Manager, options.managers),
+        (Kind::Worker, options.workers),
+        (Kind::Standby, options.standbys),
+    ];
+    let simulated = options.simulated_workers;
+    let mut cluster = Cluster::plan(counts, simulated, options.subnet, context, group);
+    cluster.send_logs = options.send_logs;
+    for manager in cluster.of(Kind::Manager).chain(cluster.of(Kind::Standby)) {
+        check_free(manager)?;
+    }
+    directory.create(&cluster)?;
+    if let Some(file) = &options.offers {
+        std::fs::copy(file, directory.allowlist()).map_err(|e| io_error(file, &e))?;
+    }
+    let started = tokio::time::Instant::now();
+    let timeouts = if options.fast_failover {
+        Timeouts::SHORTEST
+    } else {
+        Timeouts::DEFAULT
+    };
+    start_cluster(directory, &cluster, timeouts, app).await.inspect_err(|_| {
+        app.info("the local cluster did not start completely; see 'bulkhead dev logs NODE' for details, or remove \
+         it with 'bulkhead dev down'");
+    })?;
+    app.info(&format!(
+        "{} are ready after {:.1} s; the context '{}' is selected",
+        cluster.summary(),
+        started.elapsed().as_secs_f32(),
+        cluster.context
+    ));
+    if let (None, Some(worker)) = (&cluster.group, cluster.of(Kind::Worker).next()) {
+        app.info("without root, workers have these limitations:");
+        for fallback in node::fallbacks(app, &worker.name).await? {
+            app.info(&format!("  {fallback}"));
+        }
+    }
+    nodes::status(directory, &crate::output::Filters::default(), app).await
+}
+
+fn already_exists_error(directory: &ClusterDir, running: &Cluster) -> CliError {
+    let runs = directory.group(running).populated().unwrap_or(true);
+    let state = if runs { "is running" } else { "is stopped" };
+    let why = format!("a local cluster {state} here: {}", running.summary());
+    let help = "inspect it with 'bulkhead dev status' or remove it with 'bulkhead dev down'; use --dir and --subnet \
+     to create a second cluster";
+    path_error(directory.path(), Code::DevRunning, why, help)
+}
+
+/// Returns a cgroup name that is unique to this cluster's directory.
+fn cgroup_name(directory: &ClusterDir) -> PathBuf {
+    let mut hasher = DefaultHasher::new();
+    directory.path().hash(&mut hasher);
+    format!("bulkhead-dev-{:016x}", hasher.finish()).into()
+}
+
+/// Checks that a manager's address is free. A cluster in another directory may be using it.
+fn check_free(manager: &Node) -> Result<(), CliError> {
+    let address = manager.listen();
+    let Err(error) = TcpListener::bind(&address) else {
+        return Ok(());
+    };
+    if error.kind() == std::io::ErrorKind::AddrInUse {
+        let why = "the address is in use, possibly by another local cluster";
+        let help = "choose another network with --subnet, like --subnet 127.78.0";
+        return Err(CliError::new(Code::DevRunning, address, why, help));
+    }
+    let help = "is the loopback interface up?";
+    Err(CliError::new(Code::DevFailed, address, error.to_string(), help))
+}
+
+async fn start_cluster(
+    directory: &ClusterDir,
+    cluster: &Cluster,
+    timeouts: Timeouts,
+    app: &mut App<'_>,
+) -> Result<(), CliError> {
+    let all = directory.group(cluster);
+    all.create().map_err(|e| io_error(directory.path(), &e))?;
+    for node in cluster.real_nodes() {
+        unit::spawn(directory, node)?;
+    }
+    try_join_all(
+        cluster
+            .real_nodes()
+            .map(|node| nodes::wait_until_started(directory, node)),
+    )
+    .await?;
+
+    let first = cluster.of(Kind::Manager).next();
+    let first = first
+        .ok_or_else(|| CliError::new(Code::Internal, "dev up", "no manager was planned", "report it"))?;
+    app.global.socket = Some(directory.socket(first));
+    app.global.context = Some(cluster.context.clone());
+    let init = InitArgs::local(first.listen(), first.name.clone(), timeouts);
+    create_cluster(&init, app).await?;
+
+    let mut program = app.connect_daemon()?;
+    let others = || cluster.real_nodes().filter(|node| node.name != first.name);
+    let mut join_tokens = BTreeMap::new();
+    for (kind, role) in [
+        (Kind::Manager, Role::Manager),
+        (Kind::Worker, Role::Worker),
+        (Kind::Standby, Role::Standby),
+    ] {
+        let uses = others().filter(|node| node.kind == kind).count();
+        if let uses @ 1.. = u32::try_from(uses).unwrap_or(u32::MAX) {
+            join_tokens.insert(kind, join_token::issue_for(&mut program, role, uses).await?);
+        }
+    }
+    let progress = RefCell::new(app.progress());
+    let joins = others().map(|node| join_node(directory, node, &join_tokens[&node.kind], first, &progress));
+    try_join_all(joins).await?;
+    try_join_all(cluster.real_nodes().map(|node| wait_until_ready(directory, node))).await?;
+    simulated::start_workers(directory, cluster, &mut program, &progress).await
+}
+
+async fn join_node(
+    directory: &ClusterDir,
+    node: &Node,
+    join_token: &JoinToken,
+    first: &Node,
+    progress: &RefCell<Progress<'_>>,
+) -> Result<(), CliError> {
+    let listen = match node.kind {
+        Kind::Manager | Kind::Standby => node.listen(),
+        Kind::Worker | Kind::Simulated => String::new(),
+    };
+    let request = JoinRequest {
+        join_token: join_token.to_string(),
+        addresses: vec![first.listen()],
+        advertise: listen.clone(),
+        listen,
+        name: node.name.clone(),
+        require_name: true,
+    };
+    let program = Connection::to_socket(&directory.socket(node));
+    progress.borrow_mut().set(&node.name, "joins");
+    // A single join prints a line per step. With many nodes, only failures are printed.
+    let on_step = |step: &str, line: &str| {
+        if line.starts_with(join::FAILED) {
+            progress.borrow_mut().set(&node.name, &format!("{step}: {line}"));
+        }
+    };
+    join::join_with_progress(&program, request, on_step).await?;
+    progress.borrow_mut().set(&node.name, "joined");
+    Ok(())
+}
+
+async fn wait_until_ready(directory: &ClusterDir, node: &Node) -> Result<(), CliError> {
+    let ready = async {
+        while !nodes::local_status(directory, node)
+            .await
+            .is_some_and(|status| status.ready)
+        {
+            tokio::time::sleep(nodes::POLL_INTERVAL).await;
+        }
+    };
+    nodes::wait_for_node(READY_TIMEOUT, node, "it is not ready", ready).await
+}

@@ -1,0 +1,157 @@
+//! `events`: streams changes to the cluster.
+
+use bulkhead_proto::object::{KINDS, KindInfo, kind_info};
+use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
+use clap::Args;
+use serde_json::json;
+
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::commands::task;
+use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::output::{Format, json_line, lines, text};
+
+/// Flags of `events`.
+#[derive(Debug, Args)]
+pub(crate) struct Events {
+    /// Show only events of these kinds: node, join token, secret, image, service, task, cluster
+    #[arg(long, value_name = "KIND", value_parser = kind)]
+    kind: Vec<KindInfo>,
+    /// Also show retained events after this commit index
+    #[arg(long, value_name = "INDEX", default_value_t = 0)]
+    after: u64,
+    /// Exit after the events up to now; without --after, print all retained events
+    #[arg(long)]
+    no_follow: bool,
+}
+
+pub(crate) fn kind(text: &str) -> Result<KindInfo, String> {
+    let names: Vec<&str> = KINDS.iter().map(|about| about.noun).collect();
+    let found = KINDS.iter().copied().find(|about| about.noun == text);
+    found.ok_or_else(|| format!("expected one of {}", names.join(", ")))
+}
+
+pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    let kinds: Vec<i32> = events.kind.iter().map(|about| about.kind.into()).collect();
+    let mut after = events.after;
+    // The stream starts with an empty response and never ends, so --no-follow stops at the current index.
+    let end = match events.no_follow {
+        true => connection.status().await?.index,
+        false => u64::MAX,
+    };
+    loop {
+        let request = WatchRequest {
+            after,
+            kinds: kinds.clone(),
+            oldest: events.no_follow && after == 0,
+        };
+        let mut stream = connection.query("events", request, Control::watch).await?;
+        loop {
+            let response = tokio::select! {
+                biased;
+                _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
+                response = stream.message() => response,
+            };
+            // A manager that stops or falls behind closes its streams. The next one resumes from `after`.
+            let Ok(Some(response)) = response else { break };
+            after = after.max(response.index);
+            for event in &response.events {
+                let line = render(event, app.global.format.unwrap_or(Format::Table));
+                let line = line.ok_or("received an event of an unknown kind");
+                app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
+            }
+            if response.index >= end {
+                return Ok(Exit::Done);
+            }
+        }
+        tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
+    }
+}
+
+/// Formats an event as a line. Returns `None` for an object of an unknown kind.
+fn render(event: &Event, format: Format) -> Option<String> {
+    let (action, kind, id, object) = match event.change.as_ref()? {
+        event::Change::Put(object) => {
+            let object = object.object.as_ref()?;
+            let is_new = object
+                .meta()
+                .is_some_and(|meta| meta.version == meta.created_index);
+            let action = if is_new { "created" } else { "changed" };
+            (action, object.kind(), object.id(), Some(object))
+        }
+        event::Change::Deleted(gone) => ("removed", gone.kind(), &*gone.id, None),
+    };
+    let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
+    let name = name.unwrap_or_default();
+    let detail = object.map(detail).unwrap_or_default();
+    let kind = kind_info(kind, false)?.noun;
+    let id = text::id(id);
+    if format != Format::Table {
+        return Some(json_line(&json!({
+            "index": event.index, "at": text::time(event.at), "actor": event.actor,
+            "action": action, "kind": kind, "id": id, "name": name, "detail": detail,
+        })));
+    }
+    let at = text::date(event.at);
+    let id = text::short(&id);
+    let words = text::joined(&[&at, kind, &id, name, action, &detail], " ");
+    Some(lines(&[format!("{words} (by {})", event.actor)]))
+}
+
+fn detail(object: &Any) -> String {
+    match object {
+        Any::Node(node) => crate::commands::node::summary(node),
+        Any::JoinToken(join_token) => format!("{} uses left", join_token.uses_left),
+        Any::Task(task) => {
+            let status = task.status.as_ref();
+            let message = status.map_or("", |status| &status.message);
+            let detail = format!("slot {} {} {message}", task.slot, task::state(status));
+            detail.trim_end().to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::wire::{Meta, Object, ObjectRef, Secret};
+
+    #[test]
+    fn event_shows_change_time_and_actor() {
+        let event = |change| Event {
+            index: 7,
+            at: 1_000,
+            actor: "operator/x".into(),
+            change: Some(change),
+        };
+        let secret = Secret {
+            meta: Some(Meta {
+                version: 7,
+                created_index: 7,
+                ..Default::default()
+            }),
+            id: vec![0; 16],
+            name: "db".into(),
+            ..Default::default()
+        };
+        let put = event(event::Change::Put(Object {
+            object: Some(Any::Secret(Box::new(secret))),
+        }));
+        assert_eq!(
+            render(&put, Format::Table).as_deref(),
+            Some("1970-01-01T00:00:01Z secret aaaaaaaaaaaa db created (by operator/x)\n")
+        );
+        let gone = event(event::Change::Deleted(ObjectRef {
+            kind: Kind::Task.into(),
+            id: vec![0; 16],
+        }));
+        assert_eq!(
+            render(&gone, Format::Table).as_deref(),
+            Some("1970-01-01T00:00:01Z task aaaaaaaaaaaa removed (by operator/x)\n")
+        );
+        assert!(render(&gone, Format::Jsonl).is_some_and(|line| line.contains("\"index\":7")));
+        assert!(kind("colour").is_err());
+    }
+}

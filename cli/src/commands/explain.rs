@@ -1,0 +1,152 @@
+//! `explain`: shows which scheduler filters reject each node, and suggests the smallest fix.
+
+use bulkhead_proto::wire::{ExplainRequest, ExplainResponse, Task, UpstreamCheck};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::commands::policy;
+use crate::commands::service::value::format_service_port;
+use crate::commands::task;
+use crate::error::CliError;
+use crate::output::{lines, table, text};
+use crate::resource::Printable as _;
+
+/// Explains a service or a task. The other argument is empty.
+pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), CliError> {
+    let place = match service.is_empty() {
+        true => format!("task {task}"),
+        false => format!("service {service}"),
+    };
+    let request = ExplainRequest { service, task };
+    let response = app.connect()?.query(&place, request, Control::explain).await?;
+    app.show(|| format_explanation(&response), || json(&response))
+}
+
+/// Formats the explanation as text: a verdict, the table of nodes and the fix.
+pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
+    let verdict = match (response.placeable, response.schedulable_when_empty) {
+        (true, _) => "one more replica could be placed now",
+        (false, true) => "no node has capacity now; it can be placed once resources are freed",
+        (false, false) => "no current node can ever run it",
+    };
+    let mut above = vec![format!("{}: {verdict}", response.subject)];
+    for pending in &response.pending {
+        above.push(format!(
+            "{} is pending: {}",
+            task::title(pending),
+            task::reason(pending)
+        ));
+    }
+    let mut below: Vec<String> = response.upstreams.iter().map(format_upstream).collect();
+    if !response.nearest_fix.is_empty() {
+        below.push(format!("nearest fix: {}", response.nearest_fix));
+    }
+    lines(&above) + &format_node_table(response) + &lines(&below)
+}
+
+/// Describes whether the service can reach an upstream, and which requests the upstream's policy allows.
+fn format_upstream(call: &UpstreamCheck) -> String {
+    let place = format_service_port(&call.service, call.port);
+    let all = call.permissions.iter();
+    let all: Vec<_> = all
+        .map(|permission| format!("{} {}", permission.method, permission.resource))
+        .collect();
+    let only = match all.is_empty() {
+        true => String::new(),
+        false => format!(", to {} only", all.join(", ")),
+    };
+    match (call.denial_reason.as_str(), call.fix.as_str()) {
+        ("", _) if call.ready_tasks == 1 => format!("upstream {place}: 1 replica available{only}"),
+        ("", _) => format!("upstream {place}: {} replicas available{only}", call.ready_tasks),
+        (why, "") => format!("upstream {place}: denied, {why}"),
+        (why, fix) => format!("upstream {place}: denied, {why}; to allow it: {fix}"),
+    }
+}
+
+/// Formats a table with one row per node and rejection reason.
+pub(crate) fn format_node_table(response: &ExplainResponse) -> String {
+    let mut rows = Vec::new();
+    let mut add = |cells: [&str; 4]| rows.push(cells.map(str::to_owned).to_vec());
+    for node in &response.nodes {
+        if node.failures.is_empty() {
+            add([&node.node_name, "-", "fits", ""]);
+        }
+        for (at, refusal) in node.failures.iter().enumerate() {
+            let name = if at == 0 { &node.node_name } else { "" };
+            add([name, &refusal.filter, &refusal.reason, &refusal.fix]);
+        }
+    }
+    if rows.is_empty() {
+        return "the cluster has no workers\n".into();
+    }
+    table(&["NODE", "FILTER", "REASON", "FIX"], rows)
+}
+
+fn json(response: &ExplainResponse) -> Value {
+    json!({
+        "subject": response.subject,
+        "placeable": response.placeable,
+        "ever": response.schedulable_when_empty,
+        "nearest_fix": response.nearest_fix,
+        "nodes": response.nodes.iter().map(|node| json!({
+            "node_id": text::id(&node.node_id),
+            "node": node.node_name,
+            "refusals": node.failures.iter().map(|r| json!({
+                "filter": r.filter, "reason": r.reason, "fix": r.fix,
+            })).collect::<Vec<_>>(),
+        })).collect::<Vec<_>>(),
+        "calls": response.upstreams.iter().map(|check| json!({
+            "service": check.service, "port": check.port, "answering": check.ready_tasks, "refusal": check.denial_reason, "fix": check.fix,
+            "permissions": policy::json(&check.permissions),
+        })).collect::<Vec<_>>(),
+        "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::wire::{FilterFailure as Filtered, NodeVerdict};
+
+    #[test]
+    fn every_filter_reason_of_every_node_is_shown() {
+        let refusal = |filter: &str, reason: &str| Filtered {
+            filter: filter.into(),
+            reason: reason.into(),
+            fix: "ask for less".into(),
+        };
+        let answer = ExplainResponse {
+            subject: "service big".into(),
+            nodes: vec![
+                NodeVerdict {
+                    node_name: "worker-1".into(),
+                    failures: vec![
+                        refusal("memory", "900 GiB of 2 GiB"),
+                        refusal("ready", "it is down"),
+                    ],
+                    ..Default::default()
+                },
+                NodeVerdict {
+                    node_name: "worker-2".into(),
+                    ..Default::default()
+                },
+            ],
+            nearest_fix: "reserve at most 2 GiB".into(),
+            ..Default::default()
+        };
+        let want = "\
+service big: no current node can ever run it
+NODE      FILTER  REASON            FIX
+worker-1  memory  900 GiB of 2 GiB  ask for less
+          ready   it is down        ask for less
+worker-2  -       fits
+nearest fix: reserve at most 2 GiB
+";
+        assert_eq!(format_explanation(&answer), want);
+        assert_eq!(
+            format_node_table(&ExplainResponse::default()),
+            "the cluster has no workers\n"
+        );
+    }
+}

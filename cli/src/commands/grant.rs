@@ -1,0 +1,174 @@
+//! `grant`: gives services access to directories, devices or the network of their hosts.
+
+use std::time::Duration;
+
+use bulkhead_proto::grant::is_device;
+use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::args::quantity;
+use crate::client::connection::Control;
+use crate::error::{CliError, Code};
+use crate::output::{Filters, text};
+use crate::resource::{self, Identify, Printable};
+
+/// Subcommands of `grant`.
+#[derive(Debug, Subcommand)]
+#[command(
+    after_help = "Host access requires two permissions: an entry in the host's /etc/bulkhead/allowlist, which the \
+     launcher reads and which cannot be changed remotely, and a grant for the service. When a grant \
+     expires or is revoked, the service's tasks are stopped and do not restart without a new grant."
+)]
+pub(crate) enum GrantCommand {
+    /// Grant host access to a service or to all services of a stack
+    Create(Create),
+    /// List grants and the services that use them
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Show detailed information on grants
+    Inspect {
+        /// Grant ids; the first 12 characters are enough
+        #[arg(required = true, value_name = "GRANT")]
+        grants: Vec<String>,
+    },
+    /// Revoke grants and stop the tasks that use them
+    #[command(visible_aliases = ["remove", "revoke"])]
+    Rm {
+        /// Grant ids; the first 12 characters are enough
+        #[arg(required = true, value_name = "GRANT")]
+        grants: Vec<String>,
+    },
+}
+
+/// The kinds of host access that can be granted.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum GrantKind {
+    /// A host file, or a host directory with everything below it
+    BindMount,
+    /// A host device, or a directory of devices
+    Device,
+    /// The host's network
+    HostNetwork,
+}
+
+/// Flags of `grant create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Kind of access to grant
+    #[arg(value_name = "bind-mount|device|host-network")]
+    what: GrantKind,
+    /// Absolute path of a directory or device on the host, like /srv/media
+    path: Option<String>,
+    /// Grant access to all services of this stack
+    #[arg(long, required_unless_present = "service", conflicts_with = "service")]
+    stack: Option<String>,
+    /// Grant access to this service
+    #[arg(long)]
+    service: Option<String>,
+    /// Grant read-only access
+    #[arg(long)]
+    read_only: bool,
+    /// Limit the grant to this node [default: every node whose allowlist permits it]
+    #[arg(long)]
+    node: Option<String>,
+    /// Reason for the grant, stored with it
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+    /// Expire the grant after this time, like 30d [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    ttl: Option<Duration>,
+}
+
+fn lifetime(text: &str) -> Result<Duration, String> {
+    match quantity::duration(text) {
+        Ok(Duration::ZERO) => Err("a grant needs a duration greater than zero".into()),
+        read => read.map_err(|refusal| refusal.one_line()),
+    }
+}
+
+pub(crate) async fn run(verb: GrantCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match verb {
+        GrantCommand::Create(args) => create(args, app).await,
+        GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
+        GrantCommand::Inspect { grants } => resource::inspect::<Grant>(app, &grants).await,
+        GrantCommand::Rm { grants } => resource::rm(app, Grant::ABOUT, &grants, false, Identify::ById).await,
+    }
+}
+
+async fn create(args: Create, app: &mut App<'_>) -> Result<(), CliError> {
+    let host_network = matches!(args.what, GrantKind::HostNetwork);
+    let path = args.path.unwrap_or_default();
+    if path.is_empty() != host_network || matches!(args.what, GrantKind::Device) != is_device(&path) {
+        let reason =
+            "bind-mount needs a path, device needs a path under /dev/, and host-network takes no path";
+        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0' or 'host-network'";
+        return Err(CliError::new(Code::BadField, "grant", reason, help));
+    }
+    let request = CreateGrantRequest {
+        request_id: text::new_id().to_vec(),
+        node: args.node.unwrap_or_default(),
+        ttl_ms: args.ttl.map_or(0, quantity::in_millis),
+        grant: Some(Grant {
+            id: text::new_id().to_vec(),
+            host_path: path,
+            host_network,
+            read_only: args.read_only,
+            stack: args.stack.unwrap_or_default(),
+            service: args.service.unwrap_or_default(),
+            reason: args.reason,
+            ..Grant::default()
+        }),
+    };
+    let mut connection = app.connect()?;
+    let response = connection.change("grant", request, Control::create_grant).await?;
+    app.print_id(&response.id)
+}
+
+impl Printable for Grant {
+    const HEADERS: &'static [&'static str] = &["ID", "GRANTS", "TO", "ON", "ENDS", "USED BY", "REASON"];
+    const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
+
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+        let read_only = if self.read_only { ", read-only" } else { "" };
+        vec![
+            app.id_cell(&text::id(&self.id)),
+            match (self.host_network, is_device(&self.host_path)) {
+                (true, _) => "host-network".to_owned(),
+                (false, true) => format!("device {}{read_only}", self.host_path),
+                (false, false) => format!("bind-mount {}{read_only}", self.host_path),
+            },
+            match self.stack.is_empty() {
+                true => format!("service {}", self.service),
+                false => format!("stack {}", self.stack),
+            },
+            match (self.node_id.is_empty(), more.node_name.is_empty()) {
+                (true, _) => "every node".to_owned(),
+                (false, true) => "removed node".to_owned(),
+                (false, false) => more.node_name.clone(),
+            },
+            text::from_now(self.expires_at),
+            text::or_dash(&more.services.join(" ")),
+            text::or_dash(&self.reason),
+        ]
+    }
+
+    fn json(&self, more: &ListItem) -> Value {
+        json!({
+            "id": text::id(&self.id),
+            "host_path": self.host_path,
+            "host_network": self.host_network,
+            "read_only": self.read_only,
+            "stack": self.stack,
+            "service": self.service,
+            "node": more.node_name,
+            "reason": self.reason,
+            "ends_at": text::time(self.expires_at),
+            "services": more.services,
+            "created_at": text::time(resource::created_at(self)),
+            "created_by": resource::updated_by(self),
+        })
+    }
+}

@@ -1,0 +1,107 @@
+//! `health`: checks whether a local daemon is ready, for health checks of containers and systemd units.
+
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
+use clap::Args;
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
+use serde_json::json;
+
+use crate::app::App;
+use crate::error::{CliError, Code, Exit, from_status};
+use crate::output::text;
+
+/// Time after which the health check fails.
+const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Flags of `health`.
+#[derive(Debug, Args)]
+pub(crate) struct Health {
+    /// Switch to this user (the daemon's) first; root in a container may be unable to open another user's
+    /// socket
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
+    user: Option<u32>,
+}
+
+pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, CliError> {
+    options.user.map_or(Ok(()), become_user)?;
+    let status = status(&mut app.connect_daemon()?.local()).await?;
+    app.show(
+        || format!("{}\n", printable(&verdict(&status))),
+        || {
+            json!({
+                "phase": phase(&status), "role": text::role(status.role()), "ready": status.ready,
+                "leader": status.leader, "detail": status.detail, "name": status.name,
+                "node_id": text::id(&status.node_id), "cluster_id": text::id(&status.cluster_id),
+                "certificate_not_after": text::time(status.certificate_not_after),
+            })
+        },
+    )?;
+    if status.ready {
+        return Ok(Exit::Done);
+    }
+    let (code, help) = match status.phase() {
+        Phase::Locked => (Code::Locked, "unlock it with 'bulkhead cluster unlock'"),
+        _ => (
+            Code::NotReady,
+            "wait, or check the daemon's log; a daemon without a cluster needs 'bulkhead cluster init' or \
+             'join'",
+        ),
+    };
+    Err(CliError::new(code, "health", verdict(&status), help))
+}
+
+/// Permanently switches to user and group `id` and drops the supplementary groups. Called before any request
+/// is sent.
+fn become_user(id: u32) -> Result<(), CliError> {
+    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    setgroups(&[])
+        .and_then(|()| setresgid(group, group, group))
+        .and_then(|()| setresuid(user, user, user))
+        .map_err(|e| {
+            let help = "only root can switch users: run the command as that user, without --user";
+            CliError::new(Code::BadField, "--user", e.to_string(), help)
+        })
+}
+
+/// Requests a daemon's status over its local socket.
+pub(crate) async fn status(
+    local: &mut bulkhead_proto::wire::local_client::LocalClient<tonic::transport::Channel>,
+) -> Result<LocalStatus, CliError> {
+    match tokio::time::timeout(STATUS_TIMEOUT, local.get_status(GetLocalStatusRequest {})).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(from_status(&status, "local socket")),
+        Err(_) => {
+            let reason = format!("no response within {} s", STATUS_TIMEOUT.as_secs());
+            Err(CliError::new(
+                Code::NotReady,
+                "local socket",
+                reason,
+                "check the daemon's log",
+            ))
+        }
+    }
+}
+
+pub(crate) fn phase(status: &LocalStatus) -> &'static str {
+    match status.phase() {
+        Phase::Unspecified => "unknown",
+        Phase::Uninitialized => "uninitialized",
+        Phase::Joining => "joining",
+        Phase::Member => "member",
+        Phase::Stopped => "stopped",
+        Phase::Locked => "locked",
+    }
+}
+
+fn verdict(status: &LocalStatus) -> String {
+    let ready = if status.ready { "ready" } else { "not ready" };
+    let detail = match status.detail.as_str() {
+        "" => String::new(),
+        detail => format!(": {detail}"),
+    };
+    format!(
+        "{ready} ({} {}){detail}",
+        text::role(status.role()),
+        phase(status)
+    )
+}

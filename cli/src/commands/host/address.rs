@@ -1,0 +1,132 @@
+//! Chooses the address that a manager advertises to the other nodes.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use bulkhead_identity::resolve;
+use bulkhead_proto::limits::MANAGER_PORT;
+use nix::net::if_::InterfaceFlags;
+
+use crate::error::{CliError, CliResultExt as _, Code};
+
+/// Name prefixes of interfaces that lead only to containers or virtual machines on this host.
+const LOCAL_BRIDGES: [&str; 7] = ["docker", "br-", "veth", "virbr", "lxcbr", "cni", "podman"];
+
+/// Returns the address of the only network interface that other hosts can reach, as `IP:PORT`.
+pub(super) fn detect() -> Result<String, CliError> {
+    let interfaces = nix::ifaddrs::getifaddrs();
+    let interfaces = interfaces.or_cli_error(Code::BadField, "--advertise", "add --advertise ADDRESS")?;
+    let active = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
+    let addresses = active.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+        let ip = v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
+        Some((interface.interface_name, ip))
+    });
+    choose(addresses.collect()).map(with_port)
+}
+
+/// Returns the local address from which this host reaches the first routable manager, as `IP:PORT`.
+pub(super) async fn toward(managers: &[String]) -> Result<String, CliError> {
+    for manager in managers {
+        let targets = resolve(manager).await.unwrap_or_default();
+        if let Some(ip) = targets.into_iter().find_map(source_address) {
+            return Ok(with_port(ip));
+        }
+    }
+    detect()
+}
+
+/// Returns the wildcard address and port on which a manager with this advertise address listens.
+pub(super) fn listen_for(advertise: &str) -> String {
+    let port = advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    SocketAddr::new(wildcard(advertise.starts_with('[')), port.unwrap_or(MANAGER_PORT)).to_string()
+}
+
+/// Asks the kernel for its route. Connecting a UDP socket sends no packet.
+fn source_address(target: SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind((wildcard(target.is_ipv6()), 0)).ok()?;
+    socket.connect(target).ok()?;
+    socket.local_addr().ok().map(|address| address.ip())
+}
+
+fn wildcard(is_ipv6: bool) -> IpAddr {
+    if is_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    }
+}
+
+fn with_port(ip: IpAddr) -> String {
+    SocketAddr::new(ip, MANAGER_PORT).to_string()
+}
+
+/// Picks the only usable address. IPv6 addresses count only on a host without IPv4.
+fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, CliError> {
+    candidates.retain(|(interface, ip)| {
+        let is_link_local = match ip {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        !ip.is_loopback()
+            && !is_link_local
+            && !LOCAL_BRIDGES.iter().any(|prefix| interface.starts_with(prefix))
+    });
+    if candidates.iter().any(|(_, ip)| ip.is_ipv4()) {
+        candidates.retain(|(_, ip)| ip.is_ipv4());
+    }
+    let reason = match candidates.as_slice() {
+        [(_, ip)] => return Ok(*ip),
+        [] => "this host has no address that other hosts can reach".to_owned(),
+        several => {
+            let listed: Vec<String> = several
+                .iter()
+                .map(|(interface, ip)| format!("{ip} ({interface})"))
+                .collect();
+            format!("this host has several addresses: {}", listed.join(", "))
+        }
+    };
+    let help = "add --advertise with the address at which the other nodes reach this host";
+    Err(CliError::new(Code::BadField, "--advertise", reason, help))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn choose_from(addresses: &[(&str, &str)]) -> Result<String, CliError> {
+        let parsed = addresses
+            .iter()
+            .map(|(interface, ip)| ((*interface).to_owned(), ip.parse().expect("an address")));
+        choose(parsed.collect()).map(with_port)
+    }
+
+    #[test]
+    fn loopback_link_local_and_bridge_addresses_are_ignored() {
+        let local = [
+            ("lo", "127.0.0.1"),
+            ("eth0", "fe80::1"),
+            ("docker0", "198.51.100.1"),
+            ("eth0", "2001:db8::1"),
+        ];
+        assert_eq!(choose_from(&local).as_deref(), Ok("[2001:db8::1]:7443"));
+        let dual_stack = [&local[..], &[("eth0", "192.0.2.1")]].concat();
+        assert_eq!(choose_from(&dual_stack).as_deref(), Ok("192.0.2.1:7443"));
+        assert!(choose_from(&local[..3]).is_err());
+    }
+
+    #[test]
+    fn ambiguous_address_error_lists_the_candidates() {
+        let error = choose_from(&[("eth0", "192.0.2.1"), ("eth1", "198.51.100.1")]).expect_err("ambiguous");
+        assert!(
+            error.reason().contains("192.0.2.1 (eth0), 198.51.100.1 (eth1)"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn listen_address_follows_the_advertised_family_and_port() {
+        assert_eq!(listen_for("server1:9000"), "0.0.0.0:9000");
+        assert_eq!(listen_for("[2001:db8::1]:7443"), "[::]:7443");
+    }
+}

@@ -1,0 +1,441 @@
+//! `doctor`: checks whether this host can run Bulkhead, before or after it has joined a cluster.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bulkhead_identity::tls;
+use bulkhead_proto::limits::MAX_CLOCK_SKEW;
+use bulkhead_proto::wire::{LocalStatus, Phase};
+use clap::Args;
+use futures::future::join_all;
+use nix::sys::statfs::{self, FsType};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use super::{Daemon, setup};
+use crate::app::App;
+use crate::error::{CliError, Code};
+use crate::output::{lines, text};
+
+const MIN_KERNEL: (u32, u32) = (6, 1);
+const LOW_DISK_BYTES: u64 = 1 << 30;
+/// The magic number of ramfs, from linux/magic.h.
+const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
+
+/// Flags of `doctor`.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  sudo bulkhead doctor")]
+pub(crate) struct DoctorOptions {
+    /// Also checks the path to the managers in this join token; '-' reads it from stdin
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Severity {
+    Ok,
+    Warning,
+    Error,
+}
+
+/// The result of one check. Every result other than `Ok` has a fix.
+#[derive(Debug)]
+struct Finding {
+    check: &'static str,
+    severity: Severity,
+    detail: String,
+    fix: String,
+}
+
+impl Finding {
+    fn ok(check: &'static str, detail: impl Into<String>) -> Self {
+        Self {
+            check,
+            severity: Severity::Ok,
+            detail: detail.into(),
+            fix: String::new(),
+        }
+    }
+
+    fn warning(check: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Warning,
+            fix: fix.into(),
+            ..Self::ok(check, detail)
+        }
+    }
+
+    fn error(check: &'static str, detail: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::Error,
+            ..Self::warning(check, detail, fix)
+        }
+    }
+
+    fn label(&self) -> &'static str {
+        match self.severity {
+            Severity::Ok => "ok",
+            Severity::Warning => "warning",
+            Severity::Error => "error",
+        }
+    }
+
+    fn render(&self) -> String {
+        let mut rows = vec![format!("{:<8} {:<15} {}", self.label(), self.check, self.detail)];
+        if !self.fix.is_empty() {
+            rows.push(format!("{:<8} {:<15} {}", "", "fix:", self.fix));
+        }
+        lines(&rows)
+    }
+
+    fn json(&self) -> Value {
+        json!({ "check": self.check, "result": self.label(), "detail": self.detail, "fix": self.fix })
+    }
+}
+
+pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(), CliError> {
+    setup::require_root("doctor")?;
+    let token = options.token_file.as_deref().map(setup::read_token).transpose()?;
+    let mut managers = token.map(|(_, hints)| hints.managers).unwrap_or_default();
+    let (mut joined, mut daemons) = (Vec::new(), Vec::new());
+    for daemon in Daemon::ALL {
+        if let Some(status) = daemon.membership().await {
+            joined.push(daemon);
+            daemons.push(check_daemon(daemon, &status));
+            managers.extend(status.managers);
+        } else if daemon.is_unresponsive().await {
+            let fix = format!(
+                "read 'journalctl -u {0}', then run 'systemctl start {0}'",
+                daemon.unit()
+            );
+            daemons.push(Finding::error(
+                daemon.name(),
+                "the unit is enabled, but the daemon does not respond",
+                fix,
+            ));
+        }
+    }
+    managers.sort();
+    managers.dedup();
+    let roles = if joined.is_empty() {
+        &Daemon::ALL[..]
+    } else {
+        &joined
+    };
+    let mut findings = check_host(roles, Daemon::Manager.port()).await;
+    findings.extend(daemons);
+    findings.extend(check_managers(&managers).await);
+    app.show(
+        || findings.iter().map(Finding::render).collect(),
+        || findings.iter().map(Finding::json).collect(),
+    )?;
+    verdict(&findings)
+}
+
+/// Runs the checks for the daemons that `init` or `join` will start, and prints only the problems.
+pub(super) async fn preflight(
+    daemons: &[Daemon],
+    manager_port: u16,
+    managers: &[String],
+    app: &mut App<'_>,
+) -> Result<(), CliError> {
+    let mut findings = check_host(daemons, manager_port).await;
+    findings.extend(check_managers(managers).await);
+    for finding in findings.iter().filter(|finding| finding.severity != Severity::Ok) {
+        app.print_stderr(finding.render().trim_end());
+    }
+    verdict(&findings)
+}
+
+fn verdict(findings: &[Finding]) -> Result<(), CliError> {
+    match findings
+        .iter()
+        .find(|finding| finding.severity == Severity::Error)
+    {
+        Some(first) => Err(CliError::new(
+            Code::HostUnfit,
+            first.check,
+            &first.detail,
+            &first.fix,
+        )),
+        None => Ok(()),
+    }
+}
+
+async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
+    let mut findings = vec![
+        check_kernel(read("/proc/sys/kernel/osrelease").trim()),
+        check_systemd(),
+    ];
+    if daemons.contains(&Daemon::Worker) {
+        findings.push(check_cgroups(
+            fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
+                .ok()
+                .as_deref(),
+        ));
+        findings.extend(check_sandbox().await);
+    }
+    for &daemon in daemons {
+        findings.push(check_data_directory(daemon.data_directory()));
+        // A daemon that is joining or has joined holds its port itself.
+        let phase = daemon
+            .status()
+            .await
+            .map_or(Phase::Uninitialized, |status| status.phase());
+        if phase == Phase::Uninitialized {
+            findings.push(check_port(if daemon == Daemon::Manager {
+                manager_port
+            } else {
+                daemon.port()
+            }));
+        }
+    }
+    findings.push(check_time_sync().await);
+    findings
+}
+
+fn check_kernel(release: &str) -> Finding {
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map(|number| number.parse().unwrap_or(0));
+    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    if version >= MIN_KERNEL {
+        return Finding::ok("kernel", format!("Linux {release}"));
+    }
+    let fix = format!(
+        "install and boot Linux {}.{} or newer",
+        MIN_KERNEL.0, MIN_KERNEL.1
+    );
+    Finding::error("kernel", format!("Linux {release} is not supported"), fix)
+}
+
+fn check_systemd() -> Finding {
+    // sd_booted(3) uses the same test.
+    if Path::new("/run/systemd/system").is_dir() {
+        return Finding::ok("systemd", "running");
+    }
+    let fix = "use a host with systemd, or start the daemons yourself and use 'bulkhead cluster init' or 'cluster join'";
+    Finding::error("systemd", "this host was not booted with systemd", fix)
+}
+
+/// Checks the content of the root cgroup's `cgroup.controllers`, which exists only with cgroup v2.
+fn check_cgroups(controllers: Option<&str>) -> Finding {
+    let Some(controllers) = controllers else {
+        let fix = "boot with systemd.unified_cgroup_hierarchy=1";
+        return Finding::error("cgroups", "the systemd units need cgroup v2", fix);
+    };
+    let is_missing = |name: &&str| !controllers.split_whitespace().any(|present| present == *name);
+    match ["cpu", "memory", "pids"].into_iter().find(is_missing) {
+        None => Finding::ok("cgroups", "cgroup v2 with the cpu, memory and pids controllers"),
+        Some(name) => {
+            let fix = format!("boot with cgroup_enable={name}, and without cgroup_disable");
+            Finding::error("cgroups", format!("the {name} controller is missing"), fix)
+        }
+    }
+}
+
+async fn check_sandbox() -> Vec<Finding> {
+    let has_user_namespaces = read("/proc/sys/user/max_user_namespaces")
+        .trim()
+        .parse()
+        .is_ok_and(|max: u64| max > 0);
+    let has_overlay = read("/proc/filesystems").contains("\toverlay\n")
+        || succeeds("modprobe", &["--dry-run", "--quiet", "overlay"]).await;
+    let has_seccomp = read("/proc/self/status").contains("\nSeccomp_filters:");
+    let required = [
+        (
+            "user namespaces",
+            has_user_namespaces,
+            "set the sysctl user.max_user_namespaces to at least 10000",
+        ),
+        ("overlayfs", has_overlay, "install the kernel's overlay module"),
+        ("seccomp", has_seccomp, "use a kernel with CONFIG_SECCOMP_FILTER"),
+    ];
+    let check = |(name, is_present, fix)| {
+        if is_present {
+            Finding::ok(name, "available")
+        } else {
+            Finding::error(name, "not available", fix)
+        }
+    };
+    let mut findings = Vec::from(required.map(check));
+    findings.push(if read("/sys/kernel/security/lsm").contains("landlock") {
+        Finding::ok("Landlock", "available")
+    } else {
+        let fix = "add landlock to the kernel's lsm= parameter";
+        Finding::warning(
+            "Landlock",
+            "not enabled; tasks have one layer of isolation less",
+            fix,
+        )
+    });
+    findings
+}
+
+fn check_data_directory(directory: &Path) -> Finding {
+    const CHECK: &str = "data directory";
+    let shown = directory.display();
+    let fix = format!("mount a local ext4, XFS or Btrfs file system at {shown}");
+    let Some(stats) = directory.ancestors().find_map(|path| statfs::statfs(path).ok()) else {
+        return Finding::error(CHECK, format!("cannot examine {shown}"), fix);
+    };
+    let unsuitable = [
+        (statfs::TMPFS_MAGIC, "tmpfs, which loses its content at a reboot"),
+        (RAMFS_MAGIC, "ramfs, which loses its content at a reboot"),
+        (
+            statfs::OVERLAYFS_SUPER_MAGIC,
+            "overlayfs, which cannot hold image layers",
+        ),
+        (
+            statfs::NFS_SUPER_MAGIC,
+            "NFS, which does not support id-mapped mounts",
+        ),
+    ];
+    if let Some((_, kind)) = unsuitable
+        .iter()
+        .find(|(magic, _)| *magic == stats.filesystem_type())
+    {
+        return Finding::error(CHECK, format!("{shown} is on {kind}"), fix);
+    }
+    let free = stats
+        .blocks_available()
+        .saturating_mul(stats.block_size().unsigned_abs());
+    let detail = format!("{shown}: {} free", text::bytes(free));
+    if free < LOW_DISK_BYTES {
+        return Finding::warning(
+            CHECK,
+            detail,
+            "free some space; images, volumes and logs are stored there",
+        );
+    }
+    Finding::ok(CHECK, detail)
+}
+
+fn check_port(port: u16) -> Finding {
+    match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+        Ok(_) => Finding::ok("port", format!("TCP port {port} is free")),
+        Err(error) => {
+            let fix = format!("stop the process that 'ss -ltnp sport = :{port}' shows");
+            Finding::error("port", format!("cannot listen on TCP port {port}: {error}"), fix)
+        }
+    }
+}
+
+async fn check_time_sync() -> Finding {
+    let output = Command::new("timedatectl")
+        .args(["show", "--value", "--property=NTPSynchronized"])
+        .output()
+        .await;
+    if output.is_ok_and(|output| output.stdout.starts_with(b"yes")) {
+        return Finding::ok("clock", "synchronized");
+    }
+    let fix = "enable an NTP client, for example with 'timedatectl set-ntp true'";
+    Finding::warning(
+        "clock",
+        "not known to be synchronized; certificates depend on the time",
+        fix,
+    )
+}
+
+fn check_daemon(daemon: Daemon, status: &LocalStatus) -> Finding {
+    if status.ready {
+        return Finding::ok(daemon.name(), format!("node {} is ready", status.name));
+    }
+    Finding::error(
+        daemon.name(),
+        format!("not ready: {}", status.detail),
+        format!("read 'journalctl -u {}'", daemon.unit()),
+    )
+}
+
+/// Connects to each manager and compares the clocks. An unreachable manager is only a warning if another one responds.
+async fn check_managers(managers: &[String]) -> Vec<Finding> {
+    let mut findings = join_all(managers.iter().map(|address| Box::pin(check_manager(address)))).await;
+    if findings.iter().any(|finding| finding.severity == Severity::Ok) {
+        for finding in findings
+            .iter_mut()
+            .filter(|finding| finding.severity == Severity::Error)
+        {
+            finding.severity = Severity::Warning;
+        }
+    }
+    findings
+}
+
+async fn check_manager(address: &str) -> Finding {
+    const CHECK: &str = "manager path";
+    let theirs = match tls::fetch_clock(address).await {
+        Ok(theirs) => theirs,
+        Err(error) => {
+            let fix = format!("check that the manager is running, and that firewalls allow TCP to {address}");
+            return Finding::error(CHECK, format!("{:#}", anyhow::Error::new(error)), fix);
+        }
+    };
+    let skew = Duration::from_millis(text::now_ms().abs_diff(theirs));
+    if skew > MAX_CLOCK_SKEW {
+        let detail = format!(
+            "the clock of {address} differs from this host's by {}",
+            text::rough_duration(skew)
+        );
+        return Finding::error("clock", detail, "synchronize both clocks with NTP");
+    }
+    Finding::ok(CHECK, format!("{address} responds"))
+}
+
+async fn succeeds(program: &str, arguments: &[&str]) -> bool {
+    Command::new(program)
+        .args(arguments)
+        .output()
+        .await
+        .is_ok_and(|output| output.status.success())
+}
+
+/// Reads a file of the kernel. A missing file means that the feature is missing.
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_older_than_6_1_is_an_error() {
+        for (release, severity) in [
+            ("6.1.0-28-cloud-amd64", Severity::Ok),
+            ("6.12.9+bpo", Severity::Ok),
+            ("7.0", Severity::Ok),
+            ("6.0.19", Severity::Error),
+            ("5.15.0-91-generic", Severity::Error),
+            ("", Severity::Error),
+        ] {
+            assert_eq!(check_kernel(release).severity, severity, "{release}");
+        }
+    }
+
+    #[test]
+    fn missing_cgroup_controller_is_named() {
+        assert_eq!(
+            check_cgroups(Some("cpuset cpu io memory pids\n")).severity,
+            Severity::Ok
+        );
+        assert!(
+            check_cgroups(Some("cpuset memory pids"))
+                .detail
+                .contains("the cpu controller")
+        );
+        assert_eq!(check_cgroups(None).severity, Severity::Error);
+    }
+
+    #[test]
+    fn port_in_use_fails_the_verdict() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
+        let finding = check_port(listener.local_addr().expect("bound").port());
+        assert_eq!(
+            verdict(&[finding]).map_err(|error| error.code()),
+            Err(Code::HostUnfit)
+        );
+    }
+}

@@ -1,0 +1,365 @@
+//! `init` and `join`: start the daemons of this host and make it a node of a cluster.
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_identity::enrollment::join_token::{JoinHints, JoinToken};
+use bulkhead_proto::Role;
+use bulkhead_proto::limits::MAX_NAME_CHARS;
+use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase};
+use clap::Args;
+use zeroize::Zeroizing;
+
+use super::daemon::READY_TIMEOUT;
+use super::{Daemon, address, doctor, ssh};
+use crate::app::App;
+use crate::client::connection::{READ_LOG, call_once};
+use crate::commands::cluster::{self, join, join_token, read_join_token};
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::text;
+
+/// The token that `init` prints admits the two machines that complete a cluster of three managers.
+const INITIAL_TOKEN_USES: u32 = 2;
+
+/// Flags that describe the node, for `init`, `join` and `node add`.
+#[derive(Debug, Args)]
+pub(crate) struct NodeOptions {
+    /// Address at which the other nodes reach this manager, HOST or HOST:PORT [default: detected]
+    #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_advertise_address)]
+    pub(super) advertise: Option<String>,
+    /// Name of the node [default: the host name]
+    #[arg(long, value_parser = node_name)]
+    pub(super) name: Option<String>,
+    /// Runs only a manager, so that the machine runs no tasks
+    #[arg(long)]
+    pub(super) no_worker: bool,
+}
+
+/// Flags of `init`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.1.0_amd64.deb"
+)]
+pub(crate) struct InitOptions {
+    #[command(flatten)]
+    node: NodeOptions,
+    /// Creates the cluster on this server through ssh, and selects a context for it here
+    #[arg(long, value_name = "[USER@]HOST", value_parser = ssh::destination)]
+    ssh: Option<String>,
+    /// Debian package to install on the server first
+    #[arg(long, value_name = "FILE", requires = "ssh")]
+    package: Option<PathBuf>,
+}
+
+/// Flags of `join`.
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "bulkhead join [OPTIONS] <TOKEN | --token-file FILE>",
+    after_help = "A manager token makes the machine a manager and a worker. A worker token makes it a worker.\n\n\
+                  Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt"
+)]
+pub(crate) struct JoinOptions {
+    // `scrub` replaces a token among the arguments with `--token-file -` before they are parsed.
+    /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
+    #[arg(long, value_name = "FILE")]
+    token_file: PathBuf,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Validates a node name as a DNS label (RFC 1123), so that the cluster does not normalize it to another one.
+fn node_name(text: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if (1..=MAX_NAME_CHARS).contains(&text.len())
+        && text.bytes().all(is_allowed)
+        && text.trim_matches('-') == text
+    {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "use 1 to {MAX_NAME_CHARS} lowercase letters, digits and inner dashes"
+    ))
+}
+
+impl NodeOptions {
+    /// Returns the daemons of a machine that is a manager.
+    fn manager_daemons(&self) -> &'static [Daemon] {
+        if self.no_worker {
+            &[Daemon::Manager]
+        } else {
+            &Daemon::ALL
+        }
+    }
+
+    fn manager_port(&self) -> u16 {
+        let port = self
+            .advertise
+            .as_ref()
+            .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        port.unwrap_or(Daemon::Manager.port())
+    }
+}
+
+pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), CliError> {
+    let node = &options.node;
+    if let Some(destination) = options.ssh {
+        return ssh::init(&destination, options.package.as_deref(), node, app).await;
+    }
+    require_root("init")?;
+    doctor::preflight(node.manager_daemons(), node.manager_port(), &[], app).await?;
+    // Only a running manager reports its cluster. Without this, its own worker would look like a member of another cluster.
+    if Daemon::Manager.data_directory().exists() {
+        Daemon::Manager.start().await?;
+    }
+    let advertise = match Daemon::Manager.membership().await {
+        Some(_) => None,
+        None => {
+            check_no_other_cluster(None).await?;
+            Some(node.advertise.clone().map_or_else(address::detect, Ok)?)
+        }
+    };
+    Daemon::Manager.start().await?;
+    match (Daemon::Manager.settle().await?.phase(), advertise) {
+        (Phase::Uninitialized, Some(advertise)) => {
+            let request = InitRequest {
+                listen: address::listen_for(&advertise),
+                advertise,
+                name: node.name.clone().unwrap_or_default(),
+                ..Default::default()
+            };
+            call_once(
+                "init",
+                READY_TIMEOUT,
+                READ_LOG,
+                Daemon::Manager.connect().local().init(request),
+            )
+            .await?;
+        }
+        _ => app.info("This host is already a manager; no new cluster was created."),
+    }
+    let name = finish_manager(node, app).await?;
+    if app.global.quiet {
+        return app.print_id(&Daemon::Manager.status().await?.cluster_id);
+    }
+    let token = join_token::issue_for(
+        &mut Daemon::Manager.connect(),
+        wire::Role::Manager,
+        INITIAL_TOKEN_USES,
+    )
+    .await?;
+    app.info(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
+    app.print(&format!("sudo bulkhead join {}\n", token.as_str()))?;
+    app.info(
+        "For a machine that only runs tasks, create a token with 'sudo bulkhead cluster join-token worker'.",
+    );
+    Ok(())
+}
+
+pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), CliError> {
+    let (token, hints) = read_token(&options.token_file)?;
+    let node = &options.node;
+    let daemons = daemons_for(hints.role, node)?;
+    require_root("join")?;
+    check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
+    let first = daemons[0];
+    let has_joined = first.membership().await.is_some();
+    // The addresses in an old token may be outdated, and a member no longer needs them.
+    let managers = if has_joined { &[][..] } else { &hints.managers };
+    doctor::preflight(daemons, node.manager_port(), managers, app).await?;
+    first.start().await?;
+    // A daemon that was stopped reports its cluster only now.
+    check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
+    if first.settle().await?.phase() == Phase::Uninitialized {
+        let mut request = JoinRequest {
+            join_token: token.to_string(),
+            name: node.name.clone().unwrap_or_default(),
+            require_name: true,
+            ..Default::default()
+        };
+        if first == Daemon::Manager {
+            // On a worker's host, only a token that adds the manager to that node succeeds.
+            if let Some(worker) = Daemon::Worker.membership().await {
+                request.name = worker.name;
+            }
+            request.advertise = match &node.advertise {
+                Some(address) => address.clone(),
+                None => address::toward(&hints.managers).await?,
+            };
+            request.listen = address::listen_for(&request.advertise);
+        }
+        enroll(first, request, app).await?;
+    } else {
+        app.info("This host has already joined the cluster; the token was not used.");
+    }
+    let name = match first {
+        Daemon::Manager => finish_manager(node, app).await?,
+        Daemon::Worker => wait_ready(first, node).await?.name,
+    };
+    app.info(&format!("Node {name} is ready."));
+    Ok(())
+}
+
+/// Returns the daemons that a token of this role starts. The first one presents the token.
+fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliError> {
+    let help =
+        "create a token with 'bulkhead cluster join-token manager' or 'bulkhead cluster join-token worker'";
+    match role {
+        Role::Manager => Ok(node.manager_daemons()),
+        Role::Worker if node.no_worker || node.advertise.is_some() => {
+            let reason = "--no-worker and --advertise apply to managers, but this is a worker token";
+            Err(CliError::new(Code::JoinTokenRole, "join", reason, help))
+        }
+        Role::Worker => Ok(&[Daemon::Worker]),
+        Role::Standby | Role::Operator => Err(CliError::new(
+            Code::JoinTokenRole,
+            "join",
+            format!("the token has the role {role}"),
+            help,
+        )),
+    }
+}
+
+/// Waits for the manager, adds the worker to its machine unless `--no-worker` is set, and returns the node's name.
+async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, CliError> {
+    let manager = wait_ready(Daemon::Manager, node).await?;
+    if manager.role() != wire::Role::Manager {
+        let help = format!("run 'bulkhead node promote {}' on a manager", manager.name);
+        return Err(CliError::new(
+            Code::AlreadyMember,
+            "this host",
+            "it was demoted to a standby",
+            help,
+        ));
+    }
+    let mut connection = Daemon::Manager.connect();
+    let record: Node = connection.get(&text::id(&manager.node_id)).await?;
+    if node
+        .advertise
+        .as_ref()
+        .is_some_and(|address| *address != record.address)
+    {
+        return Err(already_member(&format!(
+            "it already advertises {}",
+            record.address
+        )));
+    }
+    if node.no_worker {
+        return Ok(manager.name);
+    }
+    if Daemon::Worker.start().await?.phase() == Phase::Uninitialized {
+        // The worker gets its own single-use token, so that it never sees one that admits a manager.
+        let token = join_token::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
+        let request = JoinRequest {
+            join_token: token.to_string(),
+            ..Default::default()
+        };
+        enroll(Daemon::Worker, request, app).await?;
+    }
+    check_no_other_cluster(Some(&manager.cluster_id)).await?;
+    let worker = wait_ready(Daemon::Worker, node).await?;
+    let record: Node = connection.get(&text::id(&manager.node_id)).await?;
+    if record.companion_id != worker.node_id {
+        return Err(already_member(&format!(
+            "its worker '{}' and its manager are separate nodes",
+            worker.name
+        )));
+    }
+    Ok(worker.name)
+}
+
+/// Has a daemon join, and shows its steps.
+async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), CliError> {
+    let connection = daemon.connect();
+    let (step_sender, mut steps) = tokio::sync::watch::channel(false);
+    let mut progress = app.progress();
+    let joined = join::join_with_progress(&connection, request, |step, line| {
+        step_sender.send_replace(step == "raft");
+        progress.set(daemon.name(), &format!("{step}: {line}"));
+    });
+    // A wait for approval has no deadline. Replication never starts if a firewall blocks this manager's port.
+    let stalled = async {
+        let _ = steps.wait_for(|is_replicating| *is_replicating).await; // the sender outlives this future
+        tokio::time::sleep(READY_TIMEOUT).await;
+    };
+    let result = tokio::select! {
+        joined = joined => joined.map(drop),
+        () = stalled => Err(daemon.not_ready("the manager was admitted, but the leader does not replicate to it")),
+    };
+    if result.is_err()
+        && daemon
+            .status()
+            .await
+            .is_ok_and(|status| status.phase() == Phase::Uninitialized)
+    {
+        // The join's error matters more, and a unit that stays enabled only waits on its socket.
+        let _ = daemon.stop().await;
+    }
+    result
+}
+
+async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, CliError> {
+    let status = daemon.settle().await?;
+    if !status.ready {
+        return Err(daemon.not_ready(&status.detail));
+    }
+    if node.name.as_ref().is_some_and(|name| *name != status.name) {
+        return Err(already_member(&format!(
+            "it is already the node '{}'",
+            status.name
+        )));
+    }
+    Ok(status)
+}
+
+/// Fails if a daemon of this host belongs to a cluster other than the expected one.
+async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), CliError> {
+    for daemon in Daemon::ALL {
+        if let Some(status) = daemon.membership().await
+            && expected != Some(&status.cluster_id)
+        {
+            let cluster = text::id(&status.cluster_id);
+            return Err(already_member(&format!(
+                "it is the {} '{}' of cluster {cluster}",
+                daemon.name(),
+                status.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn already_member(reason: &str) -> CliError {
+    CliError::new(
+        Code::AlreadyMember,
+        "this host",
+        reason,
+        "to start over, run 'sudo bulkhead cluster leave' first",
+    )
+}
+
+/// Reads a join token and returns its text and its hints.
+pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinHints), CliError> {
+    let text = read_join_token(path)?;
+    let hints = token_hints(&text)?;
+    Ok((text, hints))
+}
+
+pub(super) fn token_hints(text: &str) -> Result<JoinHints, CliError> {
+    let help = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
+    let token = text
+        .parse::<JoinToken>()
+        .or_cli_error(Code::BadJoinToken, "join token", help)?;
+    let hints = token.hints().cloned().ok_or("it contains no manager address");
+    hints.or_cli_error(Code::BadJoinToken, "join token", help)
+}
+
+pub(super) fn require_root(command: &str) -> Result<(), CliError> {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(CliError::new(
+        Code::DevPrivilege,
+        command,
+        "this command must run as root",
+        "run it with sudo",
+    ))
+}

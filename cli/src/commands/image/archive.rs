@@ -1,0 +1,343 @@
+//! Indexes the files of an image archive. The archive is a tar, compressed or not, that holds an OCI layout
+//! or the format that `docker save` wrote before version 25.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, Write};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use bulkhead_proto::{Digest, limits};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use sha2::Digest as _;
+
+use super::media;
+use super::read::ConfigFile;
+
+/// Maximum number of entries in an archive, which bounds the in-memory index. A layout has only a few besides
+/// its layers.
+const MAX_ENTRIES: usize = 4_096;
+/// Maximum decompressed size of an archive, which is written to a temporary file.
+const MAX_UNPACKED_BYTES: u64 = 64 << 30;
+
+/// A file inside an archive.
+#[derive(Debug, Clone)]
+pub(super) struct ArchiveEntry {
+    file: Arc<File>,
+    offset: u64,
+    remaining: u64,
+}
+
+impl ArchiveEntry {
+    /// Returns an entry that covers the whole file.
+    pub(super) fn whole(file: File, size: u64) -> Self {
+        Self {
+            file: Arc::new(file),
+            offset: 0,
+            remaining: size,
+        }
+    }
+
+    /// Returns the number of bytes left to read.
+    pub(super) fn size(&self) -> u64 {
+        self.remaining
+    }
+
+    /// Returns the digest of the remaining bytes.
+    pub(super) fn digest(mut self) -> io::Result<Digest> {
+        let mut hasher = sha2::Sha256::new();
+        io::copy(&mut self, &mut hasher)?;
+        Ok(Digest::from_bytes(hasher.finalize().into()))
+    }
+}
+
+/// Uses positional reads, because clones of a file descriptor share one offset.
+impl Read for ArchiveEntry {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
+        let got = self.file.read_at(&mut buffer[..most], self.offset)?;
+        self.offset += got as u64;
+        self.remaining -= got as u64;
+        Ok(got)
+    }
+}
+
+/// The files of an archive, by name.
+pub(super) type ArchiveEntries = BTreeMap<String, ArchiveEntry>;
+
+/// Opens an archive of any kind as an OCI layout.
+pub(super) fn open(file: File) -> io::Result<ArchiveEntries> {
+    let Index { mut files, links } = index(decompress(file)?)?;
+    if files.contains_key("oci-layout") || !files.contains_key("manifest.json") {
+        return match links.first_key_value() {
+            Some((link, _)) => invalid_archive(format!("'{link}' is a link, not a file or directory")),
+            None => Ok(files),
+        };
+    }
+    for (link, target) in links {
+        if let Some(part) = files.get(&target).cloned() {
+            files.insert(link, part);
+        }
+    }
+    convert(&mut files).or_else(|why| invalid_archive(format!("manifest.json of 'docker save': {why}")))?;
+    Ok(files)
+}
+
+fn invalid_archive<T>(reason: impl Into<String>) -> io::Result<T> {
+    Err(io::Error::other(reason.into()))
+}
+
+/// Returns the uncompressed tar.
+fn decompress(mut file: File) -> io::Result<File> {
+    let mut magic = [0; 6];
+    let got = file.read_at(&mut magic, 0)?;
+    let source: Box<dyn Read + '_> = match &magic[..got] {
+        [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(&mut file)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(&mut file)?),
+        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
+            return invalid_archive("xz compression is not supported: decompress it with 'xz -d' first");
+        }
+        [b'B', b'Z', b'h', ..] => {
+            return invalid_archive(
+                "bzip2 compression is not supported: decompress it with 'bzip2 -d' first",
+            );
+        }
+        _ => return Ok(file),
+    };
+    let mut tar = tempfile::tempfile()?;
+    match io::copy(&mut source.take(MAX_UNPACKED_BYTES + 1), &mut tar) {
+        Ok(..=MAX_UNPACKED_BYTES) => tar.rewind().map(|()| tar),
+        Ok(_) => invalid_archive("the archive decompresses to more than 64 GiB"),
+        Err(cause) => invalid_archive(format!("cannot decompress the archive into $TMPDIR: {cause}")),
+    }
+}
+
+struct Index {
+    files: ArchiveEntries,
+    /// Symbolic links and their targets.
+    links: BTreeMap<String, String>,
+}
+
+/// Records the offset of each regular file in a tar. Devices and path traversal are rejected, since no valid
+/// layout has them.
+fn index(file: File) -> io::Result<Index> {
+    let shared = Arc::new(file);
+    let mut archive = tar::Archive::new(&*shared);
+    let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
+    for (count, entry) in archive.entries_with_seek()?.enumerate() {
+        if count == MAX_ENTRIES {
+            return invalid_archive(format!("the archive has more than {MAX_ENTRIES} entries"));
+        }
+        let entry = entry?;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let path = text(&entry.path_bytes());
+        let path = path.strip_prefix("./").unwrap_or(&path);
+        match entry.header().entry_type() {
+            tar::EntryType::Directory | tar::EntryType::XGlobalHeader => continue,
+            tar::EntryType::Regular => {}
+            tar::EntryType::Symlink => {
+                let target = entry
+                    .link_name_bytes()
+                    .map(|bytes| text(&bytes))
+                    .unwrap_or_default();
+                links.insert(path.to_owned(), resolve_link(path, &target));
+                continue;
+            }
+            other => return invalid_archive(format!("'{path}' is a {other:?}, not a file or directory")),
+        }
+        if path.starts_with('/') || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            return invalid_archive(format!("'{path}' is not a normalized relative path"));
+        }
+        let part = ArchiveEntry {
+            file: shared.clone(),
+            offset: entry.raw_file_position(),
+            remaining: entry.size(),
+        };
+        if files.insert(path.to_owned(), part).is_some() {
+            return invalid_archive(format!("duplicate entry '{path}'"));
+        }
+    }
+    Ok(Index { files, links })
+}
+
+/// Resolves a link's target to a path within the archive.
+fn resolve_link(link: &str, target: &str) -> String {
+    let mut parts: Vec<&str> = link.split('/').collect();
+    parts.pop();
+    for part in target.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            part => parts.push(part),
+        }
+    }
+    parts.join("/")
+}
+
+/// One image in the `manifest.json` of `docker save` (moby, image/spec/v1.2.md).
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerSaveImage {
+    config: String,
+    repo_tags: Option<Vec<String>>,
+    layers: Vec<String>,
+}
+
+/// Adds the OCI layout's files to a `docker save` archive. Layers and configs are the same in both formats.
+fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
+    let saved = files.clone();
+    let part = |path: &str| match saved.get(path) {
+        Some(part) => Ok(part.clone()),
+        None => invalid_archive(format!(
+            "it refers to '{path}', which is missing from the archive"
+        )),
+    };
+    let images = part("manifest.json")?;
+    if images.size() > limits::MAX_MANIFEST_BYTES as u64 {
+        return invalid_archive("the file is too large");
+    }
+    let mut listed = Vec::new();
+    for image in serde_json::from_reader::<_, Vec<DockerSaveImage>>(BufReader::new(images))? {
+        // Check the count before reading: a layer is read once per reference to it.
+        if image.layers.len() > limits::MAX_IMAGE_LAYERS {
+            return invalid_archive(format!(
+                "an image has more than {} layers",
+                limits::MAX_IMAGE_LAYERS
+            ));
+        }
+        let config = part(&image.config)?;
+        let declared = diff_ids(&config);
+        let config = add_blob(files, media::CONFIG, config, None)?;
+        let mut layers = Vec::new();
+        for (at, path) in image.layers.iter().enumerate() {
+            let layer = part(path)?;
+            let declared = declared.get(at).copied().filter(|_| is_plain_tar(&layer));
+            layers.push(add_blob(files, media_type(&layer)?, layer, declared)?);
+        }
+        let manifest = document(&media::manifest(&config, &layers))?;
+        let mut manifest = add_blob(files, media::MANIFEST, manifest, None)?;
+        let tags = image.repo_tags.unwrap_or_default();
+        if tags.is_empty() {
+            listed.push(manifest.clone());
+        }
+        for tag in tags {
+            manifest["annotations"] = json!({ media::REF_NAME: tag });
+            listed.push(manifest.clone());
+        }
+    }
+    let index = json!({ "schemaVersion": 2, "manifests": listed });
+    files.insert("index.json".into(), document(&index.to_string())?);
+    files.insert("oci-layout".into(), document(media::LAYOUT)?);
+    Ok(())
+}
+
+/// Returns the digests of the uncompressed layers from an image's config, or none if the config is
+/// unreadable.
+fn diff_ids(config: &ArchiveEntry) -> Vec<Digest> {
+    let config = BufReader::new(config.clone().take(limits::MAX_MANIFEST_BYTES as u64));
+    let read = serde_json::from_reader::<_, ConfigFile>(config);
+    read.map_or_else(|_| Vec::new(), |config| config.diff_ids())
+}
+
+/// Returns whether a layer is uncompressed, in which case its digest equals its diff id.
+fn is_plain_tar(layer: &ArchiveEntry) -> bool {
+    let mut block = [0; 512];
+    layer.clone().read_exact(&mut block).is_ok() && block[257..262] == *b"ustar"
+}
+
+/// Adds a blob at its layout path and returns its descriptor. A `declared` digest avoids hashing the blob
+/// here; it is verified against the content before anything is sent.
+fn add_blob(
+    files: &mut ArchiveEntries,
+    media_type: &str,
+    part: ArchiveEntry,
+    declared: Option<Digest>,
+) -> io::Result<Value> {
+    let size = part.size();
+    let digest = declared.map_or_else(|| part.clone().digest(), Ok)?;
+    files.insert(media::path(digest), part);
+    Ok(media::descriptor(media_type, digest, size))
+}
+
+fn media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
+    let mut magic = [0; 4];
+    let got = layer.clone().read(&mut magic)?;
+    Ok(match &magic[..got] {
+        [0x1f, 0x8b, ..] => media::LAYER_GZIP,
+        [0x28, 0xb5, 0x2f, 0xfd] => media::LAYER_ZSTD,
+        _ => media::LAYER,
+    })
+}
+
+fn document(content: &str) -> io::Result<ArchiveEntry> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(content.as_bytes())?;
+    Ok(ArchiveEntry::whole(file, content.len() as u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::image::read::Layout;
+    use crate::error::Code;
+
+    /// Returns an archive as `docker save` 1.10 to 24 writes it: a directory per layer, and links for
+    /// duplicate layers.
+    fn saved(layers: &[&str]) -> Vec<u8> {
+        let mut tar = tar::Builder::new(Vec::new());
+        let mut add = |path: &str, content: &[u8]| {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            tar.append_data(&mut header, path, content).expect("memory");
+        };
+        let layer = [0; 1_024]; // no entries
+        let digest = Digest::of(&layer);
+        let ids = vec![digest.to_string(); layers.len()];
+        let config = json!({ "architecture": "amd64", "os": "linux", "rootfs": { "type": "layers", "diff_ids": ids } });
+        add("config.json", config.to_string().as_bytes());
+        add("one/layer.tar", &layer);
+        let manifest = json!([{ "Config": "config.json", "RepoTags": ["shop/web:v1"], "Layers": layers }]);
+        add("manifest.json", manifest.to_string().as_bytes());
+        let mut link = tar::Header::new_gnu();
+        link.set_entry_type(tar::EntryType::Symlink);
+        link.set_size(0);
+        tar.append_link(&mut link, "two/layer.tar", "../one/layer.tar")
+            .expect("memory");
+        tar.into_inner().expect("memory")
+    }
+
+    fn read(archive: &[u8]) -> Result<(Option<String>, usize), Code> {
+        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
+        file.write_all(archive).expect("write the archive");
+        let image = Layout::open(file.path()).and_then(|layout| layout.verify(None));
+        image
+            .map(|image| (image.reference, image.layers.len()))
+            .map_err(|e| e.code())
+    }
+
+    #[test]
+    fn docker_archive_is_read_with_any_compression() {
+        let tar = saved(&["one/layer.tar", "two/layer.tar"]);
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(&tar).expect("memory");
+        let zstd = zstd::encode_all(&*tar, 1).expect("memory");
+        for archive in [&tar, &gzip.finish().expect("memory"), &zstd] {
+            assert_eq!(read(archive), Ok((Some("shop/web:v1".into()), 2)));
+        }
+        assert_eq!(read(&saved(&["three/layer.tar"])), Err(Code::NotOciLayout));
+    }
+
+    #[test]
+    fn link_resolves_within_the_archive() {
+        for (link, target, name) in [
+            ("a/layer.tar", "../b/layer.tar", "b/layer.tar"),
+            ("a", "b", "b"),
+            ("a/b", "../../../etc/passwd", "etc/passwd"),
+        ] {
+            assert_eq!(resolve_link(link, target), name);
+        }
+    }
+}

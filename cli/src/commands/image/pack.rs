@@ -1,0 +1,199 @@
+//! Builds an OCI image from one static binary.
+//!
+//! The output is reproducible: the archive contains no timestamp, host name or user name, so digests can be
+//! compared across machines.
+
+use bulkhead_proto::Digest;
+use bulkhead_proto::wire::FileOwner;
+use clap::Args;
+use serde_json::json;
+
+use super::{elf, media};
+use crate::command::{numeric_user, variable};
+use crate::error::{CliError, CliResultExt as _, Code};
+
+/// The default, unprivileged user. Unlike `nobody`, this id is not shared with other software.
+const DEFAULT_USER: &str = "65532:65532";
+/// The binary's directory in the image.
+const BINARY_DIR: &str = "bin";
+
+/// The image's metadata and runtime configuration.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct PackOptions {
+    /// The binary's file name in the image.
+    #[arg(skip)]
+    pub(crate) program_name: String,
+    /// The image's name inside the layout.
+    #[arg(skip)]
+    pub(crate) reference: Option<String>,
+    /// Entry point to use instead of the binary; repeat for each argument
+    #[arg(long, allow_hyphen_values = true)]
+    pub(crate) entrypoint: Vec<String>,
+    /// Set an environment variable (NAME=value) in the image
+    #[arg(short, long, value_parser = variable)]
+    pub(crate) env: Vec<String>,
+    /// uid[:gid] to run as [default: a non-root user]
+    #[arg(short, long, value_parser = numeric_user)]
+    pub(crate) user: Option<String>,
+}
+
+/// An image in memory: a tar of an OCI layout, and its manifest digest.
+#[derive(Debug)]
+pub(crate) struct PackedImage {
+    /// The layout as a tar.
+    pub(crate) archive: Vec<u8>,
+    /// Digest of the manifest.
+    pub(crate) manifest: Digest,
+}
+
+/// Packs `program` into an image. Rejects a binary that is not self-contained.
+pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
+    let name = &options.program_name;
+    let help = "link it statically: a musl target, or -C target-feature=+crt-static";
+    let architecture = elf::static_architecture(program).or_cli_error(Code::NotStaticProgram, name, help)?;
+    if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
+    {
+        let help = "rename the file: at most 90 bytes, no '/'";
+        let reason = format!("'{name}' is not a valid file name");
+        return Err(CliError::new(Code::BadField, "program", reason, help));
+    }
+
+    let path = format!("{BINARY_DIR}/{name}");
+    let layer = [
+        (BINARY_DIR, None, owned_by_root(0o755)),
+        (&path, Some(program), owned_by_root(0o755)),
+    ];
+    let layer = tar(layer).map_err(archive_error)?;
+    let entrypoint = match options.entrypoint.as_slice() {
+        [] => vec![format!("/{path}")],
+        given => given.to_vec(),
+    };
+    let run = json!({
+        "Entrypoint": entrypoint,
+        "Env": options.env,
+        "User": options.user.as_deref().unwrap_or(DEFAULT_USER),
+        "WorkingDir": "/",
+    });
+    layout(&layer, architecture, &run, options.reference.as_deref())
+}
+
+/// Packs one layer into an image that has no entry point.
+pub(crate) fn pack_layer(layer: &[u8]) -> Result<PackedImage, CliError> {
+    let architecture = match std::env::consts::ARCH {
+        "aarch64" => "arm64",
+        _ => "amd64",
+    };
+    layout(layer, architecture, &json!({}), None)
+}
+
+/// Builds a single-layer image with the runtime configuration `run`.
+fn layout(
+    layer: &[u8],
+    architecture: &str,
+    run: &serde_json::Value,
+    reference: Option<&str>,
+) -> Result<PackedImage, CliError> {
+    let config = json!({
+        "architecture": architecture,
+        "os": "linux",
+        "config": run,
+        "rootfs": { "type": "layers", "diff_ids": [Digest::of(layer).to_string()] },
+    })
+    .to_string();
+    let described = |kind, content: &[u8]| media::descriptor(kind, Digest::of(content), content.len() as u64);
+    let layers = [described(media::LAYER, layer)];
+    let manifest = media::manifest(&described(media::CONFIG, config.as_bytes()), &layers);
+    let mut listed = described(media::MANIFEST, manifest.as_bytes());
+    listed["platform"] = json!({ "architecture": architecture, "os": "linux" });
+    if let Some(reference) = reference {
+        listed["annotations"] = json!({ media::REF_NAME: reference });
+    }
+    let index = json!({ "schemaVersion": 2, "mediaType": media::INDEX, "manifests": [listed] }).to_string();
+
+    let blob = |content: &[u8]| media::path(Digest::of(content));
+    let files: [(&str, &[u8]); 5] = [
+        ("oci-layout", media::LAYOUT.as_bytes()),
+        ("index.json", index.as_bytes()),
+        (&blob(manifest.as_bytes()), manifest.as_bytes()),
+        (&blob(config.as_bytes()), config.as_bytes()),
+        (&blob(layer), layer),
+    ];
+    let files = files.map(|(path, content)| (path, Some(content), owned_by_root(0o644)));
+    Ok(PackedImage {
+        archive: tar(files).map_err(archive_error)?,
+        manifest: Digest::of(manifest.as_bytes()),
+    })
+}
+
+fn archive_error(e: std::io::Error) -> CliError {
+    let help = "give the binary a shorter, simpler name";
+    CliError::new(Code::BadField, "archive", e.to_string(), help)
+}
+
+/// Builds a reproducible tar. An entry without content is a directory.
+pub(crate) fn tar<'a>(
+    entries: impl IntoIterator<Item = (&'a str, Option<&'a [u8]>, FileOwner)>,
+) -> std::io::Result<Vec<u8>> {
+    let mut tar = tar::Builder::new(Vec::new());
+    for (path, content, owner) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(match content {
+            Some(_) => tar::EntryType::Regular,
+            None => tar::EntryType::Directory,
+        });
+        header.set_mode(owner.mode);
+        header.set_uid(owner.uid.into());
+        header.set_gid(owner.gid.into());
+        header.set_mtime(0);
+        let content = content.unwrap_or_default();
+        header.set_size(content.len() as u64);
+        tar.append_data(&mut header, path, content)?;
+    }
+    tar.into_inner()
+}
+
+/// Returns root ownership with the given mode.
+pub(crate) fn owned_by_root(mode: u32) -> FileOwner {
+    FileOwner {
+        mode,
+        ..FileOwner::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::image::elf::tests::program;
+
+    #[test]
+    fn packing_is_reproducible() {
+        let options = PackOptions {
+            program_name: "web".into(),
+            ..Default::default()
+        };
+        let (one, two) = (pack(&program(&[1]), &options), pack(&program(&[1]), &options));
+        let (one, two) = (one.expect("a static program"), two.expect("a static program"));
+        assert_eq!(one.archive, two.archive);
+        let other = PackOptions {
+            user: Some("0".into()),
+            ..options
+        };
+        assert_ne!(
+            pack(&program(&[1]), &other).expect("a static program").manifest,
+            one.manifest
+        );
+    }
+
+    #[test]
+    fn dynamic_binary_or_invalid_name_is_rejected() {
+        let named = |name: &str| PackOptions {
+            program_name: name.into(),
+            ..Default::default()
+        };
+        let code = |file: &[u8], name| pack(file, &named(name)).map(|_| ()).map_err(|e| e.code());
+        assert_eq!(code(&program(&[3]), "web"), Err(Code::NotStaticProgram));
+        for name in ["", "..", "a/b"] {
+            assert_eq!(code(&program(&[1]), name), Err(Code::BadField), "{name}");
+        }
+    }
+}

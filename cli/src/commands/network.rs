@@ -1,0 +1,80 @@
+//! `network`: manages networks. Services in the same network may connect to each other.
+
+use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::wire::{Label, ListItem, Network};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::args::field;
+use crate::commands::secret::name;
+use crate::error::CliError;
+use crate::output::{Filters, text};
+use crate::resource::{self, Identify, Printable, Selectors};
+
+/// Subcommands of `network`.
+#[derive(Debug, Subcommand)]
+#[command(
+    after_help = "Services in the same network can connect to each other by name, on any port. A stack file defines \
+     its own networks; a network created here can be shared by several stacks with 'external: true'."
+)]
+pub(crate) enum NetworkCommand {
+    /// Create a network
+    Create {
+        /// Name of the network
+        #[arg(value_parser = name)]
+        name: String,
+        /// Set a label
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+        label: Vec<Label>,
+        /// Accepted for compatibility with Docker: there is one kind of network
+        #[arg(short, long, hide = true)]
+        driver: Option<String>,
+        /// Accepted for compatibility with Docker: it has no effect
+        #[arg(long, hide = true)]
+        attachable: bool,
+    },
+    /// List networks and their services
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Show detailed information on networks
+    Inspect(Selectors<Network>),
+    /// Remove networks that no service uses
+    #[command(visible_alias = "remove")]
+    Rm(Selectors<Network>),
+}
+
+pub(crate) async fn run(verb: NetworkCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match verb {
+        NetworkCommand::Create { name, label, .. } => {
+            let network = Network {
+                id: text::new_id().to_vec(),
+                name,
+                labels: label,
+                ..Default::default()
+            };
+            let id = app.connect()?.create(network).await?;
+            app.print_id(&id)
+        }
+        NetworkCommand::Ls(filters) => resource::ls::<Network>(app, &filters).await,
+        NetworkCommand::Inspect(args) => resource::inspect::<Network>(app, &args.selectors).await,
+        NetworkCommand::Rm(args) => {
+            resource::rm(app, Network::ABOUT, &args.selectors, false, Identify::ByName).await
+        }
+    }
+}
+
+impl Printable for Network {
+    const HEADERS: &'static [&'static str] = &["ID", "NAME", "SERVICES"];
+    const KEYS: &'static [&'static str] = &["id", "name", "stack"];
+
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+        let id = app.id_cell(&text::id(&self.id));
+        vec![id, self.name.clone(), more.services.join(" ")]
+    }
+
+    fn json(&self, more: &ListItem) -> Value {
+        let own = json!({ "stack": self.stack, "services": more.services });
+        resource::with_common_fields(self, &self.name, &self.labels, own)
+    }
+}

@@ -1,0 +1,719 @@
+//! `node`: the machines of the cluster, managers and workers.
+
+mod machine;
+mod role;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, ListItem,
+    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState,
+    UpdateNodeRequest,
+};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+pub(crate) use self::machine::Machine;
+use crate::app::App;
+use crate::args::field;
+use crate::client::connection::{Connection, Control, RequestTimeouts, removal};
+use crate::client::wait::{self, WaitOptions};
+use crate::commands::host::ssh;
+use crate::commands::secret;
+use crate::commands::task;
+use crate::error::CliError;
+use crate::output::{Filters, Format, Listing, Row, text};
+use crate::resource::{self, Selectors};
+
+/// Name of the feature entries with which a worker reports that its machine lacks something.
+const FALLBACK_FEATURE: &str = "fallback";
+
+/// The columns of `node ls`.
+const HEADERS: [&str; 11] = [
+    "ID",
+    "NAME",
+    "ROLE",
+    "STATE",
+    "AVAILABILITY",
+    "ADDRESS",
+    "LEADER",
+    "CLOCK",
+    "RENEWED",
+    "CERTIFICATE ENDS",
+    "VERSION",
+];
+
+/// Subcommands of `node`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Add a server to the cluster over ssh
+    Add(ssh::AddOptions),
+    /// List nodes
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// List the tasks of nodes, including stopped tasks
+    Ps {
+        /// Names or ids; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Show detailed information on nodes
+    Inspect {
+        /// Names or ids; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Also show which secrets the nodes hold or held, and why
+        #[arg(long)]
+        exposure: bool,
+    },
+    /// Update a node's labels or availability, or clear a manager's clone alarm
+    Update(Update),
+    /// Move all tasks off nodes, schedule no new ones there, and wait until the tasks have stopped
+    Drain(NodesAndWait),
+    /// Stop scheduling new tasks on nodes
+    Pause(Selectors<Node>),
+    /// Resume scheduling tasks on nodes
+    Activate(Selectors<Node>),
+    /// Quarantine untrusted nodes, and list the secrets that they held
+    Quarantine {
+        #[command(flatten)]
+        which: Selectors<Node>,
+        /// Allow quarantining a voting manager that is permanently lost
+        #[arg(long)]
+        force: bool,
+        /// Quarantine only the worker of a machine that is also a manager
+        #[arg(long)]
+        worker_only: bool,
+    },
+    /// Promote nodes to managers, and wait until they are voters
+    Promote {
+        #[command(flatten)]
+        nodes: NodesAndWait,
+        /// Start a manager on this server over ssh, for a node that runs only a worker
+        #[arg(long, value_name = "[USER@]HOST", value_parser = crate::commands::host::ssh::destination)]
+        ssh: Option<String>,
+    },
+    /// Demote a manager to a standby, and rotate the key ring and the root CA that it had access to
+    Demote {
+        /// Name or id; the first 12 characters of an id are enough
+        node: String,
+        /// Skip key rotation: trust the machine to keep no copy of what it could decrypt
+        #[arg(long)]
+        clean: bool,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// Approve pending join requests
+    Approve(PendingNodes),
+    /// Reject pending join requests
+    Reject(PendingNodes),
+    /// Remove machines from the cluster permanently. A drained machine that is also a manager is demoted
+    /// first
+    #[command(visible_alias = "remove")]
+    Rm {
+        #[command(flatten)]
+        which: Selectors<Node>,
+        /// Remove a node even if it is ready
+        #[arg(long)]
+        force: bool,
+        /// Do not rotate the key ring and the root CA; only for a manager whose disk no third party could
+        /// read
+        #[arg(long)]
+        clean: bool,
+        /// Remove only the worker of a machine that is also a manager
+        #[arg(long)]
+        worker_only: bool,
+    },
+}
+
+/// Arguments of a node command that waits for completion.
+#[derive(Debug, Args)]
+pub(crate) struct NodesAndWait {
+    #[command(flatten)]
+    which: Selectors<Node>,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+/// Machines whose join is pending approval.
+#[derive(Debug, Args)]
+pub(crate) struct PendingNodes {
+    /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key are enough
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+/// Flags of `node update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Name or id; the first 12 characters of an id are enough
+    node: String,
+    /// Add or update a label
+    #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Set the availability: active, pause or drain
+    #[arg(long, value_parser = availability)]
+    availability: Option<Availability>,
+    /// Clear a manager's clone alarm, once the copy of its superseded key has been found or identified as an
+    /// old backup
+    #[arg(long)]
+    clear_alarm: bool,
+}
+
+fn availability(text: &str) -> Result<Availability, String> {
+    match text {
+        "active" => Ok(Availability::Active),
+        "pause" => Ok(Availability::Pause),
+        "drain" => Ok(Availability::Drain),
+        _ => Err("expected one of active, pause, drain".into()),
+    }
+}
+
+pub(crate) async fn run(verb: NodeCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match verb {
+        NodeCommand::Add(options) => Box::pin(ssh::add(options, app)).await,
+        NodeCommand::Ls(filters) => ls(app, &filters).await,
+        NodeCommand::Ps { nodes, filters } => task::print_for_nodes(app, nodes, &filters).await,
+        NodeCommand::Inspect { nodes, exposure } => {
+            let mut connection = app.connect()?;
+            let status = connection.status().await?;
+            let mut found = Vec::new();
+            for selector in &nodes {
+                let mut node = Machine::get(&mut connection, selector).await?.json(&status);
+                if exposure {
+                    let held = held_secrets(&mut connection, selector).await?;
+                    node["exposure"] = held.iter().map(secret::exposed_json).collect();
+                }
+                found.push(node);
+            }
+            app.inspect(&found)
+        }
+        NodeCommand::Update(update) => {
+            let request = UpdateNodeRequest {
+                availability: update.availability.unwrap_or_default().into(),
+                label_add: update.label_add,
+                label_rm: update.label_rm,
+                clear_alarm: update.clear_alarm,
+                ..Default::default()
+            };
+            update_nodes(app, &[update.node], request).await
+        }
+        NodeCommand::Drain(options) => drain(app, options).await,
+        NodeCommand::Pause(which) => {
+            update_nodes(app, &which.selectors, availability_update(Availability::Pause)).await
+        }
+        NodeCommand::Activate(which) => {
+            update_nodes(app, &which.selectors, availability_update(Availability::Active)).await
+        }
+        NodeCommand::Quarantine {
+            which,
+            force,
+            worker_only,
+        } => quarantine(app, which.selectors, force, worker_only).await,
+        NodeCommand::Promote { nodes, ssh } => {
+            role::promote(app, nodes.which.selectors, ssh, nodes.waiting).await
+        }
+        NodeCommand::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
+        NodeCommand::Approve(args) => decide_pending_joins(app, args.nodes, NodeChange::Approve).await,
+        NodeCommand::Reject(args) => decide_pending_joins(app, args.nodes, NodeChange::Reject).await,
+        NodeCommand::Rm {
+            which,
+            force,
+            clean,
+            worker_only,
+        } => remove(app, which.selectors, force, clean, worker_only).await,
+    }
+}
+
+/// Returns the secrets that a node holds or held.
+async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, CliError> {
+    let place = format!("node {node}");
+    let node = node.to_owned();
+    let secret = String::new();
+    let request = GetExposureRequest { node, secret };
+    let exposure = connection.query(&place, request, Control::get_exposure).await?;
+    Ok(exposure.secrets)
+}
+
+/// Tells the user what a former manager could decrypt, what the cluster does about it, and what remains to be
+/// done.
+async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>) -> Result<(), CliError> {
+    app.info("the other managers no longer accept it; its host keeps a copy of the state until it is wiped");
+    app.info(
+        "it could decrypt every secret and the root key: the key ring and the root CA are rotated \
+         automatically",
+    );
+    app.info("('bulkhead cluster status' and 'bulkhead cluster ca status' show the progress)");
+    let secrets: Vec<Secret> = connection.all().await?;
+    if !secrets.is_empty() {
+        let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
+        app.info(&format!(
+            "if the host cannot be trusted, change these secrets at their source: {names}"
+        ));
+    }
+    Ok(())
+}
+
+/// Changes a node's role or membership, and returns its id.
+async fn send_node_change(
+    connection: &mut Connection,
+    selector: &str,
+    change: NodeChange,
+    (force, clean): (bool, bool),
+) -> Result<String, CliError> {
+    let request = NodeRequest {
+        request_id: text::new_id().to_vec(),
+        change: change.into(),
+        selector: selector.to_owned(),
+        force,
+        clean,
+    };
+    let place = format!("node {selector}");
+    // Admitting a node issues a certificate.
+    let changed = connection.change_within(RequestTimeouts::SIGNING, &place, request, Control::change_node);
+    Ok(text::id(&changed.await?.id))
+}
+
+/// Approves or rejects pending joins.
+async fn decide_pending_joins(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    change: NodeChange,
+) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    for selector in nodes {
+        let id = send_node_change(&mut connection, &selector, change, (false, false)).await?;
+        app.print(&format!("{id}\n"))?;
+    }
+    Ok(())
+}
+
+/// Removes nodes permanently, and reports which keys they may still have.
+async fn remove(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    force: bool,
+    clean: bool,
+    worker_only: bool,
+) -> Result<(), CliError> {
+    app.confirm(&format!("Permanently remove {}?", nodes.join(", ")))?;
+    let mut connection = app.connect()?;
+    for selector in nodes {
+        let place = format!("node {selector}");
+        let machine = Machine::get(&mut connection, &selector)
+            .await?
+            .narrow(worker_only)?;
+        let node = &machine.node;
+        let is_demoted = role::leave_quorum(app, &mut connection, &machine, force, clean).await?;
+        // The leader may have removed the manager's record during the demotion.
+        let current = Machine::get(&mut connection, &text::id(&node.id))
+            .await?
+            .narrow(worker_only)?;
+        let request = RemoveRequest {
+            force,
+            clean,
+            ..removal(Kind::Node, &current.manager().id)
+        };
+        connection.remove(&place, request).await?;
+        app.print_id(&node.id)?;
+        match (is_demoted || machine.manager().role() == Role::Manager, clean) {
+            (false, _) => {}
+            (true, true) => app.info(
+                "no keys are rotated: anyone with its disk and its key file can still decrypt every \
+                 secret and the root key",
+            ),
+            (true, false) => report_manager_exposure(&mut connection, app).await?,
+        }
+    }
+    Ok(())
+}
+
+/// Quarantines nodes, and reports which secrets are exposed.
+async fn quarantine(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    force: bool,
+    worker_only: bool,
+) -> Result<(), CliError> {
+    app.confirm(&format!("Permanently quarantine {}?", nodes.join(", ")))?;
+    for selector in nodes {
+        let mut connection = app.connect()?;
+        let machine = Machine::get(&mut connection, &selector)
+            .await?
+            .narrow(worker_only)?;
+        let node = &machine.node;
+        // Select by id: see [`removal`]. The manager's id selects the whole machine.
+        let id = text::id(&machine.manager().id);
+        send_node_change(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
+        app.print_id(&node.id)?;
+        let held = held_secrets(&mut connection, &selector).await?;
+        let names: BTreeSet<String> = held.into_iter().map(|exposed| exposed.secret_name).collect();
+        app.info(&match Vec::from_iter(names).join(", ").as_str() {
+            "" => format!("node {selector} is quarantined; it held no secret, as far as the cluster knows"),
+            names => format!(
+                "node {selector} is quarantined; it held: {names}\nchange each at its source, then update \
+                 it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
+            ),
+        });
+        if machine.companion.is_some() && machine.manager().role() == Role::Manager {
+            report_manager_exposure(&mut connection, app).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns an update that sets only the availability.
+fn availability_update(availability: Availability) -> UpdateNodeRequest {
+    UpdateNodeRequest {
+        availability: availability.into(),
+        ..Default::default()
+    }
+}
+
+/// Applies the same update to each of these nodes.
+async fn update_nodes(
+    app: &mut App<'_>,
+    nodes: &[String],
+    mut update: UpdateNodeRequest,
+) -> Result<(), CliError> {
+    for selector in nodes {
+        update.request_id = text::new_id().to_vec();
+        update.selector.clone_from(selector);
+        let mut connection = app.connect()?;
+        let place = format!("node {selector}");
+        let changed = connection.change(&place, update.clone(), Control::update_node);
+        app.print_id(&changed.await?.id)?;
+    }
+    Ok(())
+}
+
+/// Drains nodes, and waits until no task runs on them.
+async fn drain(app: &mut App<'_>, NodesAndWait { which, waiting }: NodesAndWait) -> Result<(), CliError> {
+    let nodes = &which.selectors;
+    update_nodes(app, nodes, availability_update(Availability::Drain)).await?;
+    if waiting.detach {
+        return Ok(());
+    }
+    let mut connection = app.connect()?;
+    let mut progress = app.progress();
+    let poll = async {
+        let mut pause = wait::POLL_INTERVAL / 8; // most tasks stop quickly
+        loop {
+            let mut left = 0;
+            for node in nodes {
+                let request = ListRequest {
+                    node: node.clone(),
+                    ..ListRequest::of(Kind::Task)
+                };
+                let tasks = connection.list(request).await?;
+                let state = |task: &Task| task.status.as_ref().map_or(0, |status| status.state);
+                let tasks = tasks.iter().filter_map(ListItem::of);
+                let count = tasks
+                    .filter(|task| state(task) < TaskState::Complete.into())
+                    .count();
+                progress.set(node, &format!("{count} tasks left"));
+                left += count;
+            }
+            if left == 0 {
+                return Ok(());
+            }
+            tokio::time::sleep(pause).await;
+            pause = wait::POLL_INTERVAL.min(pause * 2);
+        }
+    };
+    let help = "the drain continues; 'bulkhead node ls' and 'bulkhead task ls' show its progress";
+    wait::with_timeout(waiting.patience, "node drain", help, poll).await
+}
+
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let status = connection.status().await?;
+    let nodes: Vec<Node> = connection.all().await?;
+    let join_tokens: Vec<JoinToken> = connection.all().await?;
+    let now = text::now_ms();
+    let mut rows: Vec<Row> = Machine::group(&nodes)
+        .iter()
+        .map(|machine| row(app, machine, &status))
+        .collect();
+    let waiting = join_tokens.iter().filter(|token| token.expires_at > now);
+    let waiting = waiting.flat_map(|join_token| join_token.waiting.iter().map(move |who| (join_token, who)));
+    rows.extend(
+        waiting
+            .clone()
+            .map(|(join_token, who)| pending_join_row(app, join_token, who)),
+    );
+    let listing = Listing {
+        headers: &HEADERS,
+        keys: &["id", "name", "role", "state", "availability", "leader", "address"],
+        rows,
+    };
+    app.list(listing, filters)?;
+    if !app.global.quiet && app.global.format.is_none_or(|format| format == Format::Table) {
+        for node in nodes.iter().filter(|node| node.status() == NodeStatus::NotReady) {
+            app.info(&format!(
+                "{} cannot start tasks: {}",
+                node.name, node.status_reason
+            ));
+        }
+        for warning in nodes.iter().filter_map(clone_warning) {
+            app.info(&warning);
+        }
+        for (_, who) in waiting {
+            let name = &who.name;
+            let from = or_unknown(&who.seen);
+            let key = hex(&who.key_id);
+            app.info(&format!(
+                "{name} is waiting for 'bulkhead node approve {name}' or 'node reject {name}': from \
+                 {from}, key {key}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
+    let node = &machine.node;
+    let id = text::id(&node.id);
+    let json = machine.json(status);
+    let simulated = if is_simulated(node) { ", simulated" } else { "" };
+    let version = node
+        .description
+        .as_ref()
+        .map(|description| description.binary_version.clone());
+    let cells = vec![
+        app.id_cell(&id),
+        node.name.clone(),
+        machine.roles().join(","),
+        format!("{}{simulated}", machine.state()),
+        availability_word(node).into(),
+        machine.manager().address.clone(),
+        if json["leader"] == true { "leader" } else { "" }.into(),
+        format_clock_offset(node),
+        text::from_now(issued_at(node)),
+        text::from_now(not_after(node)),
+        version.unwrap_or_default(),
+    ];
+    Row { id, cells, json }
+}
+
+/// Returns the sandbox features that a node's worker reports as unavailable.
+pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, CliError> {
+    let nodes: Vec<Node> = app.connect()?.all().await?;
+    let about = nodes.into_iter().find(|node| node.name == name);
+    let features = about
+        .and_then(|node| node.description)
+        .unwrap_or_default()
+        .features;
+    let fallbacks = features
+        .into_iter()
+        .filter(|feature| feature.name == FALLBACK_FEATURE);
+    Ok(fallbacks.map(|feature| feature.state).collect())
+}
+
+/// Returns the warning for a node whose key has been cloned.
+fn clone_warning(node: &Node) -> Option<String> {
+    let clone = node.clone_seen.as_ref()?;
+    let (name, from) = (&node.name, or_unknown(&clone.address));
+    let at = text::date(clone.at);
+    let next = match node.quarantined_at {
+        0 => format!(
+            "managers are not quarantined automatically: see docs/operations/lost-and-untrusted-nodes.md, \
+             then run 'bulkhead node update --clear-alarm {name}'"
+        ),
+        _ => format!(
+            "the node is quarantined: 'bulkhead node inspect --exposure {name}' lists the secrets that it held"
+        ),
+    };
+    Some(format!(
+        "a client at {from} presented a superseded key of {name} at {at}: a clone or an old backup; {next}"
+    ))
+}
+
+/// Returns the `node ls` row for a pending join.
+fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::PendingJoin) -> Row {
+    let id = text::id(&pending.node_id);
+    let json = json!({
+        "id": id,
+        "name": pending.name,
+        "role": text::role(join_token.role()),
+        "state": "waiting",
+        "address": pending.seen,
+        "advertised": pending.address,
+        "key_id": hex(&pending.key_id),
+        "token": text::id(&join_token.id),
+        "since": text::time(pending.since),
+        "until": text::time(join_token.expires_at),
+    });
+    let version = pending
+        .description
+        .as_ref()
+        .map(|description| description.binary_version.clone());
+    let cells = vec![
+        app.id_cell(&id),
+        pending.name.clone(),
+        text::role(join_token.role()).into(),
+        "waiting".into(),
+        "-".into(),
+        pending.seen.clone(),
+        String::new(),
+        "-".into(),
+        "-".into(),
+        text::from_now(join_token.expires_at),
+        version.unwrap_or_default(),
+    ];
+    Row { id, cells, json }
+}
+
+fn or_unknown(address: &str) -> &str {
+    text::or(address, "an unknown address")
+}
+
+/// Returns the expiry of the newest certificate. An older one may expire later if the validity was shortened.
+fn not_after(node: &Node) -> i64 {
+    node.keys.last().map_or(0, |key| key.not_after)
+}
+
+/// Returns when the newest certificate was issued. Its validity is backdated slightly.
+fn issued_at(node: &Node) -> i64 {
+    let issued = |key: &wire::NodeKey| {
+        key.not_before
+            .saturating_add(millis(limits::CERTIFICATE_BACKDATE))
+    };
+    node.keys.last().map_or(0, issued)
+}
+
+/// Returns whether the node is a simulated worker.
+fn is_simulated(node: &Node) -> bool {
+    node.description.as_ref().is_some_and(|about| about.simulated)
+}
+
+fn state(node: &Node) -> &'static str {
+    match node.status() {
+        NodeStatus::Unspecified | NodeStatus::Unknown => "unknown",
+        NodeStatus::Ready => "ready",
+        NodeStatus::NotReady => "not-ready",
+        NodeStatus::Down => "down",
+    }
+}
+
+fn availability_word(node: &Node) -> &'static str {
+    match node.availability() {
+        _ if node.quarantined_at != 0 => "quarantine",
+        Availability::Unspecified | Availability::Active => "active",
+        Availability::Pause => "pause",
+        Availability::Drain => "drain",
+    }
+}
+
+/// Returns a short description of a node, for events.
+pub(crate) fn summary(node: &Node) -> String {
+    let clone = node.clone_seen.as_ref().map_or("", |_| " with a clone");
+    let role = text::role(node.role());
+    format!("{role} {} {}{clone}", state(node), availability_word(node))
+}
+
+/// Returns a node's JSON representation.
+pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
+    let manager = node.role() == Role::Manager;
+    let member = status.members.iter().find(|m| manager && m.node_id == node.id);
+    let about = node.description.as_ref();
+    json!({
+        "id": text::id(&node.id),
+        "name": node.name,
+        "role": text::role(node.role()),
+        "address": node.address,
+        "state": state(node),
+        "state_reason": node.status_reason,
+        "state_since": text::time(node.status_since),
+        "availability": availability_word(node),
+        "simulated": is_simulated(node),
+        "leader": member.is_some_and(|m| m.leader),
+        "wanted_role": match node.wanted_role() {
+            Role::Unspecified => text::role(node.role()),
+            wanted => text::role(wanted),
+        },
+        "voter": member.is_some_and(|m| m.voter),
+        "member_id": node.member_id,
+        "labels": text::labels(&node.labels),
+        "clock_ahead_ms": (node.clock_measured_at != 0).then_some(node.clock_ahead_ms),
+        "clock_measured_at": text::time(node.clock_measured_at),
+        "certificate_not_after": text::time(not_after(node)),
+        "certificate_issued_at": text::time(issued_at(node)),
+        "keys": node.keys.iter().map(|key| json!({
+            "key_id": hex(&key.key_id),
+            "not_before": text::time(key.not_before),
+            "not_after": text::time(key.not_after),
+        })).collect::<Vec<_>>(),
+        "clone_seen": node.clone_seen.as_ref().map(|clone| json!({
+            "at": text::time(clone.at),
+            "address": clone.address,
+            "key_id": hex(&clone.key_id),
+        })),
+        "description": about.map(|about| json!({
+            "hostname": about.hostname,
+            "architecture": about.architecture,
+            "operating_system": about.operating_system,
+            "kernel": about.kernel,
+            "cpu_millis": about.cpu_millis,
+            "memory_bytes": about.memory_bytes,
+            "program_version": about.binary_version,
+            "offers": about.allowed_paths.iter()
+                .map(|entry| json!({ "path": entry.path, "read_only": entry.read_only })).collect::<Vec<_>>(),
+            "offers_network": about.allows_host_network,
+            "resources": about.resources.iter()
+                .map(|resource| (resource.name.clone(), resource.amount.into())).collect::<serde_json::Map<String, Value>>(),
+            "features": about.features.iter().filter(|f| f.name != FALLBACK_FEATURE)
+                .map(|f| (f.name.clone(), Value::String(f.state.clone()))).collect::<serde_json::Map<_, _>>(),
+            "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK_FEATURE).map(|f| &f.state).collect::<Vec<_>>(),
+        })),
+        "created_at": text::time(resource::created_at(node)),
+    })
+}
+
+/// Formats a node's clock offset, as last measured by its manager.
+fn format_clock_offset(node: &Node) -> String {
+    let apart = Duration::from_millis(node.clock_ahead_ms.unsigned_abs());
+    match node.clock_measured_at {
+        0 => "-".into(),
+        _ if apart < limits::CLOCK_UPDATE_THRESHOLD => "ok".into(),
+        _ => {
+            let sign = if node.clock_ahead_ms < 0 { '-' } else { '+' };
+            let note = if apart > limits::MAX_CLOCK_SKEW { "!" } else { "" };
+            format!("{sign}{}{note}", text::rough_duration(apart))
+        }
+    }
+}
+
+/// Formats bytes as hex, for digests and key ids.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_join_shows_version_in_version_column() {
+        let who = wire::PendingJoin {
+            description: Some(wire::NodeDescription {
+                binary_version: "1.2".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let app = App::new(Default::default(), &mut out, &mut err);
+        let cells = pending_join_row(&app, &JoinToken::default(), &who).cells;
+        let cell = HEADERS.iter().zip(cells).find(|pair| *pair.0 == "VERSION");
+        assert_eq!(cell.map(|pair| pair.1).as_deref(), Some("1.2"));
+    }
+}

@@ -1,0 +1,117 @@
+//! Presents the one or two records of a machine as one node.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus, Role};
+use serde_json::Value;
+
+use crate::client::connection::Connection;
+use crate::error::{CliError, Code};
+use crate::output::text;
+
+/// The JSON fields of a machine that come from its manager's record.
+const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "wanted_role", "voter", "member_id"];
+
+/// A machine with its roles.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    /// The record that holds the name: the worker's if the machine has a worker.
+    pub(crate) node: Node,
+    /// The manager's or standby's record, if the machine has two roles.
+    pub(crate) companion: Option<Node>,
+}
+
+impl Machine {
+    /// Groups the records of a cluster by machine.
+    pub(crate) fn group(nodes: &[Node]) -> Vec<Self> {
+        let by_id: BTreeMap<&[u8], &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
+        let machine = |node: &Node| Self {
+            companion: by_id.get(&*node.companion_id).copied().cloned(),
+            node: node.clone(),
+        };
+        nodes
+            .iter()
+            .filter(|node| node.holds_name())
+            .map(machine)
+            .collect()
+    }
+
+    /// Fetches the machine that a name or the id of either record selects.
+    pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, CliError> {
+        let node: Node = connection.get(selector).await?;
+        if node.companion_id.is_empty() {
+            return Ok(Self {
+                node,
+                companion: None,
+            });
+        }
+        let other: Node = connection.get(&text::id(&node.companion_id)).await?;
+        let (node, companion) = if node.holds_name() {
+            (node, other)
+        } else {
+            (other, node)
+        };
+        Ok(Self {
+            node,
+            companion: Some(companion),
+        })
+    }
+
+    /// Drops the manager's record if `worker_only` is set, which requires a worker.
+    pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
+        if worker_only && self.node.role() != Role::Worker {
+            let reason = format!("node {} has no worker", self.node.name);
+            return Err(CliError::new(
+                Code::Invalid,
+                "--worker-only",
+                reason,
+                "omit the flag",
+            ));
+        }
+        let companion = self.companion.filter(|_| !worker_only);
+        Ok(Self {
+            node: self.node,
+            companion,
+        })
+    }
+
+    /// Returns the manager's or standby's record, or the only record.
+    pub(crate) fn manager(&self) -> &Node {
+        self.companion.as_ref().unwrap_or(&self.node)
+    }
+
+    /// Returns the records, the manager's first.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Node> {
+        self.companion.iter().chain([&self.node])
+    }
+
+    pub(crate) fn roles(&self) -> Vec<&'static str> {
+        self.records().map(|node| text::role(node.role())).collect()
+    }
+
+    /// Returns the state of the machine: `degraded` if one of its two daemons is down.
+    pub(crate) fn state(&self) -> &'static str {
+        let is_down = |node: &Node| node.status() == NodeStatus::Down;
+        if is_down(&self.node) == is_down(self.manager()) {
+            super::state(&self.node)
+        } else {
+            "degraded"
+        }
+    }
+
+    /// Returns the machine's JSON representation. The field `manager` has the keys and state of a second
+    /// role.
+    pub(crate) fn json(&self, status: &ClusterStatus) -> Value {
+        let mut json = super::json(&self.node, status);
+        json["roles"] = self.roles().into();
+        json["state"] = self.state().into();
+        if let Some(companion) = &self.companion {
+            let manager = super::json(companion, status);
+            for field in MANAGER_FIELDS {
+                json[field] = manager[field].clone();
+            }
+            json["manager"] = manager;
+        }
+        json
+    }
+}

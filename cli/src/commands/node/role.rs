@@ -1,0 +1,201 @@
+//! `node promote` and `node demote`: changes a standby to a manager and back, and reports the effect on
+//! secrets.
+
+use std::time::Duration;
+
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
+
+use super::{Machine, report_manager_exposure, send_node_change};
+use crate::app::App;
+use crate::client::connection::Connection;
+use crate::client::wait::{self, WaitOptions};
+use crate::commands::host::ssh;
+use crate::error::CliError;
+use crate::output::text;
+
+/// How long `node rm` waits for a manager to leave the quorum.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Promotes nodes one at a time, because each promotion changes the quorum.
+///
+/// A machine that runs only a worker has no manager daemon, and its worker cannot start one. `ssh_destination` starts it.
+pub(super) async fn promote(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    ssh_destination: Option<String>,
+    waiting: WaitOptions,
+) -> Result<(), CliError> {
+    if ssh_destination.is_some() && nodes.len() > 1 {
+        return Err(CliError::new(
+            Code::BadField,
+            "--ssh",
+            "the flag applies to a single node",
+            "run the command once for each node",
+        ));
+    }
+    let mut connection = app.connect()?;
+    for selector in nodes {
+        if let Some(destination) = &ssh_destination {
+            let machine = Machine::get(&mut connection, &selector).await?;
+            if machine.manager().role() == Role::Worker {
+                ssh::add_manager(destination, &machine.node, &mut connection, app).await?;
+            }
+        }
+        let id = send_node_change(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
+        app.print(&format!("{id}\n"))?;
+        if !waiting.detach {
+            let help =
+                "the promotion continues once the standby is notified: 'bulkhead node ls' shows its role";
+            let promoted = wait_for_role_change(app, &mut connection, &id, promotion_step);
+            wait::with_timeout(waiting.patience, "node promote", help, promoted).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the step that a promotion is at, or `None` if it is complete.
+fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
+    match node.role() {
+        Role::Manager if votes => None,
+        Role::Manager => Some("receiving the log and the key ring"),
+        _ => Some("not yet notified of its promotion"),
+    }
+}
+
+/// Returns the step that a demotion is at, or `None` if it is complete.
+fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
+    match node.role() {
+        // It connects as a standby only after it has wiped its store.
+        Role::Standby if node.status() == NodeStatus::Ready => None,
+        Role::Standby => Some("wiping its store"),
+        _ if votes => Some("has not yet left the quorum"),
+        _ => Some("left the quorum"),
+    }
+}
+
+/// Demotes a manager to a standby.
+pub(super) async fn demote(
+    app: &mut App<'_>,
+    node: String,
+    clean: bool,
+    waiting: WaitOptions,
+) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let was = Machine::get(&mut connection, &node).await?.manager().clone();
+    let id = send_node_change(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
+    app.print(&format!("{id}\n"))?;
+    if was.role() != Role::Manager {
+        return Ok(());
+    }
+    if !waiting.detach {
+        let help = "the demotion continues: 'bulkhead node ls' shows its role";
+        let demoted = wait_for_role_change(app, &mut connection, &id, demotion_step);
+        match wait::with_timeout(waiting.patience, "node demote", help, demoted).await {
+            Err(refusal) if refusal.code() == Code::NotFound => app.info(
+                "the host did not complete the demotion, so the cluster removed it and no longer accepts \
+                 it; until the host is wiped it still has the manager's data. It can rejoin with a standby \
+                 join token",
+            ),
+            ended => ended?,
+        }
+    }
+    match clean {
+        true => app.info(
+            "no keys are rotated: the machine is trusted to have kept no copy of what it could decrypt",
+        ),
+        false => report_manager_exposure(&mut connection, app).await?,
+    }
+    Ok(())
+}
+
+/// Demotes a reachable manager whose machine is about to be removed, and returns whether it did.
+///
+/// Unless `force` is set, the machine's worker must be drained. Otherwise the removal would fail after the demotion.
+pub(super) async fn leave_quorum(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    machine: &Machine,
+    force: bool,
+    clean: bool,
+) -> Result<bool, CliError> {
+    let Some(manager) = machine
+        .companion
+        .as_ref()
+        .filter(|node| node.role() == Role::Manager)
+    else {
+        return Ok(false);
+    };
+    // With --force the machine may be hostile, so the cluster removes it without its cooperation.
+    if force || manager.status() != NodeStatus::Ready {
+        return Ok(false);
+    }
+    let name = &manager.name;
+    let volumes: Vec<Volume> = connection.all().await?;
+    let obstacle = if machine.node.availability() != Availability::Drain {
+        Some((
+            "it is not drained",
+            format!("run 'bulkhead node drain {name}' first"),
+        ))
+    } else if volumes.iter().any(|volume| volume.node_id == machine.node.id) {
+        let help = format!(
+            "remove its volumes, or run 'bulkhead node demote {name}' and repeat with --force to lose them"
+        );
+        Some(("it has the only copy of a volume", help))
+    } else {
+        None
+    };
+    if let Some((reason, help)) = obstacle {
+        return Err(CliError::new(Code::InUse, format!("node {name}"), reason, help));
+    }
+    let id = send_node_change(
+        connection,
+        &text::id(&manager.id),
+        NodeChange::Demote,
+        (false, clean),
+    )
+    .await?;
+    let demoted = tokio::time::timeout(
+        DEMOTION_TIMEOUT,
+        wait_for_role_change(app, connection, &id, demotion_step),
+    )
+    .await;
+    match demoted {
+        // The leader removes the record of a manager that does not cooperate.
+        Ok(Err(error)) if error.code() != Code::NotFound => Err(error),
+        Ok(_) => Ok(true),
+        Err(_) => {
+            let help = "the demotion continues; repeat the command when 'bulkhead node ls' shows a standby";
+            Err(CliError::new(
+                Code::NotConverged,
+                format!("node {name}"),
+                "it is still a manager",
+                help,
+            ))
+        }
+    }
+}
+
+/// Shows a node's current step until none is left.
+async fn wait_for_role_change(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    id: &str,
+    step: fn(&Node, bool) -> Option<&'static str>,
+) -> Result<(), CliError> {
+    let mut progress = app.progress();
+    loop {
+        let node: Node = connection.get(id).await?;
+        let status = connection.status().await?;
+        let votes = status
+            .members
+            .iter()
+            .any(|member| member.node_id == node.id && member.voter);
+        let step = step(&node, votes);
+        progress.set(&node.name, step.unwrap_or(text::role(node.role())));
+        if step.is_none() {
+            return Ok(());
+        }
+        tokio::time::sleep(wait::POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,620 @@
+//! `policy`: controls which requests clients may send to a service.
+//!
+//! A policy file is a JSON list of permissions: `[{"permission": {"method": "GET", "resource": "/user"},
+//! "allow": ["web"]}]`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bulkhead_proto::limits;
+use bulkhead_proto::policy::{self, Access, InboundPolicy};
+use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
+use clap::{Args, Subcommand};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::args::input;
+use crate::commands::{service, traffic};
+use crate::error::{CliError, Code, Exit};
+use crate::output::{Filters, Listing, Row, text};
+
+/// Subcommands of `policy`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum PolicyCommand {
+    /// Set which requests clients may send to a service, without restarting its tasks
+    ///
+    /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*"}, "allow": ["web"]}]. The
+    /// resource is a regular expression that must match the whole path. A service listed in a permission may
+    /// connect, and may send only the requests that its permissions allow. '@outside' matches clients of a
+    /// published port. The method CONNECT with a resource like tcp/5432 allows all traffic on that port.
+    Set {
+        /// Name or id
+        service: String,
+        /// File with the permissions, '-' for stdin [default: keep the current permissions]
+        file: Option<String>,
+        /// Deny no request, and count those that would be denied; see 'bulkhead traffic --denied'. Meanwhile,
+        /// every service listed in --allow-from or in a permission may send any request
+        #[arg(long)]
+        audit: bool,
+    },
+    /// Print the permissions of a service in the format of 'policy set'
+    Show {
+        /// Name or id
+        service: String,
+    },
+    /// List the services that have a policy
+    #[command(visible_alias = "list")]
+    Ls {
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Remove the policy of services: clients in --allow-from may then send any request, and clients listed
+    /// only in the policy may no longer connect
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names or ids
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+    },
+    /// Check whether a policy file allows a request; exits with 8 if not
+    Test {
+        /// The permissions, '-' for stdin
+        file: String,
+        /// The client: a service, or @outside
+        caller: String,
+        #[command(flatten)]
+        request: Request,
+    },
+    /// Explain whether a service allows a client's request; exits with 8 if not
+    Why {
+        /// The client: a service, or @outside
+        caller: String,
+        /// The destination service
+        service: String,
+        #[command(flatten)]
+        request: Request,
+    },
+    /// Suggest permissions for the requests that a service has received; review them before 'policy set'
+    Suggest {
+        /// Name or id
+        service: String,
+    },
+}
+
+/// The request to evaluate.
+#[derive(Debug, Args)]
+pub(crate) struct Request {
+    /// HTTP method, like GET
+    #[arg(value_parser = method)]
+    method: String,
+    /// Request path, like /user/7
+    path: String,
+    /// The service's port; it matters if a CONNECT permission allows everything on one port
+    #[arg(long)]
+    port: Option<u16>,
+}
+
+fn method(text: &str) -> Result<String, String> {
+    policy::check_method(text).map_err(|error| format!("{error}; {}", error.hint()))?;
+    Ok(text.to_owned())
+}
+
+pub(crate) async fn run(verb: PolicyCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match verb {
+        PolicyCommand::Set { service, file, audit } => {
+            let permissions = file.map(|file| read(&file)).transpose()?;
+            let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
+            let spec = service::apply(&mut app.connect()?, &service, change).await?;
+            app.print(&format!("{}\n", spec.name))?;
+            app.info(
+                &match (audit, spec.policy.unwrap_or_default().permissions.len()) {
+                    (true, _) => "audit mode: no request is denied".to_owned(),
+                    (false, 1) => "enforced: one permission".to_owned(),
+                    (false, count) => format!("enforced: {count} permissions"),
+                },
+            );
+        }
+        PolicyCommand::Show { service } => {
+            let policy = fetch_spec(app, &service).await?.policy.unwrap_or_default();
+            if policy.audit {
+                app.info("audit mode: no request is denied");
+            }
+            app.print(&format_policy_file(&policy.permissions))?;
+        }
+        PolicyCommand::Ls { filters } => ls(app, &filters).await?,
+        PolicyCommand::Rm { services } => {
+            let mut connection = app.connect()?;
+            for service in services {
+                let spec = service::apply(&mut connection, &service, remove).await?;
+                app.print(&format!("{}\n", spec.name))?;
+            }
+        }
+        PolicyCommand::Test {
+            file,
+            caller,
+            request,
+        } => {
+            let (exit, why) = evaluate_file(read(&file)?, &caller, &request);
+            app.print(&format!("{file}: {why}\n"))?;
+            return Ok(exit);
+        }
+        PolicyCommand::Why {
+            caller,
+            service,
+            request,
+        } => {
+            let (exit, why) = evaluate_in_cluster(app, &service, &caller, &request).await?;
+            app.print(&format!("{service}: {why}\n"))?;
+            return Ok(exit);
+        }
+        PolicyCommand::Suggest { service } => suggest(app, service).await?,
+    }
+    Ok(Exit::Done)
+}
+
+/// Fetches the newest spec of a service.
+async fn fetch_spec(app: &App<'_>, service: &str) -> Result<ServiceSpec, CliError> {
+    Ok(service::newest(&app.connect()?.get(service).await?))
+}
+
+fn remove(spec: &mut ServiceSpec) -> Result<(), CliError> {
+    let place = format!("service {}", spec.name);
+    let help = "'bulkhead policy ls' lists the services that have a policy";
+    let none = || CliError::new(Code::NotFound, place, "the service has no policy", help);
+    spec.policy.take().map(drop).ok_or_else(none)
+}
+
+fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool) -> Result<(), CliError> {
+    let known = spec.policy.take().map(|policy| policy.permissions);
+    let permissions = permissions.or(known).unwrap_or_default();
+    if permissions.is_empty() && !audit {
+        let place = format!("service {}", spec.name);
+        let why = "the service has no permissions, and no file with permissions was given";
+        let help = "specify a file with permissions, or record requests first with --audit";
+        return Err(CliError::new(Code::BadField, place, why, help));
+    }
+    spec.policy = Some(AccessPolicy { permissions, audit });
+    Ok(())
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    permission: RequestPattern,
+    allow: Vec<String>,
+}
+
+impl Entry {
+    fn of(permission: &Permission) -> Self {
+        let (method, resource) = (permission.method.clone(), permission.resource.clone());
+        Self {
+            permission: RequestPattern { method, resource },
+            allow: permission.allow.clone(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RequestPattern {
+    method: String,
+    resource: String,
+}
+
+fn read(file: &str) -> Result<Vec<Permission>, CliError> {
+    let text = input::read_required(Path::new(file), limits::MAX_SPEC_BYTES)?;
+    let text = String::from_utf8(text);
+    let text =
+        text.map_err(|_| CliError::new(Code::Unreadable, file, "it is not UTF-8", "check the path"))?;
+    parse(file, &text)
+}
+
+/// Parses permissions, and reports all validation errors together.
+fn parse(place: &str, text: &str) -> Result<Vec<Permission>, CliError> {
+    let bad = |reason: String, help: &str| CliError::new(Code::BadField, place, reason, help);
+    let shape = r#"write [{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]"#;
+    let entries: Vec<Entry> = serde_json::from_str(text).map_err(|error| bad(error.to_string(), shape))?;
+    let wrong = entries.iter().zip(1..).filter_map(|(entry, number)| {
+        let error = policy::check(&entry.permission.method, &entry.permission.resource).err()?;
+        Some((format!("permission {number}: {error}"), error.hint()))
+    });
+    let (reasons, hints): (Vec<_>, Vec<_>) = wrong.unzip();
+    if let Some(hint) = hints.first() {
+        return Err(bad(reasons.join("; "), hint));
+    }
+    let permission = |entry: Entry| Permission {
+        method: entry.permission.method,
+        resource: entry.permission.resource,
+        allow: entry.allow,
+    };
+    Ok(entries.into_iter().map(permission).collect())
+}
+
+/// Returns permissions as JSON, in the format of a policy file.
+pub(crate) fn json(permissions: &[Permission]) -> Value {
+    permissions
+        .iter()
+        .map(|permission| json!(Entry::of(permission)))
+        .collect()
+}
+
+/// Formats permissions as a policy file, one per line.
+fn format_policy_file(permissions: &[Permission]) -> String {
+    let line = |permission: &Permission| {
+        serde_json::to_string(&Entry::of(permission)).expect("strings serialize to JSON")
+    };
+    let lines: Vec<_> = permissions
+        .iter()
+        .map(|permission| format!("  {}", line(permission)))
+        .collect();
+    match lines.is_empty() {
+        true => "[]\n".into(),
+        false => format!("[\n{}\n]\n", lines.join(",\n")),
+    }
+}
+
+/// Evaluates a client's request against a service's current configuration.
+async fn evaluate_in_cluster(
+    app: &App<'_>,
+    service: &str,
+    caller: &str,
+    request: &Request,
+) -> Result<Verdict, CliError> {
+    let spec = fetch_spec(app, service).await?;
+    let inbound = InboundPolicy::new(&spec.allow_from, spec.policy.as_ref());
+    if caller == policy::EXTERNAL_CLIENT {
+        return Ok(verdict(&inbound, caller, request));
+    }
+    let caller = fetch_spec(app, caller).await?;
+    Ok(match verdict(&inbound, &caller.name, request) {
+        (Exit::Done, _)
+            if !caller
+                .upstreams
+                .iter()
+                .any(|upstream| upstream.service == spec.name) =>
+        {
+            let caller = &caller.name;
+            let name = &spec.name;
+            let why = format!("'{name}' would allow it, but '{caller}' has no --upstream {name}");
+            (Exit::Denied, format!("denied: {why}"))
+        }
+        judged => judged,
+    })
+}
+
+/// Evaluates a request against the permissions alone, ignoring the service's other settings.
+fn evaluate_file(permissions: Vec<Permission>, caller: &str, request: &Request) -> Verdict {
+    let policy = AccessPolicy {
+        permissions,
+        audit: false,
+    };
+    let inbound = InboundPolicy::new(&[], Some(&policy));
+    if caller != policy::EXTERNAL_CLIENT && !inbound.has_permissions_for(caller) {
+        let why = "it may send any request if the service lists it in --allow-from, and none otherwise";
+        return (Exit::Denied, format!("no permission names '{caller}': {why}"));
+    }
+    verdict(&inbound, caller, request)
+}
+
+/// Whether a request is allowed, as an exit code, and why.
+type Verdict = (Exit, String);
+
+fn verdict(inbound: &InboundPolicy, caller: &str, request: &Request) -> Verdict {
+    let Request { method, path, port } = request;
+    let whole = method == policy::CONNECT;
+    let place = match whole {
+        true => path.clone(),
+        false => policy::port_resource(port.unwrap_or(0), false),
+    };
+    let access = match caller {
+        policy::EXTERNAL_CLIENT => inbound.external_access(&place),
+        caller => inbound.access(caller, &place),
+    };
+    let allowed = |why: String| (Exit::Done, format!("allowed{why}"));
+    let denied = |why: String| (Exit::Denied, format!("denied{why}"));
+    if !inbound.has_permissions_for(caller) {
+        return match access {
+            Access::Denied => denied(format!(": '{caller}' may not connect to it")),
+            _ if caller == policy::EXTERNAL_CLIENT => {
+                allowed(": no permission restricts clients of a published port".into())
+            }
+            _ => allowed(": its --allow-from permits any request from this service".into()),
+        };
+    }
+    let resource = match whole {
+        true => Ok(path.clone().into_bytes()),
+        false => policy::resource(path.split('?').next().unwrap_or_default()),
+    };
+    let by = resource
+        .as_ref()
+        .ok()
+        .and_then(|path| inbound.find_permission(caller, method, path));
+    let ports = inbound.connect_resources(caller).join(", ");
+    match (access, by, resource) {
+        (Access::Audited, Some(by), _) => {
+            allowed(format!(" by permission {}; the policy is in audit mode", by + 1))
+        }
+        (Access::Audited, None, _) => {
+            allowed(" while the policy is in audit mode; no permission matches".into())
+        }
+        (_, Some(by), _) => allowed(format!(" by permission {}", by + 1)),
+        (Access::Any, None, _) => allowed(format!(": '{caller}' may send anything on {place}")),
+        (_, None, Err(error)) => denied(format!(": the path cannot be evaluated, {error}")),
+        (..) if !whole && port.is_none() && !ports.is_empty() => denied(format!(
+            ", except on {ports}, where '{caller}' may send anything; use --port to check one"
+        )),
+        (..) => denied(format!(": no permission allows '{caller}' to {method} {path}")),
+    }
+}
+
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+    let services = service::all(app).await?;
+    let row = |summary: &ListItem| {
+        let (service, spec) = (summary.of::<Service>()?, service::spec_of(summary));
+        let policy = spec.policy.as_ref()?;
+        let mode = if policy.audit { "audit" } else { "enforced" };
+        let callers: BTreeSet<&String> = policy
+            .permissions
+            .iter()
+            .flat_map(|permission| &permission.allow)
+            .collect();
+        let callers: Vec<&str> = callers.into_iter().map(String::as_str).collect();
+        let callers = callers.join(" ");
+        let permissions = policy.permissions.len();
+        Some(Row {
+            id: text::id(&service.id),
+            json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "callers": callers }),
+            cells: vec![spec.name.clone(), mode.into(), permissions.to_string(), callers],
+        })
+    };
+    let listing = Listing {
+        headers: &["SERVICE", "MODE", "PERMISSIONS", "CALLERS"],
+        keys: &["service", "mode"],
+        rows: services.iter().filter_map(row).collect(),
+    };
+    app.list(listing, filters)
+}
+
+async fn suggest(app: &mut App<'_>, service: String) -> Result<(), CliError> {
+    let name = fetch_spec(app, &service).await?.name;
+    let response = traffic::fetch_stats(app, name.clone()).await?;
+    let permissions = suggest_permissions(&name, &response.stats);
+    let inbound_stats = || response.stats.iter().filter(|stats| stats.destination == name);
+    if inbound_stats().any(|stats| stats.request == "…") {
+        app.info(
+            "some clients sent more kinds of requests than can be recorded separately: add permissions for \
+         those",
+        );
+    }
+    if permissions.is_empty() {
+        let help =
+            format!("run 'bulkhead policy set {name} --audit' and let its clients send traffic for a while");
+        let (place, why) = (
+            format!("service {name}"),
+            "no request to the service has been recorded",
+        );
+        return Err(CliError::new(Code::NotFound, place, why, help));
+    }
+    for call in inbound_stats().filter(|stats| is_opaque_on_http_port(stats, inbound_stats())) {
+        let (caller, port) = (&call.source, call.port);
+        app.info(&format!(
+            "'{caller}' also used a protocol other than HTTP on port {port}: it is omitted, because a \
+             permission for it would allow any request"
+        ));
+    }
+    let mut allowed = permissions.iter().flat_map(|permission| &permission.allow);
+    if allowed.any(|client| client == policy::EXTERNAL_CLIENT) {
+        app.info("published ports accept only what permissions for '@outside' allow; with no such permission, they accept everything");
+    }
+    for missing in &response.missing {
+        app.info(&format!("no response from: {missing}"));
+    }
+    app.print(&format_policy_file(&permissions))
+}
+
+/// Derives permissions from the requests that a service accepted: one per kind of request, for all clients
+/// that sent it.
+fn suggest_permissions(service: &str, seen: &[TrafficStats]) -> Vec<Permission> {
+    let mut callers: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    let seen = || {
+        seen.iter()
+            .filter(|stats| stats.destination == service && stats.allowed > 0)
+    };
+    for call in seen().filter(|stats| !is_opaque_on_http_port(stats, seen())) {
+        let Some((method, resource)) = permission_for(call) else {
+            continue;
+        };
+        let caller = match call.source.as_str() {
+            "" => policy::EXTERNAL_CLIENT,
+            caller => caller,
+        };
+        let allowed = callers.entry((resource, method)).or_default();
+        allowed.insert(caller.to_owned());
+    }
+    let permission = |((resource, method), allow): (_, BTreeSet<String>)| Permission {
+        method,
+        resource,
+        allow: allow.into_iter().collect(),
+    };
+    callers.into_iter().map(permission).collect()
+}
+
+/// Returns the method and resource of a permission for this traffic, or `None` if its requests were not
+/// inspected.
+fn permission_for(call: &TrafficStats) -> Option<(String, String)> {
+    let datagrams = || policy::port_resource(call.port.try_into().unwrap_or(0), true);
+    let (method, resource) = match call.request.split_once(' ') {
+        Some((policy::CONNECT, place)) => (policy::CONNECT, place.to_owned()),
+        Some((method, shape)) => (method, policy::pattern(shape)),
+        None if call.request == "UDP" => (policy::CONNECT, datagrams()),
+        None => return None,
+    };
+    Some((method.to_owned(), resource))
+}
+
+/// Returns whether a client sent non-HTTP traffic to a port to which it also sends HTTP requests. A
+/// permission for that traffic would allow any request.
+fn is_opaque_on_http_port<'a>(call: &TrafficStats, mut seen: impl Iterator<Item = &'a TrafficStats>) -> bool {
+    let is_whole = |stats: &TrafficStats| stats.request.starts_with(policy::CONNECT);
+    let is_request = |stats: &TrafficStats| stats.request.contains(' ') && !is_whole(stats);
+    is_whole(call)
+        && seen.any(|stats| (&stats.source, stats.port) == (&call.source, call.port) && is_request(stats))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The policy from a slide of the talk "Orchestrating Least Privilege", with its original line breaks.
+    const SLIDE: &str = r#"[ { "permission":
+    { "method": "GET", "resource": "/user" },
+    "allow": [ "web", "fulfillment", "payments" ] },
+  { "permission":
+    { "method": "POST", "resource": "/user" },
+    "allow": [ "signup", "web" ] },
+  { "permission":
+    { "method": "DELETE", "resource": "/user/.*" },
+    "allow": [ "web" ]
+  } ]"#;
+
+    fn evaluate(inbound: &InboundPolicy, line: &str) -> (Exit, String) {
+        let [caller, method, path] = line.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("three words");
+        };
+        let [method, path] = [method, path].map(str::to_owned);
+        let port = None;
+        verdict(inbound, caller, &Request { method, path, port })
+    }
+
+    #[test]
+    fn policy_round_trips_and_evaluates_requests() {
+        let permissions = parse("policy.json", SLIDE).expect("permissions");
+        assert_eq!(
+            parse("again", &format_policy_file(&permissions)).expect("permissions"),
+            permissions
+        );
+        let policy = AccessPolicy {
+            permissions,
+            audit: false,
+        };
+        let inbound = InboundPolicy::new(&["old".into()], Some(&policy));
+        for (line, exit, why) in [
+            ("web GET /user?page=2", Exit::Done, "allowed by permission 1"),
+            ("web DELETE /user/7", Exit::Done, "allowed by permission 3"),
+            (
+                "payments DELETE /user/7",
+                Exit::Denied,
+                "denied: no permission allows 'payments' to DELETE /user/7",
+            ),
+            (
+                "stranger GET /user",
+                Exit::Denied,
+                "denied: 'stranger' may not connect to it",
+            ),
+            (
+                "old PUT /x",
+                Exit::Done,
+                "allowed: its --allow-from permits any request from this service",
+            ),
+            (
+                "@outside PUT /x",
+                Exit::Done,
+                "allowed: no permission restricts clients of a published port",
+            ),
+            (
+                "web GET /a/../user",
+                Exit::Denied,
+                "denied: the path cannot be evaluated, it has a '.' or '..' segment",
+            ),
+        ] {
+            assert_eq!(evaluate(&inbound, line), (exit, why.to_owned()), "{line}");
+        }
+    }
+
+    #[test]
+    fn connect_permission_applies_only_to_its_port() {
+        let text = SLIDE.replacen(
+            "} ]",
+            r#"}, {"permission": {"method": "CONNECT", "resource": "tcp/5432"}, "allow": ["web"]}]"#,
+            1,
+        );
+        let permissions = parse("policy.json", &text).expect("permissions");
+        let request = |port| Request {
+            method: "PUT".into(),
+            path: "/x".into(),
+            port,
+        };
+        for (caller, port, exit, why) in [
+            ("web", None, Exit::Denied, "denied, except on tcp/5432"),
+            (
+                "web",
+                Some(5432),
+                Exit::Done,
+                "allowed: 'web' may send anything on tcp/5432",
+            ),
+            (
+                "web",
+                Some(80),
+                Exit::Denied,
+                "denied: no permission allows 'web' to PUT /x",
+            ),
+            (
+                "billing",
+                None,
+                Exit::Denied,
+                "no permission names 'billing': it may send any request if",
+            ),
+        ] {
+            let (actual, because) = evaluate_file(permissions.clone(), caller, &request(port));
+            assert!(
+                actual == exit && because.starts_with(why),
+                "{caller} {port:?}: {because}"
+            );
+        }
+    }
+
+    #[test]
+    fn all_validation_errors_are_reported_together() {
+        let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
+        let refusal = parse("policy.json", &text).expect_err("two mistakes").to_string();
+        assert!(
+            refusal.contains("permission 1: 'get'") && refusal.contains("permission 3:"),
+            "{refusal}"
+        );
+        let refusal = parse("policy.json", r#"[{"allow": []}]"#)
+            .expect_err("a mistake")
+            .to_string();
+        assert!(
+            refusal.contains("missing field `permission` at line 1"),
+            "{refusal}"
+        );
+    }
+
+    #[test]
+    fn suggestion_allows_only_observed_traffic() {
+        let seen = |caller: &str, request: &str, passed| TrafficStats {
+            source: caller.into(),
+            destination: "api".into(),
+            request: request.into(),
+            allowed: passed,
+            ..Default::default()
+        };
+        let calls = [
+            seen("web", "GET /user/*", 9),
+            seen("", "GET /user/*", 2),
+            seen("web", "DELETE /user/*", 0),
+            seen("backup", "CONNECT tcp/5432", 1),
+            seen("web", "CONNECT tcp/0", 1), // not HTTP, on the port of its requests
+            seen("dns", "UDP", 1),
+            seen("old", "", 1),
+        ];
+        let want = r#"[
+  {"permission":{"method":"GET","resource":"/user/[^/]+"},"allow":["@outside","web"]},
+  {"permission":{"method":"CONNECT","resource":"tcp/5432"},"allow":["backup"]},
+  {"permission":{"method":"CONNECT","resource":"udp/0"},"allow":["dns"]}
+]
+"#;
+        assert_eq!(format_policy_file(&suggest_permissions("api", &calls)), want);
+    }
+}

@@ -1,0 +1,137 @@
+//! `registry`: manages the addresses and credentials of external image registries.
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_identity::x509::pem;
+use bulkhead_proto::limits;
+use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::wire::{ListItem, Registry, SetRegistryRequest};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::app::App;
+use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::client::connection::{Control, RequestTimeouts};
+use crate::error::{CliError, CliResultExt as _, Code};
+use crate::output::{Filters, text};
+use crate::resource::{self, Identify, Printable};
+
+/// Subcommands of `registry`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RegistryCommand {
+    /// Verify and store the credentials and TLS settings of a registry
+    Login(Login),
+    /// List the configured registries
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Remove registries and their credentials
+    Logout {
+        /// Registry names
+        #[arg(required = true, value_name = "HOST[:PORT]")]
+        registries: Vec<String>,
+    },
+}
+
+/// Flags of `registry login`.
+#[derive(Debug, Args)]
+pub(crate) struct Login {
+    /// The registry, as written at the start of its images' names
+    #[arg(value_name = "HOST[:PORT]", default_value = "docker.io")]
+    registry: String,
+    /// The user name [default: anonymous]
+    #[arg(short, long)]
+    username: Option<String>,
+    /// The file with the password; '-', the default, reads it from stdin
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "username",
+        default_value = "-",
+        hide_default_value = true
+    )]
+    password_file: PathBuf,
+    /// Read the password from stdin; the same as '--password-file -'
+    #[arg(long, conflicts_with = "password_file")]
+    password_stdin: bool,
+    /// A PEM file with the CA certificate of the registry [default: the public CAs]
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Connect without TLS: an attacker on the network path can read the password and modify anything that is
+    /// not pinned by a digest
+    #[arg(long, conflicts_with = "ca")]
+    plain_http: bool,
+}
+
+pub(crate) async fn run(verb: RegistryCommand, app: &mut App<'_>) -> Result<(), CliError> {
+    match verb {
+        RegistryCommand::Login(login) => self::login(login, app).await,
+        RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
+        RegistryCommand::Logout { registries } => {
+            resource::rm(app, Registry::ABOUT, &registries, false, Identify::ByName).await
+        }
+    }
+}
+
+async fn login(login: Login, app: &mut App<'_>) -> Result<(), CliError> {
+    let ca = login.ca.as_deref().map(certificate).transpose()?;
+    let password = login.username.as_ref().map(|_| password(&login.password_file));
+    let request = SetRegistryRequest {
+        request_id: text::new_id().to_vec(),
+        registry_id: text::new_id().to_vec(),
+        secret_id: text::new_id().to_vec(),
+        name: login.registry.clone(),
+        username: login.username.unwrap_or_default(),
+        password: password.transpose()?.unwrap_or_default().to_vec(),
+        ca: ca.unwrap_or_default(),
+        plain_http: login.plain_http,
+    };
+    let mut connection = app.connect()?;
+    let place = format!("registry {}", login.registry);
+    let set = connection.change_within(RequestTimeouts::BLOBS, &place, request, Control::set_registry);
+    set.await?;
+    app.print(&format!("{}\n", login.registry))
+}
+
+/// Reads a password, without its trailing newline.
+fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let mut bytes = input::read(file, limits::MAX_SECRET_BYTES, CHECK_PATH_HINT)?.bytes;
+    while bytes.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
+        bytes.pop();
+    }
+    if bytes.is_empty() {
+        let help = "pipe it in, or name its file with --password-file";
+        return Err(CliError::new(Code::BadField, "password", "it is empty", help));
+    }
+    Ok(bytes)
+}
+
+fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
+    let Input { source: place, bytes } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
+    pem::certificate(&bytes).or_cli_error(Code::BadField, place, "name a PEM file with one certificate")
+}
+
+fn trust(registry: &Registry) -> &'static str {
+    match (registry.plain_http, registry.ca.is_empty()) {
+        (true, _) => "plain HTTP",
+        (false, true) => "public CAs",
+        (false, false) => "a custom CA",
+    }
+}
+
+impl Printable for Registry {
+    const HEADERS: &'static [&'static str] = &["NAME", "USER", "TRUST"];
+    const KEYS: &'static [&'static str] = &["name", "user"];
+
+    fn cells(&self, _: &ListItem, _: &App<'_>) -> Vec<String> {
+        let user = text::or_dash(&self.username);
+        vec![self.name.clone(), user, trust(self).into()]
+    }
+
+    fn json(&self, _: &ListItem) -> Value {
+        json!({
+            "id": text::id(&self.id), "name": self.name, "user": self.username, "trust": trust(self),
+            "plain_http": self.plain_http, "secret_id": text::id(&self.secret_id), "updated_by": resource::updated_by(self),
+        })
+    }
+}

@@ -1,0 +1,271 @@
+//! `secret`: manages values that are sent only to the nodes whose tasks need them.
+
+use std::path::{Path, PathBuf};
+
+use bulkhead_proto::object::Stored;
+use bulkhead_proto::wire::{
+    CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, ListItem, Secret, SecretUse,
+};
+use bulkhead_proto::{limits, selector};
+use clap::Subcommand;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::app::App;
+use crate::args::field;
+use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::client::connection::{Connection, Control};
+use crate::commands::service::{self, WaitOptions};
+use crate::error::{CliError, Code, Exit};
+use crate::output::{Filters, Listing, Row, text};
+use crate::resource::{self, Identify, Printable, Selectors};
+
+/// Subcommands of `secret`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecretCommand {
+    /// Create a secret from a file or stdin
+    Create {
+        /// Name of the secret, and of its file under /run/secrets
+        #[arg(value_parser = file_name)]
+        name: String,
+        /// The file with the value; '-' reads it from stdin
+        file: PathBuf,
+        /// Set a label
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
+        label: Vec<Label>,
+    },
+    /// Replace a secret's value, and the tasks that use it, following their services' update policies. The
+    /// old value is deleted with the last of those tasks
+    Rotate {
+        /// Name of the secret
+        #[arg(value_parser = file_name)]
+        name: String,
+        /// The file with the new value; '-' reads it from stdin
+        file: PathBuf,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// List secrets, without their values
+    #[command(visible_alias = "list")]
+    Ls(Filters),
+    /// Show detailed information on secrets, without their values
+    Inspect(Selectors<Secret>),
+    /// Show which nodes hold or held a secret, since when, and why
+    Trace {
+        /// Name or id; the first 12 characters of an id are enough
+        secret: String,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Remove secrets that no service uses
+    #[command(visible_alias = "remove")]
+    Rm(Selectors<Secret>),
+}
+
+pub(crate) fn file_name(text: &str) -> Result<String, String> {
+    field::file_name(text).map_err(|e| e.one_line())
+}
+
+pub(crate) fn name(text: &str) -> Result<String, String> {
+    selector::validate_new_name(text)
+        .map_err(|error| CliError::new(Code::BadField, "name", error.to_string(), error.hint()).one_line())?;
+    Ok(text.to_owned())
+}
+
+/// Fetches the nodes that hold a secret. `place` is the selector that the user gave, for errors.
+async fn exposure(connection: &mut Connection, place: &str, secret: String) -> Result<Exposure, CliError> {
+    let node = String::new();
+    let request = GetExposureRequest { secret, node };
+    let place = format!("secret {place}");
+    connection.query(&place, request, Control::get_exposure).await
+}
+
+/// Returns the JSON for a service that may read a secret, with the actor who granted that if the audit log
+/// still has the entry.
+fn use_json(usage: &SecretUse) -> Value {
+    let grant = usage.grant.clone().unwrap_or_default();
+    json!({
+        "service": usage.service_name, "service_id": text::id(&usage.service_id), "image": usage.image_name,
+        "granted_by": grant.actor, "granted_by_name": grant.actor_name, "granted_at": text::time(grant.at),
+    })
+}
+
+fn rule(exposed: &ExposedSecret) -> String {
+    let service = &exposed.service_name;
+    let slot = exposed.slot;
+    format!("service {service} uses it, and task {service}.{slot} was assigned there")
+}
+
+/// Returns the JSON for one secret's exposure to one node.
+pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
+    json!({
+        "secret": exposed.secret_name, "secret_id": text::id(&exposed.secret_id),
+        "node": exposed.node_name, "node_id": text::id(&exposed.node_id),
+        "service": exposed.service_name, "task_id": text::id(&exposed.task_id),
+        "since": text::time(exposed.since), "until": text::time(exposed.until),
+        "now": exposed.until == 0, "rule": rule(exposed),
+    })
+}
+
+pub(crate) async fn run(verb: SecretCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match verb {
+        SecretCommand::Create { name, file, label } => {
+            let value = read_value(&file)?;
+            let id = store(&mut app.connect()?, (&name, &label), &value, false).await?;
+            app.print_id(&id)?;
+        }
+        SecretCommand::Rotate { name, file, waiting } => {
+            let mut connection = app.connect()?;
+            let old: Secret = connection.get(&name).await?;
+            let value = read_value(&file)?;
+            let id = store(&mut connection, (&old.name, &old.labels), &value, true).await?;
+            return service::wait_for_rotation(app, &mut connection, (&old.id, &id), waiting).await;
+        }
+        SecretCommand::Ls(filters) => resource::ls::<Secret>(app, &filters).await?,
+        SecretCommand::Trace { secret, filters } => trace(app, &secret, &filters).await?,
+        SecretCommand::Inspect(args) => {
+            resource::inspect_as(app, Secret::ABOUT, &args.selectors, with_uses).await?
+        }
+        SecretCommand::Rm(args) => {
+            resource::rm(app, Secret::ABOUT, &args.selectors, false, Identify::ById).await?
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns a secret's JSON, with the services that may read it.
+async fn with_uses(
+    connection: &mut Connection,
+    selector: &str,
+    item: &ListItem,
+) -> Result<Option<Value>, CliError> {
+    let Some(secret) = item.of::<Secret>() else {
+        return Ok(None);
+    };
+    let uses = exposure(connection, selector, text::id(&secret.id)).await?.uses;
+    let mut shown = secret.json(item);
+    shown["services"] = uses.iter().map(use_json).collect();
+    Ok(Some(shown))
+}
+
+/// The columns of secrets and configs.
+pub(crate) const VALUE_HEADERS: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
+
+/// Returns the table row of a secret or config. A replaced one no longer owns its name, and remains only for
+/// tasks that started with it.
+pub(crate) fn value_cells(app: &App<'_>, object: &impl Stored, name: &str, bytes: u32) -> Vec<String> {
+    let old = if object.name().is_some() { "" } else { " (old)" };
+    vec![
+        app.id_cell(&text::id(object.id())),
+        format!("{name}{old}"),
+        text::bytes(bytes.into()),
+        text::from_now(resource::created_at(object)),
+    ]
+}
+
+/// Shows which nodes hold a secret.
+async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(), CliError> {
+    let exposed = exposure(&mut app.connect()?, secret, secret.to_owned()).await?;
+    let now = text::now_ms();
+    let row = |exposure: &ExposedSecret| Row {
+        cells: vec![
+            exposure.node_name.clone(),
+            text::relative_time(exposure.since, now),
+            match exposure.until {
+                0 => "holds it now".into(),
+                until => format!("until {}", text::relative_time(until, now)),
+            },
+            rule(exposure),
+        ],
+        id: text::id(&exposure.node_id),
+        json: exposed_json(exposure),
+    };
+    let listing = Listing {
+        headers: &["NODE", "SINCE", "NOW", "RULE"],
+        keys: &["node", "service", "now"],
+        rows: exposed.secrets.iter().map(row).collect(),
+    };
+    app.list(listing, filters)?;
+    app.info("managers hold every secret, encrypted; tasks older than a service's history are not listed");
+    Ok(())
+}
+
+/// Stores a secret and returns its id. With `replace`, it replaces the secret of that name, unless the value
+/// is unchanged.
+pub(crate) async fn store(
+    connection: &mut Connection,
+    (name, labels): (&str, &[Label]),
+    value: &Zeroizing<Vec<u8>>,
+    replace: bool,
+) -> Result<Vec<u8>, CliError> {
+    let request = CreateSecretRequest {
+        request_id: text::new_id().to_vec(),
+        secret_id: text::new_id().to_vec(),
+        name: name.to_owned(),
+        value: value.to_vec(),
+        labels: labels.to_vec(),
+        replace,
+    };
+    let place = format!("secret {name}");
+    let response = connection.change(&place, request, Control::create_secret).await?;
+    Ok(response.id)
+}
+
+/// Reads a secret's value from a file, or from stdin if the path is '-'.
+pub(crate) fn read_value(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let help = "put large data into the image";
+    read_bounded(file, "secret", limits::MAX_SECRET_BYTES, help)
+}
+
+/// Reads a non-empty value of at most `limit` bytes.
+pub(crate) fn read_bounded(
+    file: &Path,
+    noun: &str,
+    limit: usize,
+    help: &str,
+) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let Input { source: place, bytes } = input::read(file, limit, CHECK_PATH_HINT)?;
+    if bytes.is_empty() {
+        let help = format!("pipe the value in, like: bulkhead {noun} create NAME - < FILE");
+        return Err(CliError::new(Code::BadField, place, "it is empty", help));
+    }
+    if bytes.len() > limit {
+        let reason = format!("the {noun} exceeds the limit of {limit} bytes");
+        return Err(CliError::new(Code::OverLimit, place, reason, help));
+    }
+    Ok(bytes)
+}
+
+impl Printable for Secret {
+    const HEADERS: &'static [&'static str] = VALUE_HEADERS;
+    const KEYS: &'static [&'static str] = &["id", "name"];
+
+    fn cells(&self, _: &ListItem, app: &App<'_>) -> Vec<String> {
+        value_cells(app, self, &self.name, self.size)
+    }
+
+    fn json(&self, _: &ListItem) -> Value {
+        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
+        let own = json!({ "size": self.size, "replaced_by": replaced_by });
+        resource::with_common_fields(self, &self.name, &self.labels, own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_is_read_verbatim_within_its_limit() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let read = |bytes: &[u8]| {
+            std::fs::write(&file, bytes).expect("written");
+            read_value(file.path()).map_err(|e| e.code())
+        };
+        assert_eq!(read(b"s3cret\n").expect("short").as_slice(), b"s3cret\n");
+        assert!(read(&vec![b'x'; limits::MAX_SECRET_BYTES]).is_ok());
+        let longer = vec![b'x'; limits::MAX_SECRET_BYTES + 1];
+        assert_eq!(read(&longer).err(), Some(Code::OverLimit));
+        assert_eq!(read(b"").err(), Some(Code::BadField));
+    }
+}

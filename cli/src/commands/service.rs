@@ -1,0 +1,503 @@
+//! `bulkhead service`: creates, changes, shows and removes services.
+
+mod convergence;
+mod crash_loop;
+pub(crate) mod difference;
+pub(crate) mod file_refs;
+pub(crate) mod logs;
+mod rebalance;
+mod settings;
+mod spec;
+pub(crate) mod value;
+
+use bulkhead_proto::object::{self, Stored as _, rollback_target, with_task_template};
+use bulkhead_proto::wire::{
+    CreateServiceRequest, Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion,
+    UpdateServiceRequest, UpdateState,
+};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::client::connection::{Connection, Control, removal};
+use crate::client::wait;
+use crate::commands::{explain, image, task};
+use crate::error::{CliError, Code, Exit};
+use crate::output::{Filters, Listing, Row, text};
+use crate::resource::{self, Printable};
+
+pub(crate) use crate::client::wait::WaitOptions;
+pub(crate) use settings::{health_json, json as spec_json};
+pub(crate) use spec::{defaults, set_image};
+
+/// Maximum number of attempts at an update that conflicts with the cluster's own changes.
+const MAX_UPDATE_ATTEMPTS: usize = 5;
+
+/// Subcommands of `service`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ServiceCommand {
+    /// Create a service and wait until it is running
+    Create(Box<spec::Create>),
+    /// Perform a rolling update of a service. Without any change, resume a paused update
+    Update(Box<Update>),
+    /// Roll a service back to an earlier spec
+    Rollback {
+        /// The service's name or id; the first 12 characters of an id are enough
+        service: String,
+        /// A number that 'bulkhead service history' shows [default: the previous spec]
+        #[arg(long, value_name = "NUMBER")]
+        to: Option<u64>,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// List the specs that a service can roll back to
+    History {
+        /// The service's name or id; the first 12 characters of an id are enough
+        service: String,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Show the differences between two specs of a service
+    Diff {
+        /// The service's name or id; the first 12 characters of an id are enough
+        service: String,
+        /// A number that 'bulkhead service history' shows [default: the previous spec]
+        #[arg(long, value_name = "NUMBER")]
+        from: Option<u64>,
+        /// The number to compare it with [default: the newest spec]
+        #[arg(long, value_name = "NUMBER")]
+        to: Option<u64>,
+    },
+    /// Move tasks to less loaded nodes, for example after nodes rejoin. The cluster never does this
+    /// automatically, because a move restarts the task
+    Rebalance(rebalance::Rebalance),
+    /// Restart the tasks of services, following their update policies
+    Restart {
+        /// Names or ids of services; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// Set the number of replicas of services
+    Scale {
+        /// SERVICE=REPLICAS
+        #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = value::scale)]
+        targets: Vec<(String, u32)>,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// List services
+    #[command(visible_alias = "list")]
+    Ls {
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// List the tasks of services, including stopped tasks
+    Ps {
+        /// Names or ids of services; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Show detailed information on services
+    Inspect {
+        /// Names or ids of services; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+    },
+    /// Fetch the logs of a service
+    Logs(logs::Logs),
+    /// Run a command in a running task, like 'bulkhead exec'
+    Exec(crate::commands::exec::Exec),
+    /// Remove services and their tasks, and wait until they are gone
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names or ids of services; the first 12 characters of an id are enough
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// Explain for each node whether it can run a replica, and why
+    Explain {
+        /// The service's name or id; the first 12 characters of an id are enough
+        service: String,
+    },
+}
+
+/// Flags of `service update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// The service's name or id; the first 12 characters of an id are enough
+    service: String,
+    #[command(flatten)]
+    changes: spec::Changes,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+pub(crate) async fn run(verb: ServiceCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match verb {
+        ServiceCommand::Create(flags) => return create(*flags, app).await,
+        ServiceCommand::Update(flags) => return Box::pin(update(*flags, app)).await,
+        ServiceCommand::Rollback { service, to, waiting } => {
+            let service: Service = app.connect()?.get(&service).await?;
+            let older = rollback_spec(&service, to)?;
+            let change = |spec: &mut ServiceSpec, ()| *spec = with_task_template(spec, &older);
+            return change_each(app, vec![(text::id(&service.id), ())], change, waiting).await;
+        }
+        ServiceCommand::History { service, filters } => history(app, &service, &filters).await?,
+        ServiceCommand::Diff { service, from, to } => {
+            let service: Service = app.connect()?.get(&service).await?;
+            return difference::print(app, &service, from, to);
+        }
+        ServiceCommand::Rebalance(options) => return rebalance::run(options, app).await,
+        ServiceCommand::Restart { services, waiting } => {
+            let services = services.into_iter().map(|service| (service, ())).collect();
+            return change_each(app, services, |spec, ()| spec.force_update += 1, waiting).await;
+        }
+        ServiceCommand::Scale { targets, waiting } => {
+            return change_each(app, targets, |spec, replicas| spec.replicas = replicas, waiting).await;
+        }
+        ServiceCommand::Ls { filters } => resource::ls::<Service>(app, &filters).await?,
+        ServiceCommand::Ps { services, filters } => ps(app, services, &filters).await?,
+        ServiceCommand::Inspect { services } => resource::inspect::<Service>(app, &services).await?,
+        ServiceCommand::Logs(logs) => return logs::run(logs, app).await,
+        ServiceCommand::Exec(exec) => return crate::commands::exec::run(exec, app).await,
+        ServiceCommand::Rm { services, waiting } => return rm(app, services, waiting).await,
+        ServiceCommand::Explain { service } => explain::run(app, service, String::new()).await?,
+    }
+    Ok(Exit::Done)
+}
+
+async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let waiting = create.waiting;
+    let spec = create.spec()?;
+    let mut connection = app.connect()?;
+    image::pull_if_missing(&mut app.progress(), &mut connection, &spec.image_name).await?;
+    let id = send_create(&mut connection, &spec).await?;
+    // Print the id first, so that a user who interrupts the wait still has it.
+    app.print(&format!("{}\n", text::id(&id)))?;
+    wait_for(app, &mut connection, &[spec.name], waiting).await
+}
+
+async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    if let Some(image) = &update.changes.image {
+        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
+    }
+    let spec = apply(&mut connection, &update.service, |spec| {
+        update.changes.apply(spec)
+    })
+    .await?;
+    for caller in update.changes.still_permitted(&spec) {
+        let command = format!("bulkhead policy show {}", spec.name);
+        app.info(&format!(
+            "'{caller}' can still connect: '{command}' lists permissions for it"
+        ));
+    }
+    app.print(&format!("{}\n", spec.name))?;
+    wait_for(app, &mut connection, &[spec.name], update.waiting).await
+}
+
+/// Changes services one after the other, prints their names, and waits for all of them.
+async fn change_each<T: Copy>(
+    app: &mut App<'_>,
+    services: Vec<(String, T)>,
+    change: impl Fn(&mut ServiceSpec, T),
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    let mut names = Vec::new();
+    for (selector, to) in &services {
+        let change = |spec: &mut ServiceSpec| {
+            change(spec, *to);
+            Ok(())
+        };
+        names.push(apply(&mut connection, selector, change).await?.name);
+    }
+    app.print(&format!("{}\n", names.join("\n")))?;
+    wait_for(app, &mut connection, &names, waiting).await
+}
+
+/// Prints the id of a rotated secret or config, and waits until the services that use it have been updated.
+pub(crate) async fn wait_for_rotation(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    (old, new): (&[u8], &[u8]),
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    app.print(&format!("{}\n", text::id(new)))?;
+    if old == new {
+        app.info("the value is the same as before, so nothing changes");
+        return Ok(Exit::Done);
+    }
+    let uses = |id: &[u8], spec: &ServiceSpec| {
+        spec.secrets.iter().any(|secret| secret.secret_id == id)
+            || spec.configs.iter().any(|config| config.config_id == id)
+    };
+    let moved = async {
+        loop {
+            let all = connection.list(ListRequest::of(Kind::Service)).await?;
+            if !all.iter().any(|item| uses(old, &spec_of(item))) {
+                break Ok(all);
+            }
+            tokio::time::sleep(wait::POLL_INTERVAL).await;
+        }
+    };
+    if waiting.detach {
+        return Ok(Exit::Done);
+    }
+    let help = "the rotation continues: 'bulkhead service ls' shows its progress";
+    let all: Vec<ListItem> = wait::with_timeout(waiting.patience, "the services", help, moved).await?;
+    let users = all.iter().map(spec_of).filter(|spec| uses(new, spec));
+    let names: Vec<String> = users.map(|spec| spec.name).collect();
+    wait_for(app, connection, &names, waiting).await
+}
+
+/// Waits until the services have converged.
+pub(crate) async fn wait_for(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    names: &[String],
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    let Some(first) = names.first().filter(|_| !waiting.detach) else {
+        return Ok(Exit::Done);
+    };
+    let place = format!("service {}", names.join(", "));
+    let help = format!(
+        "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'explain' \
+         the reason for a delay"
+    );
+    let mut progress = app.progress();
+    let all = convergence::wait(connection, names, &mut progress);
+    wait::with_timeout(waiting.patience, &place, &help, all).await
+}
+
+/// Creates a service, and returns its id.
+pub(crate) async fn send_create(
+    connection: &mut Connection,
+    spec: &ServiceSpec,
+) -> Result<Vec<u8>, CliError> {
+    let request = CreateServiceRequest {
+        request_id: text::new_id().to_vec(),
+        service_id: text::new_id().to_vec(),
+        spec: Some(spec.clone()),
+    };
+    let place = format!("service {}", spec.name);
+    let created = connection.change(&place, request, Control::create_service);
+    Ok(created.await?.id)
+}
+
+/// Changes the newest spec of a service, and returns the changed spec. The cluster also writes to a service
+/// during an update, so the change is reapplied after a conflict.
+pub(crate) async fn apply(
+    connection: &mut Connection,
+    selector: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
+) -> Result<ServiceSpec, CliError> {
+    let place = format!("service {selector}");
+    let mut tries = 1;
+    loop {
+        let service: Service = connection.get(selector).await?;
+        let mut spec = newest(&service);
+        change(&mut spec)?;
+        let request = UpdateServiceRequest {
+            request_id: text::new_id().to_vec(),
+            selector: text::id(&service.id),
+            spec: Some(spec.clone()),
+            version: service.meta.as_ref().map_or(0, |m| m.version),
+        };
+        match connection.change(&place, request, Control::update_service).await {
+            Err(refusal) if refusal.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
+            response => return response.map(|_| spec),
+        }
+    }
+}
+
+/// Returns the spec to roll back to: the one with number `to`, or the previous one.
+fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, CliError> {
+    let place = format!("service {}", newest(service).name);
+    let state = service.update.as_ref().map(|update| update.state());
+    if to.is_none() && state == Some(UpdateState::RolledBack) {
+        let why = "the service has already rolled back automatically, because its previous spec failed";
+        let help = "choose a spec from 'bulkhead service history' with --to NUMBER";
+        return Err(CliError::new(Code::BadField, place, why, help));
+    }
+    let found = match to {
+        Some(to) => service
+            .versions
+            .iter()
+            .rev()
+            .skip(1)
+            .find(|version| version.number == to),
+        None => rollback_target(service),
+    };
+    found.and_then(|version| version.spec.clone()).ok_or_else(|| {
+        let reason = match to {
+            Some(number) => format!("the service has no older spec with the number {number}"),
+            None => "the service has no older spec".to_owned(),
+        };
+        let help = "'bulkhead service history' lists the retained specs";
+        CliError::new(Code::NotFound, place, reason, help)
+    })
+}
+
+/// Lists the retained specs: the previous one, and any that tasks still refer to.
+async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result<(), CliError> {
+    let service: Service = app.connect()?.get(selector).await?;
+    let now = text::now_ms();
+    let row = |version: &ServiceVersion| {
+        let spec = version.spec.clone().unwrap_or_default();
+        Row {
+            id: version.number.to_string(),
+            cells: vec![
+                version.number.to_string(),
+                text::relative_time(version.created_at, now),
+                spec.image_name.clone(),
+            ],
+            json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
+        }
+    };
+    let listing = Listing {
+        headers: &["NUMBER", "CREATED", "IMAGE"],
+        keys: &["number", "image"],
+        rows: service.versions.iter().rev().map(row).collect(),
+    };
+    app.list(listing, filters)
+}
+
+/// Returns a service's current spec.
+pub(crate) fn newest(service: &Service) -> ServiceSpec {
+    object::current_spec(service).cloned().unwrap_or_default()
+}
+
+/// Returns a request for all tasks of a service, including stopped ones. An empty name selects all services.
+pub(crate) fn tasks(service: &str) -> ListRequest {
+    ListRequest {
+        service: service.to_owned(),
+        all: true,
+        ..ListRequest::of(Kind::Task)
+    }
+}
+
+/// Lists the tasks of services.
+pub(crate) async fn ps(app: &mut App<'_>, services: Vec<String>, filters: &Filters) -> Result<(), CliError> {
+    task::print(app, services.iter().map(|service| tasks(service)), filters).await
+}
+
+/// Removes services. Their names become available once their tasks have stopped.
+pub(crate) async fn rm(
+    app: &mut App<'_>,
+    services: Vec<String>,
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    let mut ids = Vec::new();
+    for selector in services {
+        let place = format!("service {selector}");
+        let service: Service = connection.get(&selector).await?;
+        let request = removal(Kind::Service, &service.id);
+        connection.remove(&place, request).await?;
+        ids.push(text::id(&service.id));
+        app.print(&format!("{}\n", text::id(&service.id)))?;
+    }
+    if waiting.detach {
+        return Ok(Exit::Done);
+    }
+    let is_gone = |error: CliError| error.code() == Code::NotFound;
+    let gone = async {
+        for id in &ids {
+            while !connection.one(Service::ABOUT, id).await.is_err_and(is_gone) {
+                tokio::time::sleep(wait::POLL_INTERVAL).await;
+            }
+        }
+        Ok(Exit::Done)
+    };
+    let help = "the removal continues: 'bulkhead service ls' shows what is left";
+    wait::with_timeout(waiting.patience, "the removal", help, gone).await
+}
+
+/// Lists all services.
+pub(crate) async fn all(app: &App<'_>) -> Result<Vec<ListItem>, CliError> {
+    app.connect()?.list(ListRequest::of(Kind::Service)).await
+}
+
+/// Returns the [`newest`] spec of a service in a list.
+pub(crate) fn spec_of(summary: &ListItem) -> ServiceSpec {
+    summary.of().map(newest).unwrap_or_default()
+}
+
+impl Printable for Service {
+    const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
+    const KEYS: &[&str] = &["id", "name", "image", "update"];
+
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
+        let spec = newest(self);
+        let replicas = match more.done {
+            0 => format!("{}/{}", more.running, more.desired),
+            done => format!("{}/{}, {done} done", more.running, more.desired),
+        };
+        let update = match more.next_run {
+            0 => update_state(self).into(),
+            at => format!("runs {}", text::relative_time(at, text::now_ms())),
+        };
+        let id = app.id_cell(&text::id(&self.id));
+        vec![
+            id,
+            spec.name,
+            replicas,
+            spec.image_name,
+            update,
+            more.urls.join(" "),
+        ]
+    }
+
+    fn title(&self, _: &ListItem) -> Value {
+        newest(self).name.into()
+    }
+
+    fn json(&self, more: &ListItem) -> Value {
+        let meta = self.meta.clone().unwrap_or_default();
+        let spec = newest(self);
+        let update = self.update.clone().unwrap_or_default();
+        json!({
+            "id": text::id(&self.id),
+            "name": spec.name,
+            "image": spec.image_name,
+            "running": more.running,
+            "desired": more.desired,
+            "done": more.done,
+            "urls": more.urls,
+            "labels": text::labels(&spec.labels),
+            "update": update_state(self),
+            "update_message": update.message,
+            "update_since": text::time(update.since),
+            "version": meta.version,
+            "spec_version": self.versions.last().map_or(0, |v| v.number),
+            "spec": spec_json(&spec),
+            "created_at": text::time(meta.created_at),
+            "updated_at": text::time(meta.updated_at),
+            "updated_by": meta.last_actor,
+            "next_run": text::time(more.next_run),
+        })
+    }
+}
+
+fn update_state(service: &Service) -> &'static str {
+    match service
+        .update
+        .as_ref()
+        .map(|update| update.state())
+        .unwrap_or_default()
+    {
+        UpdateState::Unspecified => "-",
+        UpdateState::Updating => "updating",
+        UpdateState::Paused => "paused",
+        UpdateState::Completed => "completed",
+        UpdateState::RolledBack => "rolled back",
+    }
+}

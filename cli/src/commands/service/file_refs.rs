@@ -1,0 +1,181 @@
+//! Parses and formats a service's secret and config references:
+//! `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
+
+use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
+use serde_json::{Value, json};
+
+use crate::args::field::validate_mount_path;
+use crate::commands::image::owned_by_root;
+use crate::commands::secret::file_name;
+use crate::output::text;
+
+/// Default directory for secrets.
+pub(crate) const SECRETS_DIR: &str = "/run/secrets/";
+const OPTIONS_HINT: &str = "expected target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT after the name";
+
+/// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
+/// stored.
+pub(crate) fn file(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
+    let own = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
+    SecretReference {
+        name: own.unwrap_or(&source).to_owned(),
+        path: own.map_or(path, |_| "").to_owned(),
+        source,
+        owner,
+        ..SecretReference::default()
+    }
+}
+
+/// The parsed value of a `--secret` or `--config` flag.
+#[derive(Debug, Default)]
+struct FileOptions {
+    source: String,
+    target: Option<String>,
+    owner: Option<FileOwner>,
+    tls_port: u32,
+}
+
+fn parse_options(text: &str) -> Result<FileOptions, String> {
+    let mut all = FileOptions::default();
+    let usual = owned_by_root(0o444);
+    let id = |value: &str| {
+        value
+            .parse::<u16>()
+            .or(Err(format!("'{value}' is not a numeric id, like 33")))
+    };
+    for part in text.split(',') {
+        match part.split_once('=') {
+            None if all.source.is_empty() => all.source = file_name(part)?,
+            Some(("source" | "src", name)) if all.source.is_empty() => all.source = file_name(name)?,
+            Some(("target" | "dst", path)) => all.target = Some(path.to_owned()),
+            Some(("uid", value)) => all.owner.get_or_insert(usual).uid = id(value)?.into(),
+            Some(("gid", value)) => all.owner.get_or_insert(usual).gid = id(value)?.into(),
+            Some(("mode", value)) => {
+                let wrong = || format!("'{value}' is not an octal mode, like 0440");
+                all.owner.get_or_insert(usual).mode = file_mode(value).ok_or_else(wrong)?;
+            }
+            Some(("tls", value)) => {
+                let port = value.parse::<u16>().ok().filter(|number| *number > 0);
+                all.tls_port = port.ok_or("tls= expects a port, like tls=443")?.into();
+            }
+            _ => return Err(OPTIONS_HINT.into()),
+        }
+    }
+    match all.source.is_empty() {
+        true => Err("the name is missing: write NAME or source=NAME".into()),
+        false => Ok(all),
+    }
+}
+
+/// Parses an octal file mode.
+pub(crate) fn file_mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
+}
+
+/// Parses a `--secret` value. The cluster resolves the name to a secret.
+pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
+    let written = parse_options(text)?;
+    let target = written.target.unwrap_or_else(|| written.source.clone());
+    let directory = if target.starts_with('/') { "" } else { SECRETS_DIR };
+    let mut secret = file(written.source, &format!("{directory}{target}"), written.owner);
+    match secret.path.is_empty() {
+        true => drop(file_name(&secret.name)?),
+        false => drop(path(&secret.path)?),
+    }
+    if secret.source == secret.name {
+        secret.source.clear();
+    }
+    secret.tls_port = written.tls_port;
+    Ok(secret)
+}
+
+/// Parses a `--config` value.
+pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
+    let written = parse_options(text)?;
+    if written.tls_port > 0 {
+        return Err("tls= is only for secrets, since a certificate's key must stay secret".into());
+    }
+    let target = written.target.unwrap_or_else(|| written.source.clone());
+    Ok(ConfigReference {
+        path: path(&format!("/{}", target.trim_start_matches('/')))?,
+        name: written.source,
+        owner: written.owner,
+        ..ConfigReference::default()
+    })
+}
+
+fn path(text: &str) -> Result<String, String> {
+    let help = "write an absolute path, like /etc/app.conf";
+    validate_mount_path("target", text, help).map_err(|refusal| refusal.one_line())
+}
+
+fn owner(file_owner: FileOwner) -> Value {
+    json!({ "uid": file_owner.uid, "gid": file_owner.gid, "mode": format!("{:04o}", file_owner.mode) })
+}
+
+/// Returns the JSON representation of a secret reference.
+pub(super) fn secret_json(reference: &SecretReference) -> Value {
+    let path = match reference.path.as_str() {
+        "" => format!("{SECRETS_DIR}{}", reference.name),
+        path => path.to_owned(),
+    };
+    json!({
+        "name": reference.name, "id": text::id(&reference.secret_id), "tls_port": (reference.tls_port > 0).then_some(reference.tls_port),
+        "path": (reference.tls_port == 0).then_some(path), "owner": reference.owner.map(owner),
+    })
+}
+
+/// Returns the JSON representation of a config reference.
+pub(super) fn config_json(reference: &ConfigReference) -> Value {
+    json!({ "name": reference.name, "id": text::id(&reference.config_id), "path": reference.path, "owner": reference.owner.map(owner) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_target_is_a_file_name_or_a_path() {
+        for (text, source, name, path) in [
+            ("db", "", "db", ""),
+            ("db,target=password", "db", "password", ""),
+            ("source=db,target=/run/secrets/x", "db", "x", ""),
+            ("db,target=/etc/db.key,mode=0400", "", "db", "/etc/db.key"),
+        ] {
+            let reference = secret(text).expect(text);
+            assert_eq!(
+                (&*reference.source, &*reference.name, &*reference.path),
+                (source, name, path),
+                "{text}"
+            );
+        }
+        let owned = secret("db,uid=33,mode=0440")
+            .expect("valid")
+            .owner
+            .expect("owner is set");
+        assert_eq!((owned.uid, owned.gid, owned.mode), (33, 0, 0o440));
+        for wrong in [
+            "",
+            "a,443",
+            "a,tls=0",
+            "a,mode=9",
+            "a,uid=x",
+            "a,target=/a/../b",
+            ",tls=443",
+            "a,b",
+        ] {
+            assert!(secret(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn config_target_defaults_to_the_root_directory() {
+        let place = |text: &str| config(text).map(|reference| reference.path);
+        assert_eq!(place("site.conf"), Ok("/site.conf".into()));
+        assert_eq!(
+            place("site,target=/etc/nginx/nginx.conf"),
+            Ok("/etc/nginx/nginx.conf".into())
+        );
+        assert!(place("site,tls=443").is_err());
+    }
+}

@@ -1,0 +1,247 @@
+//! `service logs`: fetches the logs of a service's tasks from every reachable node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bulkhead_proto::selector::SHORT_ID_CHARS;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
+use clap::Args;
+use regex::Regex;
+use serde_json::json;
+
+use crate::app::App;
+use crate::args::quantity::{Since, since};
+use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
+use crate::commands::task;
+use crate::error::{CliError, Exit, from_status};
+use crate::output::{Format, json_line, text};
+
+/// Flags of `service logs`.
+#[derive(Debug, Args)]
+pub(crate) struct Logs {
+    /// The service's name or id; the first 12 characters of an id are enough
+    service: String,
+    #[command(flatten)]
+    lines: LogOptions,
+}
+
+/// Flags of `stack logs`.
+#[derive(Debug, Args)]
+pub(crate) struct StackLogs {
+    /// Name of the stack
+    stack: String,
+    #[command(flatten)]
+    lines: LogOptions,
+}
+
+/// Flags that filter and format log lines.
+#[derive(Debug, Args)]
+struct LogOptions {
+    /// Show only this task: its slot, like 2, its name, like web.2, or a prefix of its id
+    #[arg(long, value_name = "TASK")]
+    task: Option<String>,
+    /// Follow log output
+    #[arg(short, long)]
+    follow: bool,
+    /// Show only this many of the last lines of each task
+    #[arg(short = 'n', long, value_name = "LINES")]
+    tail: Option<u64>,
+    /// Show only lines after this time: a duration like 10m, or a timestamp like 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "WHEN", value_parser = since)]
+    since: Option<Since>,
+    /// Show only lines before this time
+    #[arg(long, value_name = "WHEN", value_parser = since, conflicts_with = "follow")]
+    until: Option<Since>,
+    /// Show only lines that match this regular expression
+    #[arg(long, value_name = "PATTERN")]
+    grep: Option<Regex>,
+    /// Show timestamps
+    #[arg(short, long)]
+    timestamps: bool,
+}
+
+pub(super) async fn run(logs: Logs, app: &mut App<'_>) -> Result<Exit, CliError> {
+    follow(logs.service, String::new(), logs.lines, app).await
+}
+
+/// Prints the logs of all services of a stack.
+pub(crate) async fn of_stack(logs: StackLogs, app: &mut App<'_>) -> Result<Exit, CliError> {
+    follow(String::new(), logs.stack, logs.lines, app).await
+}
+
+/// Prints the logs of a service or a stack. The other name is empty.
+async fn follow(
+    service: String,
+    stack: String,
+    logs: LogOptions,
+    app: &mut App<'_>,
+) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    let place = match &*stack {
+        "" => format!("service {service}"),
+        stack => format!("stack {stack}"),
+    };
+    let since = logs.since.map_or(0, |since| since.resolve(text::now_ms()));
+    let until = logs.until.map_or(i64::MAX, |until| until.resolve(text::now_ms()));
+    let wanted = |line: &LogLine, titles: &BTreeMap<Vec<u8>, String>| {
+        let has = |pattern: &Regex| pattern.is_match(&String::from_utf8_lossy(&line.text));
+        let is_its = |task: &String| matches_task(task, &line.task_id, titles.get(&line.task_id));
+        line.at < until && logs.grep.as_ref().is_none_or(has) && logs.task.as_ref().is_none_or(is_its)
+    };
+    let mut request = LogsRequest {
+        follow: logs.follow,
+        tail: logs.tail,
+        since,
+        service,
+        stack,
+        ..Default::default()
+    };
+    let mut titles = titles(&mut connection, &request).await?;
+    let patience = RequestTimeouts {
+        attempt: Duration::from_secs(30),
+        ..RequestTimeouts::default()
+    };
+    loop {
+        let logs_of = async |mut control: Control| control.logs(request.clone()).await;
+        let mut stream = connection.call(Effect::Read, patience, &place, logs_of).await?;
+        let broken = loop {
+            let response = tokio::select! {
+                biased;
+                _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
+                response = stream.message() => response,
+            };
+            let mut response = match response {
+                Ok(Some(response)) => response,
+                Ok(None) => return Ok(Exit::Done),
+                Err(status) => break status,
+            };
+            if response
+                .lines
+                .iter()
+                .any(|line| !titles.contains_key(&line.task_id))
+            {
+                titles.extend(self::titles(&mut connection, &request).await?);
+            }
+            if let Some(newest) = response.lines.iter().map(|line| line.at).max() {
+                request.since = request.since.max(newest + 1);
+            }
+            response.lines.retain(|line| wanted(line, &titles));
+            show(app, &response, &titles, logs.timestamps)?;
+        };
+        // When following, reconnect and resume after the last line received.
+        if !logs.follow {
+            return Err(from_status(&broken, &place));
+        }
+        request.tail = None;
+        tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
+    }
+}
+
+/// Returns whether the selector `wanted` matches a task with this id and a title like `web.2@worker-1`.
+fn matches_task(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
+    let name = title
+        .and_then(|title| title.split('@').next())
+        .unwrap_or_default();
+    let slot = name.rsplit('.').next().unwrap_or_default();
+    let is_id = wanted.len() >= SHORT_ID_CHARS && text::id(id).starts_with(wanted);
+    wanted == name || wanted == slot || is_id
+}
+
+/// Fetches the display names of the tasks, by id.
+async fn titles(
+    connection: &mut Connection,
+    of: &LogsRequest,
+) -> Result<BTreeMap<Vec<u8>, String>, CliError> {
+    let tasks = connection.list(super::tasks(&of.service)).await?;
+    let title = |t: &ListItem| {
+        let id = t.of::<Task>()?.id.clone();
+        Some((id, format!("{}@{}", task::title(t), t.node_name)))
+    };
+    Ok(tasks.iter().filter_map(title).collect())
+}
+
+fn show(
+    app: &mut App<'_>,
+    response: &LogsResponse,
+    titles: &BTreeMap<Vec<u8>, String>,
+    timestamps: bool,
+) -> Result<(), CliError> {
+    let format = app.global.format.unwrap_or(Format::Table);
+    let resolve = !app.global.no_resolve;
+    let mut out = String::new();
+    for line in &response.lines {
+        let id = text::id(&line.task_id);
+        let title = titles.get(&line.task_id).filter(|_| resolve).cloned();
+        out.push_str(&render(line, &title.unwrap_or(id), timestamps, format));
+    }
+    for missing in &response.missing {
+        app.info(&format!("not shown: {}", printable(missing)));
+    }
+    app.print(&out)
+}
+
+fn render(line: &LogLine, title: &str, timestamps: bool, format: Format) -> String {
+    let content = String::from_utf8_lossy(&line.text);
+    if format != Format::Table {
+        let stream = if line.stderr { "stderr" } else { "stdout" };
+        let value = json!({
+            "task": title, "task_id": text::id(&line.task_id), "at": text::time(line.at),
+            "stream": stream, "text": content.trim_end_matches('\n'),
+        });
+        return json_line(&value);
+    }
+    let at = match text::time(line.at) {
+        serde_json::Value::String(time) if timestamps => format!("{time} "),
+        _ => String::new(),
+    };
+    format!("{at}{} | {}\n", printable(title), printable_line(line))
+}
+
+/// Returns a line's text without its newline, escaped so that a task cannot inject terminal control
+/// sequences.
+pub(super) fn printable_line(line: &LogLine) -> String {
+    printable(String::from_utf8_lossy(&line.text).trim_end_matches(['\r', '\n']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_is_selected_by_slot_name_or_id() {
+        let title = "shop_web.2@w1".to_owned();
+        let id = text::id(&[7; 16]);
+        for (wanted, expected) in [
+            ("2", true),
+            ("shop_web.2", true),
+            (&id[..12], true),
+            ("1", false),
+            ("web", false),
+            (&id[..3], false),
+        ] {
+            assert_eq!(matches_task(wanted, &[7; 16], Some(&title)), expected, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn line_names_its_task_and_escapes_control_characters() {
+        let line = LogLine {
+            task_id: vec![0; 16],
+            at: 1_000,
+            stderr: true,
+            text: b"hi \x1b[2J\n".to_vec(),
+        };
+        assert_eq!(
+            render(&line, "web.1@w1", false, Format::Table),
+            "web.1@w1 | hi \\u{1b}[2J\n"
+        );
+        assert!(render(&line, "web.1@w1", true, Format::Table).starts_with("1970-01-01T00:00:01Z web.1@w1"));
+        let json: serde_json::Value =
+            serde_json::from_str(&render(&line, "web.1@w1", false, Format::Jsonl)).expect("an object");
+        assert_eq!(
+            (&json["stream"], &json["text"]),
+            (&json!("stderr"), &json!("hi \u{1b}[2J"))
+        );
+    }
+}

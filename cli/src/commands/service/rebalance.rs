@@ -1,0 +1,72 @@
+//! `service rebalance`: moves tasks to less loaded nodes, in batches.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::wire::RebalanceServicesRequest;
+use clap::Args;
+
+use super::{WaitOptions, wait_for};
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::error::{CliError, Exit};
+use crate::output::text;
+
+/// Flags of `service rebalance`.
+#[derive(Debug, Args)]
+pub(crate) struct Rebalance {
+    /// Names or ids of services; the first 12 characters of an id are enough [default: all services]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Show what would move without moving it; exits with 11 if anything would
+    #[arg(long)]
+    plan: bool,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let mut connection = app.connect()?;
+    let services = match options.services.is_empty() {
+        true => vec![String::new()],
+        false => options.services,
+    };
+    let (mut has_moves, mut moved) = (false, BTreeSet::new());
+    for service in services {
+        // Each round moves one update batch of tasks. The next round sees their new placement.
+        loop {
+            let request = RebalanceServicesRequest {
+                request_id: text::new_id().to_vec(),
+                service: service.clone(),
+                dry_run: options.plan,
+            };
+            let response = connection.change("services", request, Control::rebalance_services);
+            let moves = response.await?.moves;
+            has_moves |= !moves.is_empty();
+            for planned in &moves {
+                let (name, slot) = (&planned.service_name, planned.slot);
+                app.print(&format!(
+                    "{name}.{slot}: from {} to {}\n",
+                    planned.from, planned.to
+                ))?;
+            }
+            if moves.is_empty() || options.plan || options.waiting.detach {
+                break;
+            }
+            // Stop if only tasks that already moved would move again.
+            if !{ moves.iter() }.any(|planned| moved.insert((planned.service_name.clone(), planned.slot))) {
+                app.info("these tasks were rescheduled on their previous nodes; see 'bulkhead service ps'");
+                break;
+            }
+            let mut names: Vec<String> = moves.into_iter().map(|planned| planned.service_name).collect();
+            names.dedup();
+            wait_for(app, &mut connection, &names, options.waiting).await?;
+        }
+    }
+    if !has_moves {
+        app.info("no task needs to move");
+    }
+    match has_moves && options.plan {
+        true => Ok(Exit::Changes),
+        false => Ok(Exit::Done),
+    }
+}

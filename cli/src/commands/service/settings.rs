@@ -1,0 +1,556 @@
+//! The settings that `service create` and `service update` share: their flags, how each changes a spec, and how `inspect` and `diff`
+//! show a spec.
+//!
+//! A new setting gets its flag in one of the groups, a line in that group's `apply`, and a line in [`json`]. A flag that is left out
+//! keeps what the spec has.
+
+use bulkhead_proto::wire::{
+    GenericResource, HealthCheck, HttpCheck, PublishMode, PublishedPort, RestartCondition, Schedule,
+    ServiceSpec, Sysctl, Ulimit, UpdatePolicy,
+};
+use bulkhead_proto::{constraint, limits};
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::{file_refs, value};
+use crate::args::field::{FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER, clap_parser};
+use crate::args::quantity::{cpus, millis, nonzero, size};
+use crate::commands::policy;
+use crate::output::text;
+
+/// All groups of settings.
+#[derive(Debug, Args)]
+pub(super) struct Settings {
+    /// Run as USER[:GROUP], by name or id. An empty value restores the image's user
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Sandbox profile: 'baseline' lets root change file ownership and switch users, as the entrypoint
+    /// scripts of databases and web servers do; 'restricted' allows neither [default: 'baseline' if the image
+    /// starts as root, else 'restricted']
+    #[arg(long, value_name = "restricted|baseline", value_parser = SANDBOX.parser())]
+    sandbox: Option<i32>,
+    /// Mount the root file system read-only, so that only volumes, --tmpfs, /tmp and /dev/shm are writable.
+    /// If false, other writes are kept in memory and lost when the task stops [default: true, except in the
+    /// 'baseline' sandbox]
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
+    #[command(flatten)]
+    rollout: RolloutFlags,
+    #[command(flatten)]
+    needs: ResourceFlags,
+    #[command(flatten)]
+    health: HealthFlags,
+    #[command(flatten)]
+    process: ProcessFlags,
+}
+
+impl Settings {
+    /// Applies the flags to a spec.
+    pub(super) fn apply(&self, spec: &mut ServiceSpec) {
+        if let Some(user) = &self.user {
+            spec.user.clone_from(user);
+        }
+        spec.sandbox = self.sandbox.unwrap_or(spec.sandbox);
+        spec.read_only = self.read_only.or(spec.read_only);
+        self.rollout.apply(spec);
+        self.needs.apply(spec);
+        self.health.apply(spec);
+        self.process.apply(spec);
+    }
+}
+
+/// Flags for restarts, rolling updates and placement.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Restarts and updates")]
+struct RolloutFlags {
+    /// Restart a task that exits when this condition is met
+    #[arg(long, value_name = "none|on-failure|any", value_parser = RESTART_CONDITION.parser())]
+    restart_condition: Option<i32>,
+    /// Delay between a task's exit and its restart
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    restart_delay: Option<u64>,
+    /// Maximum number of restarts; 0: no limit
+    #[arg(long, value_name = "COUNT")]
+    restart_max_attempts: Option<u32>,
+    /// Reset the restart count once a task has run for this long
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    restart_window: Option<u64>,
+    /// Do not replace a task that the cluster stopped or whose node was lost. With --restart-condition none,
+    /// work is never started twice; without this flag, work is done at least once
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    at_most_once: Option<bool>,
+    /// Run the service as a job on a cron schedule: minute, hour, day, month, day of the week and a time
+    /// zone, like '0 3 * * * Europe/Berlin'. 'service restart' triggers an extra run; '' removes the schedule
+    #[arg(long, value_name = "TIMES")]
+    schedule: Option<String>,
+    /// Action when a run is due while the previous run is still in progress
+    #[arg(long, value_name = "skip|wait|replace", value_parser = OVERLAP.parser())]
+    schedule_overlap: Option<i32>,
+    /// Skip a run that could not start within this time
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    schedule_deadline: Option<u64>,
+    /// Spread replicas over the values of this node label, like zone
+    #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = value::spread)]
+    spread: Option<Vec<String>>,
+    /// Time to wait for a task to stop before it is killed
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    stop_grace_period: Option<u64>,
+    #[command(flatten)]
+    update: UpdateFlags,
+    #[command(flatten)]
+    back: RollbackFlags,
+    /// Maximum number of replicas per node; 0: no limit
+    #[arg(long, value_name = "COUNT", visible_alias = "max-per-node")]
+    replicas_max_per_node: Option<u32>,
+}
+
+impl RolloutFlags {
+    fn apply(&self, spec: &mut ServiceSpec) {
+        let restart = spec.restart.get_or_insert_default();
+        restart.condition = self.restart_condition.unwrap_or(restart.condition);
+        restart.delay_ms = self.restart_delay.unwrap_or(restart.delay_ms);
+        restart.max_attempts = self.restart_max_attempts.unwrap_or(restart.max_attempts);
+        restart.window_ms = self.restart_window.unwrap_or(restart.window_ms);
+        restart.once = self.at_most_once.unwrap_or(restart.once);
+        if let Some(cron) = &self.schedule {
+            if spec.schedule.is_none() && self.restart_condition.is_none() {
+                restart.condition = RestartCondition::OnFailure.into(); // a run that succeeds is complete
+            }
+            let known = spec.schedule.take().unwrap_or_default();
+            let cron = cron.clone();
+            spec.schedule = (!cron.is_empty()).then_some(Schedule { cron, ..known });
+        }
+        if let Some(schedule) = &mut spec.schedule {
+            schedule.overlap = self.schedule_overlap.unwrap_or(schedule.overlap);
+            schedule.deadline_ms = self.schedule_deadline.unwrap_or(schedule.deadline_ms);
+        }
+        if let Some(spread) = &self.spread {
+            spec.spread.clone_from(spread);
+        }
+        spec.stop_grace_ms = self.stop_grace_period.map_or(spec.stop_grace_ms, explicit_millis);
+        self.update.apply(spec.update.get_or_insert_default());
+        if let Some(back) = self.back.as_update_flags() {
+            back.apply(spec.rollback.get_or_insert(spec.update.unwrap_or_default()));
+        }
+        spec.max_replicas_per_node = self.replicas_max_per_node.unwrap_or(spec.max_replicas_per_node);
+    }
+}
+
+/// Flags for rolling updates.
+#[derive(Debug, Default, PartialEq, Args)]
+struct UpdateFlags {
+    /// Maximum number of replicas updated simultaneously
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    update_parallelism: Option<u32>,
+    /// Delay between batches of an update
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    update_delay: Option<u64>,
+    /// Time that a new replica must stay up before the next one is replaced
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    update_monitor: Option<u64>,
+    /// Whether the new replica starts before the old one stops. With a writable volume or
+    /// --replicas-max-per-node, the old one always stops first
+    #[arg(long, value_name = "stop-first|start-first", value_parser = UPDATE_ORDER.parser())]
+    update_order: Option<i32>,
+    /// Action when a new replica does not stay up
+    #[arg(long, value_name = "pause|continue|rollback", value_parser = FAILURE_ACTION.parser())]
+    update_failure_action: Option<i32>,
+    /// Fraction of replicas that may fail during an update, from 0 to 1
+    #[arg(long, value_name = "RATIO", value_parser = value::ratio)]
+    update_max_failure_ratio: Option<u32>,
+}
+
+impl UpdateFlags {
+    fn apply(&self, policy: &mut UpdatePolicy) {
+        policy.parallelism = self.update_parallelism.unwrap_or(policy.parallelism);
+        policy.delay_ms = self.update_delay.unwrap_or(policy.delay_ms);
+        policy.monitor_ms = self.update_monitor.map_or(policy.monitor_ms, explicit_millis);
+        policy.start_first = self.update_order.map_or(policy.start_first, |order| order != 0);
+        policy.failure_action = self.update_failure_action.unwrap_or(policy.failure_action);
+        policy.max_failure_permille = self
+            .update_max_failure_ratio
+            .unwrap_or(policy.max_failure_permille);
+    }
+}
+
+/// Flags for rollbacks.
+#[derive(Debug, Args)]
+struct RollbackFlags {
+    /// Maximum number of replicas rolled back simultaneously [default for every --rollback flag: as for
+    /// updates]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    rollback_parallelism: Option<u32>,
+    /// Delay between batches of a rollback
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    rollback_delay: Option<u64>,
+    /// Time that a replica must stay up during a rollback
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    rollback_monitor: Option<u64>,
+    /// Whether a rollback starts the previous version before the new one stops
+    #[arg(long, value_name = "stop-first|start-first", value_parser = UPDATE_ORDER.parser())]
+    rollback_order: Option<i32>,
+    /// Action when a replica does not stay up during a rollback
+    #[arg(long, value_name = "pause|continue", value_parser = FAILURE_ACTION.parser())]
+    rollback_failure_action: Option<i32>,
+    /// Fraction of replicas that may fail during a rollback
+    #[arg(long, value_name = "RATIO", value_parser = value::ratio)]
+    rollback_max_failure_ratio: Option<u32>,
+}
+
+impl RollbackFlags {
+    /// Converts the flags to their update equivalents. Returns `None` if none is set.
+    fn as_update_flags(&self) -> Option<UpdateFlags> {
+        let flags = UpdateFlags {
+            update_parallelism: self.rollback_parallelism,
+            update_delay: self.rollback_delay,
+            update_monitor: self.rollback_monitor,
+            update_order: self.rollback_order,
+            update_failure_action: self.rollback_failure_action,
+            update_max_failure_ratio: self.rollback_max_failure_ratio,
+        };
+        Some(flags).filter(|candidate| *candidate != UpdateFlags::default())
+    }
+}
+
+/// A spec has 0 for the default time, so a time of 0 on the command line is stored as 1 ms.
+fn explicit_millis(time: u64) -> u64 {
+    time.max(1)
+}
+
+/// Flags for resource reservations and limits.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Resources")]
+struct ResourceFlags {
+    /// Reserve CPUs, like 0.5
+    #[arg(long, value_name = "CPUS", value_parser = clap_parser(cpus))]
+    reserve_cpu: Option<u64>,
+    /// Reserve memory, like 256m
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
+    reserve_memory: Option<u64>,
+    /// Limit CPUs, like 0.5
+    #[arg(long, value_name = "CPUS", value_parser = clap_parser(cpus))]
+    limit_cpu: Option<u64>,
+    /// Limit memory, like 256m
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
+    limit_memory: Option<u64>,
+    /// Limit the number of processes per task
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    limit_pids: Option<u32>,
+    /// A generic resource that each task needs, like gpu=1 or licence=1; a count of 0 removes it. A node's administrator declares how many it has
+    #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource")]
+    resource: Vec<GenericResource>,
+    /// Priority, from -1000 to 1000 [default: 0]. If no node has capacity, tasks of services with a lower
+    /// priority are preempted
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true, value_parser = clap::value_parser!(i32).range(-1_000..=1_000))]
+    priority: Option<i32>,
+    /// Bin-pack replicas onto as few nodes as possible, instead of spreading them
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pack: Option<bool>,
+    /// Use the host's network, which requires an entry in the host's allowlist and a grant. The service then
+    /// has no cluster networks, published ports or upstreams
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    host_network: Option<bool>,
+}
+
+impl ResourceFlags {
+    fn apply(&self, spec: &mut ServiceSpec) {
+        let reserved = spec.reservation.get_or_insert_default();
+        reserved.cpu_millis = self.reserve_cpu.unwrap_or(reserved.cpu_millis);
+        reserved.memory_bytes = self.reserve_memory.unwrap_or(reserved.memory_bytes);
+        let limit = spec.limit.get_or_insert_default();
+        limit.cpu_millis = self.limit_cpu.unwrap_or(limit.cpu_millis);
+        limit.memory_bytes = self.limit_memory.unwrap_or(limit.memory_bytes);
+        limit.pids = self.limit_pids.unwrap_or(limit.pids);
+        for resource in &self.resource {
+            spec.resources.retain(|existing| existing.name != resource.name);
+            spec.resources
+                .extend((resource.amount > 0).then(|| resource.clone()));
+        }
+        spec.priority = self.priority.unwrap_or(spec.priority);
+        spec.pack = self.pack.unwrap_or(spec.pack);
+        spec.host_network = self.host_network.unwrap_or(spec.host_network);
+    }
+}
+
+/// Flags for health checks. Unset values come from the image.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Health")]
+struct HealthFlags {
+    /// Command for the image's shell, or a list like ["/app", "check"]; the task is healthy when it exits
+    /// with 0. Until then the task does not count as running, and updates and published ports wait for it
+    #[arg(long, value_name = "COMMAND", value_parser = value::health_command, group = "probe")]
+    health_cmd: Option<value::Command>,
+    /// Check that an HTTP request returns a status from 200 to 399, like 8080/ready; needs no binary in the
+    /// image
+    #[arg(long, value_name = "PORT[/PATH]", value_parser = value::health_http, group = "probe")]
+    health_http: Option<HttpCheck>,
+    /// Check that a port accepts TCP connections; needs no binary in the image
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65_535), group = "probe")]
+    health_tcp: Option<u32>,
+    /// Disable health checks, including the image's
+    #[arg(long, group = "probe")]
+    no_healthcheck: bool,
+    /// Time between two checks [default: the image's, else 30s]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    health_interval: Option<u64>,
+    /// Time limit for one check [default: the image's, else 30s]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    health_timeout: Option<u64>,
+    /// Consecutive failures after which a task is replaced [default: the image's, else 3]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    health_retries: Option<u32>,
+    /// Extra time that a task has to start [default: the image's, else none]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    health_start_period: Option<u64>,
+    /// Maximum time between two checks while a task is starting [default: the image's, else 1s]
+    #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
+    health_start_interval: Option<u64>,
+}
+
+impl HealthFlags {
+    fn apply(&self, spec: &mut ServiceSpec) {
+        let before = spec.health.clone().unwrap_or_default();
+        let mut check = before.clone();
+        let probe = self.health_cmd.is_some() || self.health_http.is_some() || self.health_tcp.is_some();
+        if probe || self.no_healthcheck {
+            check.none = self.no_healthcheck;
+            check.command = self.health_cmd.clone().unwrap_or_default();
+            check.http.clone_from(&self.health_http);
+            check.tcp_port = self.health_tcp.unwrap_or_default();
+        }
+        check.interval_ms = self.health_interval.unwrap_or(check.interval_ms);
+        check.timeout_ms = self.health_timeout.unwrap_or(check.timeout_ms);
+        check.start_period_ms = self.health_start_period.unwrap_or(check.start_period_ms);
+        check.start_interval_ms = self.health_start_interval.unwrap_or(check.start_interval_ms);
+        check.retries = self.health_retries.unwrap_or(check.retries);
+        if check != before {
+            spec.health = Some(check);
+        }
+    }
+}
+
+/// Flags for the task's process, as in `docker service create`. A list replaces the spec's previous list.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Process")]
+struct ProcessFlags {
+    /// Override the image's entrypoint; the image's command is then ignored too. Repeat the flag to add
+    /// leading arguments. An empty value only removes the image's entrypoint
+    #[arg(long, value_name = "WORD")]
+    entrypoint: Vec<String>,
+    /// Override the image's working directory
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Override the image's stop signal, like SIGINT
+    #[arg(long, value_name = "SIGNAL", value_parser = value::stop_signal)]
+    stop_signal: Option<u32>,
+    /// Run an init as PID 1 that reaps zombie processes and forwards signals
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    init: Option<bool>,
+    /// Set a resource limit, like nofile=1024:2048 or memlock=-1; capped by the limits of the node's launcher
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit)]
+    ulimit: Vec<Ulimit>,
+    /// Set a namespaced kernel parameter, like net.core.somaxconn=1024
+    #[arg(long, value_name = "NAME=VALUE", value_parser = value::sysctl)]
+    sysctl: Vec<Sysctl>,
+    /// Size of /dev/shm, like 256m; it counts towards the task's memory
+    #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
+    shm_size: Option<u64>,
+    /// Add a capability to the defaults of root in the 'baseline' sandbox, like NET_RAW
+    #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
+    cap_add: Vec<String>,
+    /// Drop a default capability of the 'baseline' sandbox, or ALL
+    #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
+    cap_drop: Vec<String>,
+}
+
+impl ProcessFlags {
+    fn apply(&self, spec: &mut ServiceSpec) {
+        match &self.entrypoint[..] {
+            [] => {}
+            // Without the image's entrypoint, the arguments are the whole command.
+            [none] if none.is_empty() => spec.command = std::mem::take(&mut spec.arguments),
+            words => spec.command = words.to_vec(),
+        }
+        if let Some(directory) = &self.workdir {
+            spec.working_dir.clone_from(directory);
+        }
+        spec.stop_signal = self.stop_signal.unwrap_or(spec.stop_signal);
+        spec.init = self.init.unwrap_or(spec.init);
+        spec.shm_bytes = self.shm_size.unwrap_or(spec.shm_bytes);
+        replace(&mut spec.ulimits, &self.ulimit);
+        replace(&mut spec.sysctls, &self.sysctl);
+        replace(&mut spec.capabilities_added, &self.cap_add);
+        replace(&mut spec.capabilities_dropped, &self.cap_drop);
+    }
+}
+
+fn replace<T: Clone>(list: &mut Vec<T>, values: &[T]) {
+    if !values.is_empty() {
+        *list = values.to_vec();
+    }
+}
+
+/// Returns a spec's JSON representation. Values that the cluster fills in are marked as defaults.
+pub(crate) fn json(spec: &ServiceSpec) -> Value {
+    let limit = spec.limit.unwrap_or_default();
+    let reservation = spec.reservation.unwrap_or_default();
+    let restart = spec.restart.unwrap_or_default();
+    let or_default = |value: u64, default: u64| match value {
+        0 => json!({ "value": default, "default": true }),
+        value => json!({ "value": value, "default": false }),
+    };
+    let bound = |limit: u64| (limit != u64::MAX).then_some(limit);
+    // In two halves, since the macro cannot take more keys.
+    let mut all = json!({
+        "name": spec.name,
+        "stack": spec.stack,
+        "labels": text::labels(&spec.labels),
+        "mode": if spec.global { "global" } else { "replicated" },
+        "replicas": spec.replicas,
+        "image": spec.image_name,
+        "image_digest": (!spec.image_digest.is_empty())
+            .then(|| format!("sha256:{}", crate::commands::node::hex(&spec.image_digest))),
+        "command": spec.command,
+        "arguments": spec.arguments,
+        "environment": spec.environment,
+        "user": spec.user,
+        "sandbox": (spec.sandbox != 0).then(|| SANDBOX.word(spec.sandbox)),
+        "read_only": spec.read_only,
+        "tmpfs": list(&spec.tmpfs, |mount| json!({ "path": mount.path, "size_bytes": mount.size_bytes })),
+        "volumes": list(&spec.volumes, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
+        "bind_mounts": list(&spec.bind_mounts, |mount| json!({ "source": mount.source, "path": mount.path, "read_only": mount.read_only })),
+        "secrets": list(&spec.secrets, file_refs::secret_json),
+        "configs": list(&spec.configs, file_refs::config_json),
+        "health": spec.health.as_ref().map(health_json),
+        "process": {
+            "working_dir": spec.working_dir,
+            "stop_signal": nonzero(spec.stop_signal),
+            "init": spec.init,
+            "ulimits": list(&spec.ulimits, |ulimit| json!({ "name": ulimit.name, "soft": bound(ulimit.soft), "hard": bound(ulimit.hard) })),
+            "sysctls": spec.sysctls.iter().map(|sysctl| (&*sysctl.name, &*sysctl.value)).collect::<Value>(),
+            "shm_bytes": nonzero(spec.shm_bytes),
+            "cap_add": spec.capabilities_added,
+            "cap_drop": spec.capabilities_dropped,
+        },
+    });
+    let second_half = json!({
+        "ports": list(&spec.ports, port_json),
+        "calls": list(&spec.upstreams, value::upstream_text),
+        "allow_from": spec.allow_from,
+        "egress": list(&spec.egress, value::egress_text),
+        "workload_api": spec.workload_api,
+        "cluster_api": spec.cluster_api,
+        "policy": spec.policy.as_ref().map(|access| json!({ "audit": access.audit, "permissions": policy::json(&access.permissions) })),
+        "networks": list(&spec.networks, |network| json!({ "name": network.name, "aliases": network.aliases })),
+        "host_network": spec.host_network,
+        "constraints": list(&spec.constraints, constraint::text),
+        "resources": spec.resources.iter().map(|resource| (&*resource.name, resource.amount)).collect::<Value>(),
+        "priority": spec.priority,
+        "placement": if spec.pack { "pack" } else { "spread" },
+        "spread": spec.spread,
+        "max_replicas_per_node": nonzero(spec.max_replicas_per_node),
+        "reservation": { "cpu_millis": reservation.cpu_millis, "memory_bytes": reservation.memory_bytes },
+        "limit": {
+            "cpu_millis": limit.cpu_millis,
+            "memory_bytes": or_default(limit.memory_bytes, limits::TASK_MEMORY_BYTES),
+            "pids": or_default(limit.pids.into(), limits::TASK_PIDS.into()),
+        },
+        "restart": {
+            "condition": RESTART_CONDITION.word(restart.condition),
+            "delay_ms": restart.delay_ms,
+            "max_attempts": restart.max_attempts,
+            "window_ms": restart.window_ms,
+            "at_most_once": restart.once,
+        },
+        "schedule": spec.schedule.as_ref().map(schedule_json),
+        "update": update_json(spec.update.unwrap_or_default()),
+        "rollback": spec.rollback.map(update_json),
+        "depends_on": list(&spec.depends_on, |dependency| dependency.service.clone()),
+        "stop_grace_ms": spec.stop_grace_ms,
+    });
+    for (key, value) in second_half.as_object().into_iter().flatten() {
+        all[key] = value.clone();
+    }
+    all
+}
+
+fn list<T, V: Into<Value>>(all: &[T], one: impl Fn(&T) -> V) -> Value {
+    all.iter().map(one).collect()
+}
+
+fn schedule_json(schedule: &Schedule) -> Value {
+    json!({ "times": schedule.cron, "overlap": OVERLAP.word(schedule.overlap), "deadline_ms": schedule.deadline_ms })
+}
+
+fn update_json(update: UpdatePolicy) -> Value {
+    json!({
+        "parallelism": update.parallelism,
+        "monitor_ms": update.monitor_ms,
+        "delay_ms": update.delay_ms,
+        "failure_action": FAILURE_ACTION.word(update.failure_action),
+        "order": UPDATE_ORDER.word(update.start_first.into()),
+        "max_failure_ratio": f64::from(update.max_failure_permille) / 1_000.0,
+    })
+}
+
+fn port_json(port: &PublishedPort) -> Value {
+    let mode = match port.mode() {
+        PublishMode::Unspecified => "every-worker",
+        PublishMode::Host => "host",
+    };
+    json!({ "host": port.host, "target": port.target, "mode": mode, "protocol": port.protocol(), "address": port.listen_address() })
+}
+
+/// Returns a health check's JSON representation. Unset values are null.
+pub(crate) fn health_json(check: &HealthCheck) -> Value {
+    json!({
+        "none": check.none,
+        "command": check.command,
+        "http": check.http.as_ref().map(|http| json!({ "port": http.port, "path": http.path })),
+        "tcp": nonzero(check.tcp_port),
+        "interval_ms": nonzero(check.interval_ms),
+        "timeout_ms": nonzero(check.timeout_ms),
+        "retries": nonzero(check.retries),
+        "start_period_ms": nonzero(check.start_period_ms),
+        "start_interval_ms": nonzero(check.start_interval_ms),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(Debug, clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        health: HealthFlags,
+    }
+
+    fn applied(flags: &str, spec: &mut ServiceSpec) {
+        let line = Line::try_parse_from(["x"].into_iter().chain(flags.split_whitespace()));
+        line.expect("valid flags").health.apply(spec);
+    }
+
+    #[test]
+    fn health_flags_change_only_their_fields() {
+        let mut spec = ServiceSpec::default();
+        applied("", &mut spec);
+        assert_eq!(spec.health, None);
+        applied("--health-http 8080/ready --health-interval 5s", &mut spec);
+        applied("--health-retries 5", &mut spec);
+        let check = spec.health.clone().expect("health check is set");
+        let http = HttpCheck {
+            port: 8080,
+            path: "/ready".into(),
+        };
+        assert_eq!(
+            (check.http, check.interval_ms, check.retries),
+            (Some(http), 5_000, 5)
+        );
+        applied("--no-healthcheck", &mut spec);
+        let check = spec.health.expect("health check is set");
+        assert_eq!((check.none, check.http), (true, None));
+    }
+}

@@ -1,0 +1,235 @@
+//! Parses and formats the values of service flags. Parsers that other commands share are in `crate::field`.
+
+use std::num::NonZeroU16;
+
+use bulkhead_proto::egress::{Egress, EgressError};
+use bulkhead_proto::wire::{
+    self, GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
+};
+use bulkhead_proto::{limits, signal};
+
+use crate::args::field::member_name;
+
+// Clap takes a `Vec` for a flag that is repeated, so a flag whose one value is a list needs another name for it.
+pub(super) type Command = Vec<String>;
+pub(super) type Ports = Vec<PublishedPort>;
+
+pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
+    let (service, count) = text.split_once('=').ok_or("write SERVICE=REPLICAS, like web=3")?;
+    match count.parse::<u32>() {
+        Ok(count) if count <= limits::MAX_REPLICAS && !service.is_empty() => Ok((service.to_owned(), count)),
+        _ => Err(format!(
+            "write SERVICE=REPLICAS with at most {} replicas",
+            limits::MAX_REPLICAS
+        )),
+    }
+}
+
+/// Parses a label key, also in Docker's form: `spread=node.labels.zone`.
+pub(crate) fn spread(text: &str) -> Result<String, String> {
+    let key = text.strip_prefix("spread=").unwrap_or(text);
+    match key.strip_prefix("node.labels.").unwrap_or(key) {
+        "" => Err("write the key of a label that nodes have, like zone".into()),
+        key if key.starts_with("node.") || key.starts_with("engine.") => {
+            Err("replicas are spread over labels of nodes, like node.labels.zone".into())
+        }
+        key => Ok(key.to_owned()),
+    }
+}
+
+/// Parses a ratio from 0 to 1 into thousandths.
+pub(crate) fn ratio(text: &str) -> Result<u32, String> {
+    let share = text
+        .parse::<f64>()
+        .ok()
+        .filter(|ratio| (0.0..=1.0).contains(ratio));
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "it is from 0 to 1000"
+    )]
+    share
+        .map(|ratio| (ratio * 1_000.0).round() as u32)
+        .ok_or_else(|| "write a number from 0 to 1, like 0.1".into())
+}
+
+/// Parses a network name with optional aliases: `edge` or `edge,alias=api`.
+pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
+    let mut parts = text.split(',');
+    let name = parts.next().unwrap_or_default();
+    let alias = |part: &str| part.strip_prefix("alias=").map(str::to_owned);
+    let aliases = parts.map(alias).collect::<Option<Vec<_>>>();
+    Ok(NetworkMember {
+        name: member_name(name)?,
+        aliases: aliases.ok_or("expected alias=NAME after the name, like edge,alias=api")?,
+        ..NetworkMember::default()
+    })
+}
+
+/// Parses a command as in a Dockerfile: a list is executed directly, and a string by the image's shell.
+pub(super) fn health_command(text: &str) -> Result<Command, String> {
+    if text.trim_start().starts_with('[') {
+        return serde_json::from_str(text).map_err(|_| "write a list like [\"/app\", \"check\"]".into());
+    }
+    match text.trim() {
+        "" => Err("name a command; --no-healthcheck turns the check off".into()),
+        _ => Ok(shell_command(text)),
+    }
+}
+
+/// Returns the command that runs `script` in the image's shell.
+pub(crate) fn shell_command(script: &str) -> Command {
+    ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
+}
+
+pub(super) fn health_http(text: &str) -> Result<HttpCheck, String> {
+    let (port, path) = text.split_once('/').unwrap_or((text, ""));
+    let digits = port.bytes().all(|b| b.is_ascii_digit());
+    match port.parse::<u16>() {
+        Ok(port @ 1..) if digits => Ok(HttpCheck {
+            port: port.into(),
+            path: format!("/{path}"),
+        }),
+        _ => Err("write a port and a path, like 8080/ready".into()),
+    }
+}
+
+pub(super) fn resource(text: &str) -> Result<GenericResource, &'static str> {
+    let (name, amount) = text.split_once('=').unwrap_or((text, "1"));
+    let (name, amount) = (name.to_owned(), amount.parse().ok().filter(|_| !name.is_empty()));
+    let amount = amount.ok_or("write NAME=COUNT, like gpu=1")?;
+    Ok(GenericResource { name, amount })
+}
+
+pub(super) fn stop_signal(text: &str) -> Result<u32, &'static str> {
+    signal::number(text).ok_or("write a signal like SIGINT, or its number")
+}
+
+pub(super) fn ulimit(text: &str) -> Result<Ulimit, &'static str> {
+    const HELP: &str = "write NAME=SOFT or NAME=SOFT:HARD, like nofile=1024:2048; -1 for no limit";
+    let number = |text: &str| match text {
+        "-1" | "unlimited" => Ok(u64::MAX),
+        number => number.parse().or(Err(HELP)),
+    };
+    let (name, limits) = text.split_once('=').ok_or(HELP)?;
+    let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
+    Ok(Ulimit {
+        name: name.to_owned(),
+        soft: number(soft)?,
+        hard: number(hard)?,
+    })
+}
+
+pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
+    let help = "write NAME=VALUE, like net.core.somaxconn=1024";
+    let (name, value) = text.split_once('=').ok_or(help)?;
+    let name = name.to_owned();
+    let value = value.to_owned();
+    Ok(Sysctl { name, value })
+}
+
+/// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
+pub(crate) fn capability_name(text: &str) -> String {
+    let name = text.to_uppercase();
+    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
+}
+
+pub(super) fn capability(text: &str) -> Result<String, String> {
+    let name = capability_name(text);
+    match !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_') {
+        true => Ok(name),
+        false => Err("write the name of a capability, like NET_RAW".into()),
+    }
+}
+
+/// Parses an upstream: `db`, `db:5432` or `database=db:5432`.
+pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
+    let (alias, text) = text.split_once('=').unwrap_or(("", text));
+    let mut call = Upstream::default();
+    let mut parts = text.splitn(2, ':');
+    let service = parts.next().unwrap_or_default();
+    if let Some(port) = parts.next() {
+        let wrong = |_| format!("'{port}' is not a port; write SERVICE or SERVICE:PORT, like db:5432");
+        call.port = port.parse::<NonZeroU16>().map_err(wrong)?.get().into();
+    }
+    call.service = member_name(service)?;
+    if !alias.is_empty() {
+        call.alias = member_name(alias)?;
+    }
+    Ok(call)
+}
+
+/// Formats an upstream's service and port: `db:5432`.
+pub(crate) fn format_service_port(service: &str, port: u32) -> String {
+    match port {
+        0 => service.to_owned(),
+        port => format!("{service}:{port}"),
+    }
+}
+
+/// Formats an upstream with its alias: `database=db:5432`.
+pub(super) fn upstream_text(call: &Upstream) -> String {
+    match call.alias.as_str() {
+        "" => format_service_port(&call.service, call.port),
+        alias => format!("{alias}={}", format_service_port(&call.service, call.port)),
+    }
+}
+
+/// Parses an egress destination, like `api.example.com:443`.
+pub(crate) fn egress(text: &str) -> Result<wire::Egress, String> {
+    let wrong = |error: EgressError| format!("{error}; {}", error.hint());
+    Ok(text.parse::<Egress>().map_err(wrong)?.into())
+}
+
+pub(crate) fn egress_text(place: &wire::Egress) -> String {
+    Egress::try_from(place).map_or_else(|_| place.host.clone(), |parsed| parsed.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ulimits_sysctls_and_capabilities_are_parsed() {
+        let limit = |soft, hard| Ulimit {
+            name: "nofile".into(),
+            soft,
+            hard,
+        };
+        assert_eq!(ulimit("nofile=1024"), Ok(limit(1024, 1024)));
+        assert_eq!(ulimit("nofile=1024:-1"), Ok(limit(1024, u64::MAX)));
+        assert_eq!(capability("cap_net_raw"), Ok("NET_RAW".into()));
+        assert_eq!(stop_signal("SIGQUIT"), Ok(3));
+        for bad in ["nofile", "nofile=", "nofile=a", "nofile=1:2:3"] {
+            assert!(ulimit(bad).is_err(), "{bad}");
+        }
+        assert!(sysctl("net.core.somaxconn").is_err() && capability("NET RAW").is_err());
+    }
+
+    #[test]
+    fn health_command_is_shell_or_exec_form() {
+        assert_eq!(
+            health_command("a b"),
+            Ok(vec!["/bin/sh".into(), "-c".into(), "a b".into()])
+        );
+        assert_eq!(
+            health_command(r#"["/a", "b c"]"#),
+            Ok(vec!["/a".into(), "b c".into()])
+        );
+        for bad in ["", " ", "[1]", "[\"a\""] {
+            assert!(health_command(bad).is_err(), "{bad}");
+        }
+        for bad in ["", "0/x", "x", "+80", "80000"] {
+            assert!(health_http(bad).is_err(), "{bad}");
+        }
+        assert_eq!(health_http("80").expect("a port").path, "/");
+    }
+
+    #[test]
+    fn scale_requires_service_and_count() {
+        assert_eq!(scale("web=3"), Ok(("web".into(), 3)));
+        for bad in ["web", "=3", "web=-1", "web=x", "web=100001"] {
+            assert!(scale(bad).is_err(), "{bad}");
+        }
+    }
+}

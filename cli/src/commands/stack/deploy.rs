@@ -1,0 +1,223 @@
+//! The keys under a service's `deploy`: replicas, placement, resources, and how tasks are replaced.
+
+use bulkhead_proto::constraint::{self, Constraint};
+use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
+use serde_json::{Value, json};
+
+use super::field::Field::{
+    Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
+};
+use super::finding::Kind;
+use super::key::{Key, Reader, exported};
+use super::service::{DEVICE_NOTE, GPU_HINT, ServiceBuilder};
+use super::yaml::Node;
+use crate::args::field::{self, FAILURE_ACTION, RESTART_CONDITION};
+use crate::commands::service::{defaults, value};
+
+pub(super) const DEPLOY: &[Key<ServiceBuilder>] = &[
+    Key::<ServiceBuilder>::custom("mode", |reader, node, to| {
+        let mode = reader.word(node, &["replicated", "global", "replicated-job", "global-job"]);
+        to.spec.global = mode.is_some_and(|mode| mode.starts_with("global"));
+        reader.show("mode", mode);
+    })
+    .note("replicated, global, replicated-job or global-job")
+    .export(|object| object.spec.global.then_some("global").into()),
+    Key::custom("replicas", replicas)
+        .export(|object| (!object.spec.global).then_some(object.spec.replicas).into()),
+    Key::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
+        .note("merged with the service's own labels")
+        .export(|_| Value::Null),
+    Key::field(
+        "endpoint_mode",
+        DisplayOnly(|reader, node| reader.word(node, &["vip", "dnsrr"]).into()),
+    )
+    .note("a service has one stable address either way; tasks.NAME resolves to the addresses of its tasks"),
+    Key::<ServiceBuilder>::custom("placement", |reader, node, to| {
+        reader.fields(node, PLACEMENT, &mut to.spec)
+    })
+    .export(|object| exported(PLACEMENT, &mut object.spec)),
+    Key::custom("resources", resources).export(|object| exported(RESOURCES, &mut object.spec)),
+    Key::<ServiceBuilder>::custom("restart_policy", |reader, node, to| {
+        reader.service.shown.remove("restart");
+        to.spec.restart = defaults().restart;
+        reader.part("restart", node, RESTART, to.spec.restart.get_or_insert_default());
+    })
+    .export(|object| exported(RESTART, object.spec.restart.get_or_insert_default())),
+    Key::<ServiceBuilder>::custom("update_config", |reader, node, to| {
+        reader.part("update", node, UPDATE, to.spec.update.get_or_insert_default());
+    })
+    .export(|object| exported(UPDATE, object.spec.update.get_or_insert_default())),
+    Key::<ServiceBuilder>::custom("rollback_config", |reader, node, to| {
+        let mut policy = defaults().update.unwrap_or_default();
+        reader.part("rollback", node, UPDATE, &mut policy);
+        to.spec.rollback = reader.service.shown.contains_key("rollback").then_some(policy);
+    })
+    .export(|object| exported(UPDATE, object.spec.rollback.get_or_insert_default())),
+];
+
+pub(super) const PLACEMENT: &[Key<ServiceSpec>] = &[
+    Key::custom("constraints", constraints)
+        .export(|object| object.constraints.iter().map(constraint::text).collect()),
+    Key::<ServiceSpec>::custom("preferences", |reader, node, to| {
+        let mut all = Vec::new();
+        for item in reader.items(node, "write - spread: node.labels.NAME") {
+            let spread = reader.item(item, PREFERENCE, String::new());
+            match value::spread(&spread) {
+                _ if spread.is_empty() => continue,
+                Ok(key) => to.spread.push(key),
+                Err(why) => reader.deploy_error(format!("'{spread}': {why}")),
+            }
+            all.push(spread);
+        }
+        reader.show("spread", all);
+    })
+    .note("spread: node.labels.NAME")
+    .export(|object| {
+        let spread = |key| json!({ "spread": format!("node.labels.{key}") });
+        object.spread.iter().map(spread).collect()
+    }),
+    Key::field(
+        "max_replicas_per_node",
+        Number(|object| &mut object.max_replicas_per_node),
+    ),
+];
+
+const PREFERENCE: &[Key<String>] = &[Key::field("spread", Text(|object| object))];
+
+const RESOURCES: &[Key<ServiceSpec>] = &[
+    Key::<ServiceSpec>::custom("limits", |reader, node, to| {
+        // Generic resources have no limit apart from their reservation.
+        let mut limits = (to.limit.unwrap_or_default(), Vec::new());
+        reader.part("limits", node, AMOUNTS, &mut limits);
+        to.limit = Some(limits.0);
+    })
+    .export(|object| exported(AMOUNTS, &mut (object.limit.unwrap_or_default(), Vec::new()))),
+    Key::<ServiceSpec>::custom("reservations", |reader, node, to| {
+        let mut reserved = reserved(to);
+        reader.part("reservations", node, AMOUNTS, &mut reserved);
+        (to.reservation, to.resources) = (Some(reserved.0), reserved.1);
+    })
+    .export(|object| exported(AMOUNTS, &mut reserved(object))),
+];
+
+/// A limit or a reservation, with its generic resources.
+type Amounts = (Resources, Vec<GenericResource>);
+
+fn reserved(spec: &ServiceSpec) -> Amounts {
+    (spec.reservation.unwrap_or_default(), spec.resources.clone())
+}
+
+pub(super) const AMOUNTS: &[Key<Amounts>] = &[
+    Key::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
+    Key::field("memory", Size(|object| &mut object.0.memory_bytes)),
+    Key::field("pids", Limit(|object| &mut object.0.pids)),
+    Key::custom("devices", |reader, node, _| {
+        for item in node.items() {
+            reader.add(Kind::Device, &item.place, DEVICE_NOTE, GPU_HINT);
+        }
+    })
+    .denied(GPU_HINT),
+    Key::<Amounts>::custom("generic_resources", |reader, node, to| {
+        for item in reader.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
+            to.1.push(reader.item(item, GENERIC, GenericResource::default()));
+        }
+        let shown = to.1.iter().map(|resource| (&*resource.name, resource.amount));
+        reader.show("generic", shown.collect::<Value>());
+    })
+    .note("countable resources that each node's administrator declares")
+    .export(|object| object.1.iter().map(generic_json).collect()),
+];
+
+const GENERIC: &[Key<GenericResource>] = &[
+    Key::custom("discrete_resource_spec", |reader, node, to| {
+        reader.fields(node, DISCRETE_RESOURCE, to)
+    }),
+    Key::unread("named_resource_spec").unsupported("use discrete_resource_spec instead"),
+];
+
+const DISCRETE_RESOURCE: &[Key<GenericResource>] = &[
+    Key::field("kind", Text(|object| &mut object.name)),
+    Key::custom("value", |reader, node, to| {
+        to.amount = reader.number(node).unwrap_or(0).into()
+    }),
+];
+
+pub(super) const RESTART: &[Key<RestartPolicy>] = &[
+    Key::<RestartPolicy>::field(
+        "condition",
+        Word(RESTART_CONDITION, |object| &mut object.condition),
+    )
+    .note("none, on-failure or any"),
+    Key::field("delay", Time(|object| &mut object.delay_ms)),
+    Key::field("max_attempts", Number(|object| &mut object.max_attempts)),
+    Key::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
+        .note("the attempt count is reset once a task has run for this long"),
+];
+
+pub(super) const UPDATE: &[Key<UpdatePolicy>] = &[
+    Key::<UpdatePolicy>::field("parallelism", Parallelism(|object| &mut object.parallelism))
+        .note("0: all at once"),
+    Key::field("delay", Time(|object| &mut object.delay_ms)),
+    Key::<UpdatePolicy>::field("order", Order(|object| &mut object.start_first))
+        .note("stop-first or start-first; always stop-first with a writable volume or max_replicas_per_node"),
+    Key::<UpdatePolicy>::field(
+        "failure_action",
+        Word(FAILURE_ACTION, |object| &mut object.failure_action),
+    )
+    .note("pause, continue or rollback"),
+    Key::field("monitor", DefaultedTime(|object| &mut object.monitor_ms)),
+    Key::field(
+        "max_failure_ratio",
+        Ratio(|object| &mut object.max_failure_permille),
+    ),
+];
+
+fn generic_json(resource: &GenericResource) -> Value {
+    json!({ "discrete_resource_spec": { "kind": resource.name, "value": resource.amount } })
+}
+
+fn resources(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    reader.part("resources", node, RESOURCES, &mut to.spec);
+}
+
+fn replicas(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    let Some(replicas) = reader.number(node) else {
+        return;
+    };
+    to.spec.replicas = replicas;
+    if to.spec.global {
+        let what = "a global service has a replica on each node";
+        reader.bad_value(&node.place, what, "remove it, or the mode");
+    }
+}
+
+fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
+    let mut all = Vec::new();
+    for (place, text) in reader.texts(node) {
+        let first = text.find("==").into_iter().chain(text.find("!=")).min();
+        let text = match (first, text.parse::<Constraint>()) {
+            (Some(at), _) => [text[..at].trim(), &text[at..at + 2], text[at + 2..].trim()].concat(),
+            (None, Ok(constraint)) => constraint.to_string(),
+            (None, Err(error)) => {
+                reader.bad_value(&place, error.to_string(), "write node.labels.NAME == VALUE");
+                continue;
+            }
+        };
+        match &*text {
+            "node.role==manager" | "node.role!=worker" => {
+                let what = "managers run no tasks, so this constraint is ignored";
+                let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
+                reader.add(Kind::ManagerOnly, &place, what, help);
+                continue;
+            }
+            // All nodes run Linux.
+            "node.platform.os==linux" | "engine.labels.operatingsystem==linux" => {}
+            text => match field::constraint(text) {
+                Ok(constraint) => to.constraints.push(constraint),
+                Err(refusal) => reader.deploy_error(refusal.one_line()),
+            },
+        }
+        all.push(text);
+    }
+    reader.show("constraints", all);
+}

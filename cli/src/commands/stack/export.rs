@@ -1,0 +1,275 @@
+//! Exports a running stack as a stack file. Most keys come from the key tables; this module handles those
+//! that refer to other parts of the file.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::grant::is_device;
+use bulkhead_proto::text::is_alphanumeric_or;
+use bulkhead_proto::wire::{
+    ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec,
+};
+use serde_json::{Value, json};
+
+use super::key::{exported, is_empty, without_empty};
+use super::service::{SERVICE, ServiceBuilder};
+use crate::args::mount::SLOT;
+use crate::args::quantity::nonzero;
+
+/// Names of secrets and configs, by their ids.
+pub(super) type Names = BTreeMap<Vec<u8>, String>;
+
+/// Returns the stack file for these services, and a list of the settings that it cannot express.
+pub(super) fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
+    let mut export = Export {
+        prefix: format!("{stack}_"),
+        names,
+        document: json!({ "services": {} }),
+    };
+    let mut lost = Vec::new();
+    for spec in services {
+        let name = export.short(&spec.name);
+        export.document["services"][name] = export.service(spec);
+        lost.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
+    }
+    (export.document, lost)
+}
+
+/// Returns the settings of a service that no stack file key can express.
+fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
+    let health = spec.health.clone().unwrap_or_default();
+    let schedule = spec.schedule.clone().unwrap_or_default();
+    let has_calls = !spec.upstreams.is_empty() || !spec.allow_from.is_empty();
+    let has_tls = spec.secrets.iter().any(|secret| secret.tls_port != 0);
+    let is_once = spec.restart.unwrap_or_default().once;
+    let all = [
+        (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
+        has_calls.then_some("its upstreams and allowed clients (--upstream, --allow-from)"),
+        spec.policy
+            .as_ref()
+            .map(|_| "its policy ('bulkhead policy show')"),
+        spec.workload_api.then_some("the Workload API (--workload-api)"),
+        (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
+        has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
+        (health.http.is_some() || health.tcp_port != 0).then_some("its health check by HTTP or TCP"),
+        (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("how late runs are handled"),
+        is_once.then_some("at-most-once execution (--at-most-once)"),
+    ];
+    all.into_iter().flatten()
+}
+
+struct Export<'a> {
+    prefix: String,
+    names: &'a Names,
+    document: Value,
+}
+
+impl Export<'_> {
+    /// Returns a name without the stack's prefix.
+    fn short(&self, name: &str) -> String {
+        name.strip_prefix(&self.prefix).unwrap_or(name).to_owned()
+    }
+
+    /// Declares a resource in the file, and returns its key.
+    fn resource(&mut self, kind: &str, name: &str, is_own: bool) -> String {
+        let short = self.short(name).replace(SLOT, "slot");
+        let short = short.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
+        let is_plain = format!("{}{short}", self.prefix) == name;
+        self.document[kind][&short] = match (is_own, is_plain) {
+            (true, true) => json!({}),
+            (true, false) => json!({ "name": name }),
+            (false, _) => json!({ "external": true, "name": name }),
+        };
+        short
+    }
+
+    fn service(&mut self, spec: &ServiceSpec) -> Value {
+        let mut service = exported(SERVICE, &mut ServiceBuilder::from_spec(spec.clone()));
+        service["networks"] = spec.networks.iter().map(|member| self.network(member)).collect();
+        service["depends_on"] = spec
+            .depends_on
+            .iter()
+            .map(|dependency| self.dependency(dependency))
+            .collect();
+        service["volumes"] = self.volumes(spec);
+        service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
+        service["secrets"] = self.secrets(spec);
+        without_empty(service)
+    }
+
+    fn network(&mut self, network: &NetworkMember) -> (String, Value) {
+        let is_own = network.name.starts_with(&self.prefix);
+        let short = self.resource("networks", &network.name, is_own);
+        (short, without_empty(json!({ "aliases": network.aliases })))
+    }
+
+    fn dependency(&self, dependency: &Dependency) -> (String, Value) {
+        let condition = match dependency.state() {
+            DependencyState::Unspecified => "service_started",
+            DependencyState::Completed => "service_completed_successfully",
+        };
+        (self.short(&dependency.service), json!({ "condition": condition }))
+    }
+
+    fn volumes(&mut self, spec: &ServiceSpec) -> Value {
+        let mut all = Vec::new();
+        for mount in &spec.volumes {
+            let source = (!mount.source.is_empty()).then(|| self.resource("volumes", &mount.source, true));
+            let read_only = mount.read_only.then_some(true);
+            all.push(
+                json!({ "type": "volume", "source": source, "target": mount.path, "read_only": read_only }),
+            );
+        }
+        for mount in &spec.tmpfs {
+            let options = nonzero(mount.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
+            all.push(json!({ "type": "tmpfs", "target": mount.path, "tmpfs": options }));
+        }
+        for mount in spec.bind_mounts.iter().filter(|bind| !is_device(&bind.source)) {
+            let read_only = mount.read_only.then_some(true);
+            all.push(
+                json!({ "type": "bind", "source": mount.source, "target": mount.path, "read_only": read_only }),
+            );
+        }
+        all.into_iter().map(without_empty).collect()
+    }
+
+    fn config(&mut self, config: &ConfigReference) -> Value {
+        let name = self.names.get(&config.config_id).unwrap_or(&config.name);
+        file(&self.resource("configs", name, false), &config.path, config.owner)
+    }
+
+    fn secrets(&mut self, spec: &ServiceSpec) -> Value {
+        let mut all = Vec::new();
+        for secret in spec.secrets.iter().filter(|reference| reference.tls_port == 0) {
+            let source = if secret.source.is_empty() {
+                &secret.name
+            } else {
+                &secret.source
+            };
+            let name = self.names.get(&secret.secret_id).unwrap_or(source);
+            let path = if secret.path.is_empty() {
+                &secret.name
+            } else {
+                &secret.path
+            };
+            all.push(file(&self.resource("secrets", name, false), path, secret.owner));
+        }
+        all.into()
+    }
+}
+
+fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
+    let mut file = json!({ "source": source, "target": target });
+    if let Some(FileOwner { uid, gid, mode }) = owner {
+        file["uid"] = uid.to_string().into();
+        file["gid"] = gid.to_string().into();
+        file["mode"] = format!("{mode:04o}").into();
+    }
+    file
+}
+
+/// Formats the document as YAML. Strings are JSON-quoted unless they are plain words.
+pub(super) fn yaml(value: &Value) -> String {
+    let entry = |(key, value): (&String, &Value)| {
+        let key = scalar(&key.as_str().into());
+        match (value.is_object() || value.is_array()) && !is_empty(value) {
+            true => format!("{key}:\n{}", indented(value)),
+            false => format!("{key}: {}\n", scalar(value)),
+        }
+    };
+    let item = |value: &Value| format!("- {}", indented(value).trim_start());
+    match value {
+        Value::Object(map) => map.iter().map(entry).collect(),
+        Value::Array(items) => items.iter().map(item).collect(),
+        other => format!("{}\n", scalar(other)),
+    }
+}
+
+fn indented(value: &Value) -> String {
+    yaml(value).lines().map(|line| format!("  {line}\n")).collect()
+}
+
+fn scalar(value: &Value) -> String {
+    const OTHERS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+    let is_plain = |text: &str| {
+        text.starts_with(|c: char| c.is_ascii_alphabetic())
+            && is_alphanumeric_or(text, "_-./")
+            && !OTHERS.contains(&&*text.to_lowercase())
+    };
+    match value.as_str() {
+        Some(text) if is_plain(text) => text.to_owned(),
+        // Escape `$`, which would start a variable.
+        Some(text) => Value::from(text.replace('$', "$$")).to_string(),
+        None => value.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::project::read_document;
+    use super::super::spec::specs;
+    use super::*;
+
+    #[test]
+    fn export_round_trips_to_the_same_specs() {
+        let text = r#"
+services:
+  web:
+    image: web:1
+    command: ["serve", "$$HOME", "yes", "a: b"]
+    environment: {A: "1", B: "x=y"}
+    labels: {traefik.enable: "true"}
+    user: "1000:1000"
+    init: true
+    read_only: true
+    shm_size: 128m
+    stop_signal: SIGINT
+    stop_grace_period: 3s
+    ulimits: {nofile: 1024, memlock: {soft: -1, hard: -1}}
+    sysctls: {net.core.somaxconn: 1024}
+    healthcheck: {test: ["CMD", "/ok"], interval: 2s, retries: 4}
+    ports: ["8080:80", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
+    networks: {default: {aliases: [www]}, outer: }
+    depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
+    volumes: ["data:/data:ro", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
+    secrets: [{source: key, target: other, uid: "5", mode: 0400}, key]
+    configs: [{source: conf, target: /etc/conf}]
+    x-egress: ["api.example.com:443"]
+    x-cluster-api: true
+    x-priority: -5
+    x-pack: true
+    devices: ["/dev/ttyUSB0:/dev/stick:r", /dev/dri]
+    deploy:
+      replicas: 3
+      resources: {limits: {cpus: "0.5", memory: 64m, pids: 9}, reservations: {memory: 32m, generic_resources: [{discrete_resource_spec: {kind: gpu, value: 2}}]}}
+      placement:
+        constraints: [node.labels.zone==eu, "node.labels.cores>=8"]
+        preferences: [{spread: node.labels.rack}]
+        max_replicas_per_node: 2
+      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 1m}
+      update_config: {parallelism: 0, delay: 10s, order: start-first, failure_action: rollback, max_failure_ratio: 0.1}
+      rollback_config: {parallelism: 2, monitor: 1s}
+  db: {image: "db:1", volumes: ["shared:/x"]}
+  job: {image: "job:1", x-schedule: "0 3 * * * Europe/Berlin"}
+  local: {image: "local:1", network_mode: host}
+  agent: {image: "agent:1", deploy: {mode: global}, healthcheck: {disable: true}}
+networks: {outer: {external: true, name: edge}}
+volumes: {data: , shared: {name: "x-{{.Task.Slot}}"}}
+secrets: {key: {external: true, name: site-key}}
+configs: {conf: {external: true}}
+"#;
+        let read = |text: &str| {
+            let application = read_document(text);
+            assert_eq!(application.errors, [], "{text}");
+            let mut services = specs("shop", &application).services;
+            services.sort_by(|a, b| a.name.cmp(&b.name));
+            services
+        };
+        let before = read(text);
+        let (document, lost) = document("shop", &before, &Names::new());
+        assert_eq!(lost, [""; 0]);
+        let exported = yaml(&document);
+        for (after, before) in read(&exported).iter().zip(&before) {
+            assert_eq!(after, before, "{exported}");
+        }
+    }
+}

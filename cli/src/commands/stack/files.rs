@@ -1,0 +1,219 @@
+//! Packs a stack's configs, and the local files that it mounts, into an extra layer of the service's tasks.
+//! The layer is named by its content, so it is uploaded only once.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use bulkhead_proto::wire::FileOwner;
+
+use super::model::{Application, Resource, Service};
+use super::variables::Variables;
+use crate::args::input::content;
+use crate::commands::image::{self, owned_by_root};
+use crate::error::{CliError, Code};
+
+/// Maximum total size of one service's files.
+const MAX_TOTAL_BYTES: usize = 64 << 20;
+const MAX_ENTRIES: usize = 10_000;
+
+/// The entries of the layer, by path without the leading '/'. An entry without content is a directory.
+type Entries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
+
+/// Builds the tar layer with a service's files, or returns `None` if it has none. Paths are relative to the
+/// stack file's directory.
+pub(super) fn layer(
+    directory: &Path,
+    application: &Application,
+    service: &Service,
+    variables: &Variables,
+) -> Result<Option<Vec<u8>>, CliError> {
+    let mut entries = Entries::new();
+    let place = |target: &str| format!("{}: {target}", service.name);
+    let unreadable = |target: &str, reason: String| {
+        let help = "put large files into the image, or into a volume with 'bulkhead volume import'";
+        CliError::new(Code::Unreadable, place(target), reason, help)
+    };
+    for local in &service.local_files {
+        let added = add_local_path(&directory.join(&local.source), &local.target, &mut entries);
+        added.map_err(|reason| unreadable(&local.target, reason))?;
+    }
+    let spec = &service.spec;
+    let mut targets: Vec<&String> = service.local_files.iter().map(|local| &local.target).collect();
+    for config in spec
+        .configs
+        .iter()
+        .filter(|config| !application.is_cluster_config(&config.name))
+    {
+        let owner = config.owner.unwrap_or(owned_by_root(0o444));
+        let content = match application.configs.get(&config.name) {
+            Some(resource) => config_content(directory, resource, variables),
+            None => Err("the config is not defined".to_owned()),
+        };
+        let added = content.and_then(|content| add(&mut entries, &config.path, Some(content), owner));
+        added.map_err(|reason| unreadable(&config.path, reason))?;
+        targets.push(&config.path);
+    }
+    for target in targets {
+        let volumes = spec.volumes.iter().map(|mount| &mount.path);
+        let mut mounted = volumes.chain(spec.tmpfs.iter().map(|mount| &mount.path));
+        if let Some(over) = mounted.find(|path| Path::new(target).starts_with(path)) {
+            let reason = format!("the file would be hidden by the mount at {over}");
+            let help = "mount it at another path, and configure the application to read it there";
+            return Err(CliError::new(Code::BadField, place(target), reason, help));
+        }
+    }
+    if entries.is_empty() {
+        return Ok(None);
+    }
+    // Add the parent directories of each file.
+    for path in entries.keys().cloned().collect::<Vec<_>>() {
+        for (end, _) in path.match_indices('/') {
+            let directory = entries.entry(path[..end].to_owned());
+            directory.or_insert((None, owned_by_root(0o755)));
+        }
+    }
+    let entries = entries.iter();
+    let entries = entries.map(|(path, (content, owner))| (&**path, content.as_deref(), *owner));
+    Ok(Some(image::tar(entries).expect("writing to memory cannot fail")))
+}
+
+/// Returns the content of a config that the stack file defines.
+pub(super) fn config_content(
+    directory: &Path,
+    config: &Resource,
+    variables: &Variables,
+) -> Result<Vec<u8>, String> {
+    match (&config.file, &config.content, &config.environment) {
+        (Some(path), ..) => read(&directory.join(path)),
+        (_, Some(text), _) => Ok(text.clone().into()),
+        (.., Some(name)) => {
+            let value = variables.get(name).map(Vec::from);
+            value.ok_or_else(|| format!("the variable {name} has no value"))
+        }
+        _ => Err("its content is not specified: write file: PATH".to_owned()),
+    }
+}
+
+/// Adds a file, or a directory recursively.
+fn add_local_path(path: &Path, target: &str, entries: &mut Entries) -> Result<(), String> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let describe = |error: std::io::Error| format!("{}: {error}", path.display());
+    // Follows a top-level symlink, which was checked when the stack file was read. Symlinks inside
+    // directories are rejected.
+    let about = fs::metadata(path).map_err(describe)?;
+    if about.is_file() {
+        let runs = about.permissions().mode() & 0o100 > 0;
+        let owner = owned_by_root(if runs { 0o755 } else { 0o644 });
+        return add(entries, target, Some(read(path)?), owner);
+    }
+    if !about.is_dir() {
+        return Err(format!("{}: not a file or directory", path.display()));
+    }
+    add(entries, target, None, owned_by_root(0o755))?;
+    for inner in fs::read_dir(path).map_err(describe)? {
+        let inner = inner.map_err(describe)?;
+        let name = inner.file_name().into_string();
+        let name = name.map_err(|_| "a file's name is not UTF-8".to_owned())?;
+        if inner.file_type().map_err(describe)?.is_symlink() {
+            let why = "symbolic links are not uploaded; put the file itself there";
+            return Err(format!("{}: {why}", inner.path().display()));
+        }
+        add_local_path(&inner.path(), &format!("{target}/{name}"), entries)?;
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    content(path, MAX_TOTAL_BYTES).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> Result<(), String> {
+    entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
+    let contents = entries.values().flat_map(|(content, _)| content);
+    if contents.map(Vec::len).sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
+        let most = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
+        return Err(format!("files uploaded with a stack are limited to {most}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{ConfigReference, VolumeMount};
+
+    use super::super::model::LocalFile;
+    use super::*;
+
+    #[test]
+    fn layer_has_fixed_paths_owners_and_modes() {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(directory.path().join("conf/d")).expect("create directories");
+        fs::write(directory.path().join("conf/d/a.ini"), "a").expect("written");
+        let config = ConfigReference {
+            name: "c".into(),
+            path: "/etc/c.conf".into(),
+            owner: Some(FileOwner {
+                uid: 33,
+                gid: 34,
+                mode: 0o440,
+            }),
+            ..Default::default()
+        };
+        let beside = LocalFile {
+            source: "conf".into(),
+            target: "/conf".into(),
+        };
+        let mut service = Service {
+            name: "web".into(),
+            local_files: vec![beside],
+            ..Default::default()
+        };
+        service.spec.configs.push(config);
+        let mut application = Application::default();
+        let text = Resource {
+            content: Some("text".into()),
+            ..Default::default()
+        };
+        application.configs.insert("c".into(), text);
+        let none = Variables::default();
+        let archive = layer(directory.path(), &application, &service, &none)
+            .expect("good")
+            .expect("some");
+        let mut tar = tar::Archive::new(&archive[..]);
+        let listing: Vec<String> = tar
+            .entries()
+            .expect("a tar")
+            .map(|entry| {
+                let entry = entry.expect("one");
+                let header = entry.header();
+                let path = entry.path().expect("a path").display().to_string();
+                let number = |field: std::io::Result<u64>| field.expect("a number");
+                let (uid, gid) = (number(header.uid()), number(header.gid()));
+                format!(
+                    "{path} {:o} {uid}:{gid} {}",
+                    header.mode().expect("a mode"),
+                    entry.size()
+                )
+            })
+            .collect();
+        let expected = [
+            "conf 755 0:0 0",
+            "conf/d 755 0:0 0",
+            "conf/d/a.ini 644 0:0 1",
+            "etc 755 0:0 0",
+            "etc/c.conf 440 33:34 4",
+        ];
+        assert_eq!(listing, expected);
+
+        service.spec.volumes.push(VolumeMount {
+            path: "/etc".into(),
+            ..Default::default()
+        });
+        let error = layer(directory.path(), &application, &service, &none).expect_err("hidden");
+        assert!(error.to_string().contains("hidden by the mount"), "{error}");
+        std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
+        service.spec.volumes.pop();
+        assert!(layer(directory.path(), &application, &service, &none).is_err());
+    }
+}

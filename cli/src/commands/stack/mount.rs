@@ -1,0 +1,392 @@
+//! Reads a service's mounts: volumes, tmpfs, local files next to the stack file, configs, secrets and bind
+//! mounts.
+
+use std::path::{Component, Path, PathBuf};
+
+use bulkhead_proto::wire::{ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
+use serde_json::{Value as Json, json};
+
+use super::field::Field::{Bool, Size, Text};
+use super::finding::Kind;
+use super::key::{Key, Reader, without_empty};
+use super::model::LocalFile;
+use super::service::ServiceBuilder;
+use super::yaml::{Node, SourceLocation};
+use crate::args::mount::Mount;
+use crate::commands::service::file_refs;
+
+const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
+pub(super) const LIST_HINT: &str = "write each on a line that begins with '- '";
+
+/// A mount as the file specifies it.
+#[derive(Debug, Default)]
+struct MountSpec {
+    kind: Option<&'static str>,
+    /// An empty source comes from an unset variable, and is an error.
+    source: Option<String>,
+    target: String,
+    read_only: bool,
+    no_copy: bool,
+    size: Option<u64>,
+}
+
+const LONG_SYNTAX: &[Key<MountSpec>] = &[
+    Key::<MountSpec>::custom("type", |reader, node, to| {
+        to.kind = reader.word(node, &["volume", "bind", "tmpfs"]);
+    })
+    .note("volume, bind or tmpfs"),
+    Key::field("source", Text(|object| object.source.get_or_insert_default())),
+    Key::field("target", Text(|object| &mut object.target)),
+    Key::field("read_only", Bool(|object| &mut object.read_only)),
+    Key::custom("volume", |reader, node, to| {
+        reader.fields(node, VOLUME_OPTIONS, to)
+    }),
+    Key::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
+    Key::unread("bind").ignored("mount propagation options do not apply"),
+    Key::unread("consistency").ignored("applies only to non-Linux systems"),
+];
+
+const VOLUME_OPTIONS: &[Key<MountSpec>] = &[
+    Key::field("nocopy", Bool(|object| &mut object.no_copy)),
+    Key::unread("labels").ignored(""),
+    Key::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
+];
+
+const TMPFS_OPTIONS: &[Key<MountSpec>] = &[
+    Key::field("size", Size(|object| object.size.get_or_insert_default())),
+    Key::unread("mode").ignored(""),
+];
+
+/// Reads a service's `volumes`.
+pub(super) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for item in reader.items(node, LIST_HINT) {
+        let wanted = match item.text() {
+            Some(text) => parse_short_syntax(text),
+            None => Ok(reader.item(item, LONG_SYNTAX, MountSpec::default())),
+        };
+        let place = &item.place;
+        match wanted {
+            Err(what) => reader.bad_value(place, what, VOLUME_HINT),
+            Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(reader, place, to),
+            Ok(wanted) if wanted.target.is_empty() => {
+                reader.bad_value(place, "the mount has no target path", VOLUME_HINT)
+            }
+            Ok(wanted) => reader.bad_value(
+                place,
+                format!("'{}' is not an absolute path", wanted.target),
+                VOLUME_HINT,
+            ),
+        }
+    }
+}
+
+fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts[..] {
+        [target] => (None, target, ""),
+        [source, target] => (Some(source), target, ""),
+        [source, target, options] => (Some(source), target, options),
+        _ => return Err(format!("'{text}' has too many parts")),
+    };
+    let mut wanted = MountSpec {
+        source: source.map(str::to_owned),
+        target: target.to_owned(),
+        ..MountSpec::default()
+    };
+    for option in options.split(',') {
+        match option {
+            "ro" => wanted.read_only = true,
+            "nocopy" => wanted.no_copy = true,
+            // SELinux labels, consistency and propagation options, none of which apply.
+            "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate"
+            | "shared" | "rshared" | "slave" | "rslave" => {}
+            other => {
+                return Err(format!(
+                    "'{other}' is not a valid option; the options are ro and rw"
+                ));
+            }
+        }
+    }
+    Ok(wanted)
+}
+
+impl MountSpec {
+    /// Adds the mount, replacing any at the same target: if two files mount something there, the later one
+    /// wins.
+    fn mount(self, reader: &mut Reader<'_>, place: &SourceLocation, to: &mut ServiceBuilder) {
+        let target = match self.target.trim_end_matches('/') {
+            "" => &self.target,
+            trimmed => trimmed,
+        };
+        crate::args::mount::clear(&mut to.spec, target);
+        to.mounts.retain(|known| known["target"] != target);
+        reader.service.local_files.retain(|known| known.target != target);
+        let is_path = self
+            .source
+            .as_ref()
+            .is_some_and(|source| source.starts_with(['/', '.', '~']));
+        to.mounts.push(match self.kind {
+            Some("tmpfs") => self.add_tmpfs(target, &mut to.spec),
+            Some("bind") if self.source.is_some() => self.add_path(reader, place, target, &mut to.spec),
+            None if is_path => self.add_path(reader, place, target, &mut to.spec),
+            _ => self.volume(reader, place, target, &mut to.spec),
+        });
+    }
+
+    // Each of the next three adds a kind of mount to the spec, and returns what `stack config` shows of it.
+
+    fn add_tmpfs(&self, target: &str, spec: &mut ServiceSpec) -> Json {
+        // Each task has one at /tmp anyway.
+        if target != "/tmp" || self.size.is_some() {
+            let path = target.to_owned();
+            let size_bytes = self.size.unwrap_or(0);
+            spec.tmpfs.push(TmpfsMount { path, size_bytes });
+        }
+        without_empty(json!({ "kind": "tmpfs", "target": target, "size": self.size }))
+    }
+
+    fn volume(
+        &self,
+        reader: &mut Reader<'_>,
+        place: &SourceLocation,
+        target: &str,
+        spec: &mut ServiceSpec,
+    ) -> Json {
+        if let Some(source) = &self.source {
+            reader.refer(Kind::UndefinedVolume, source, place);
+        }
+        if self.no_copy {
+            reader.note(
+                "'nocopy' has no effect: an empty volume is populated with the image's content at that path",
+            );
+        }
+        let source = self.source.as_deref().unwrap_or("");
+        Mount::volume(source, target, self.read_only).add_to(spec);
+        without_empty(json!({
+            "kind": "volume",
+            "source": source,
+            "target": target,
+            "read_only": self.read_only,
+            "no_copy": self.no_copy.then_some(true),
+        }))
+    }
+
+    /// Adds a mount of a path: a local file next to the stack file, or a bind mount.
+    fn add_path(
+        &self,
+        reader: &mut Reader<'_>,
+        place: &SourceLocation,
+        target: &str,
+        spec: &mut ServiceSpec,
+    ) -> Json {
+        let source = self.source.as_deref().unwrap_or("");
+        let read_only = self.read_only;
+        let Some(source) = resolve_local_path(reader.directory, &place.source.directory, source) else {
+            report_bind_mount(reader, place, source, read_only);
+            Mount::host(&normalize(source), target, read_only).add_to(spec);
+            return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
+        };
+        if !read_only {
+            let what = "each task writes to its own copy, which is lost when the task stops";
+            let help = "add :ro if it only reads, or use a volume for data that must persist";
+            reader.add(Kind::WritableCopy, place, what, help);
+        }
+        let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
+        let target = target.to_owned();
+        reader.service.local_files.push(LocalFile { source, target });
+        shown
+    }
+}
+
+/// Reports a bind mount, explaining what it would expose to the task.
+fn report_bind_mount(reader: &mut Reader<'_>, place: &SourceLocation, source: &str, read_only: bool) {
+    let is_below = |directory: &str| Path::new(source).starts_with(directory);
+    let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
+    if sockets.iter().any(|socket| source.ends_with(socket)) {
+        report_docker_socket(reader, place);
+    } else if read_only && (is_below("/proc") || is_below("/sys")) {
+        let what = format!("'{source}' exposes information about every process on the host");
+        let help = "'bulkhead node inspect' shows a node's resources";
+        reader.add(Kind::HostFigures, place, what, help);
+    } else if source.starts_with(['/', '~']) {
+        let what = format!("'{source}' is a host path, which requires a grant");
+        let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \
+         and run 'bulkhead grant create bind-mount'";
+        reader.add(Kind::BindMount, place, what, help);
+        if source.starts_with('/') {
+            reader.findings.mark_grantable(Kind::BindMount, place);
+        }
+    } else {
+        let what = format!("'{source}' does not exist in this file's directory");
+        let help =
+            "create it if it should be uploaded with the stack; for data that tasks write, use a volume";
+        reader.add(Kind::BindMount, place, what, help);
+    }
+}
+
+/// Reports that a service requests the container engine's socket.
+pub(super) fn report_docker_socket(reader: &mut Reader<'_>, place: &SourceLocation) {
+    let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
+    let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
+     true instead, with tcp://cluster.internal:2375 as the socket";
+    reader.add(Kind::DockerSocket, place, what, help);
+}
+
+/// Returns the path relative to the stack file's directory, if it exists and stays within that directory.
+fn resolve_local_path(directory: &Path, from: &Path, source: &str) -> Option<String> {
+    if source.starts_with(['/', '~']) {
+        return None;
+    }
+    // Reject symlinks that point outside the directory.
+    let whole = from.join(source).canonicalize().ok()?;
+    whole.strip_prefix(directory.canonicalize().ok()?).ok()?;
+    let mut plain = PathBuf::new();
+    let inner = from.strip_prefix(directory).unwrap_or(Path::new(""));
+    for part in inner.join(source).components() {
+        match part {
+            Component::Normal(part) => plain.push(part),
+            Component::ParentDir => drop(plain.pop()),
+            Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
+        }
+    }
+    let plain = plain.to_str()?.to_owned();
+    Some(if plain.is_empty() { ".".to_owned() } else { plain })
+}
+
+/// Removes empty and `.` components from a path.
+fn normalize(path: &str) -> String {
+    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
+    let plain: String = parts.map(|part| format!("/{part}")).collect();
+    if plain.is_empty() { "/".to_owned() } else { plain }
+}
+
+/// Reads a service's `tmpfs`.
+pub(super) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for (place, text) in reader.texts(node) {
+        let (target, options) = text.split_once(':').unwrap_or((&text, ""));
+        let size = options.split(',').find_map(|option| option.strip_prefix("size="));
+        match size.map(crate::args::quantity::size).transpose() {
+            Ok(size) if target.starts_with('/') => {
+                let wanted = MountSpec {
+                    kind: Some("tmpfs"),
+                    target: target.to_owned(),
+                    size,
+                    ..MountSpec::default()
+                };
+                wanted.mount(reader, &place, to);
+            }
+            _ => {
+                let what = format!("'{text}' is not a valid tmpfs mount");
+                reader.bad_value(&place, what, "write /path, or /path:size=64m");
+            }
+        }
+    }
+}
+
+/// A config or secret mounted as a file.
+#[derive(Debug)]
+struct FileMount {
+    source: String,
+    target: String,
+    uid: String,
+    gid: String,
+    mode: u32,
+}
+
+const FILE: &[Key<FileMount>] = &[
+    Key::field("source", Text(|object| &mut object.source)),
+    Key::field("target", Text(|object| &mut object.target)),
+    Key::field("uid", Text(|object| &mut object.uid)),
+    Key::field("gid", Text(|object| &mut object.gid)),
+    Key::<FileMount>::custom("mode", |reader, node, to| {
+        let octal = |text: &str| file_refs::file_mode(text.strip_prefix("0o").unwrap_or(text));
+        to.mode = reader
+            .parse(node, "a mode in octal, like 0440", octal)
+            .unwrap_or(to.mode);
+    })
+    .note("octal, like 0440"),
+];
+
+/// Reads a service's `configs`.
+pub(super) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, Kind::UndefinedConfig, "/") {
+        to.spec.configs.push(ConfigReference {
+            owner: file.owner(reader),
+            name: file.source,
+            path: file.target,
+            ..ConfigReference::default()
+        });
+    }
+}
+
+/// Reads a service's `secrets`.
+pub(super) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, Kind::UndefinedSecret, file_refs::SECRETS_DIR) {
+        let secret = file_refs::file(file.source.clone(), &file.target, file.owner(reader));
+        to.spec.secrets.push(secret);
+    }
+}
+
+/// Reads and shows configs or secrets. Relative targets are resolved against the given directory.
+fn files(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    to: &mut ServiceBuilder,
+    undefined: Kind,
+    directory: &str,
+) -> Vec<FileMount> {
+    let mut files: Vec<FileMount> = Vec::new();
+    for item in reader.items(node, LIST_HINT) {
+        let mut file = FileMount {
+            source: item.text().unwrap_or_default().to_owned(),
+            target: String::new(),
+            uid: "0".to_owned(),
+            gid: "0".to_owned(),
+            mode: 0o444,
+        };
+        if item.text().is_none() {
+            file = reader.item(item, FILE, file);
+        }
+        if file.source.is_empty() {
+            reader.bad_value(
+                &item.place,
+                "the entry does not name its source",
+                "write source: NAME",
+            );
+            continue;
+        }
+        if file.target.is_empty() {
+            file.target.clone_from(&file.source);
+        }
+        if !file.target.starts_with('/') {
+            file.target.insert_str(0, directory);
+        }
+        reader.refer(undefined, &file.source, &item.place);
+        files.retain(|known| known.target != file.target);
+        files.push(file);
+    }
+    to.mounts
+        .extend(files.iter().map(|file| file.to_json(undefined.noun())));
+    files
+}
+
+impl FileMount {
+    fn to_json(&self, kind: &str) -> Json {
+        let mode = format!("{:04o}", self.mode);
+        json!({ "kind": kind, "source": self.source, "target": self.target, "uid": self.uid, "gid": self.gid, "mode": mode })
+    }
+
+    /// Returns the owner and mode, or `None` if they are the defaults.
+    fn owner(&self, reader: &mut Reader<'_>) -> Option<FileOwner> {
+        let id = |text: &str| text.parse::<u16>().map(u32::from);
+        let (Ok(uid), Ok(gid), mode) = (id(&self.uid), id(&self.gid), self.mode) else {
+            reader.deploy_error(format!(
+                "uid and gid of {} must be numbers up to 65534",
+                self.source
+            ));
+            return None;
+        };
+        let is_usual = self.uid == "0" && self.gid == "0" && mode == 0o444;
+        (!is_usual).then_some(FileOwner { uid, gid, mode })
+    }
+}

@@ -1,0 +1,92 @@
+//! Published ports: `8080:80`, `127.0.0.1:8080:80/udp`, `6000-6002:5000-5002`, and the long form.
+
+use bulkhead_proto::wire::{PublishMode, PublishedPort};
+use serde_json::{Value, json};
+
+use super::field::Field::Text;
+use super::finding::Kind;
+use super::key::{Key, Reader, without_empty};
+use super::service::ServiceBuilder;
+use super::yaml::Node;
+use crate::args::field::PublishSpec;
+use crate::args::quantity::nonzero;
+
+const HELP: &str =
+    "write it like \"8080:80\", \"127.0.0.1:8080:80\", \"53:53/udp\" or \"6000-6002:5000-5002\"";
+
+const PORT: &[Key<PublishSpec>] = &[
+    Key::field("target", Text(|object| object.target.get_or_insert_default())),
+    Key::field("published", Text(|object| object.host.get_or_insert_default())),
+    Key::custom("protocol", |reader, node, to| {
+        to.udp = reader.word(node, &["tcp", "udp"]) == Some("udp");
+    }),
+    Key::custom("mode", |reader, node, to| {
+        if reader.word(node, &["ingress", "host"]) == Some("host") {
+            to.mode = PublishMode::Host;
+        }
+    }),
+    Key::field("host_ip", Text(|object| object.address.get_or_insert_default())),
+    Key::unread("name app_protocol").ignored(""),
+];
+
+/// Reads a service's `ports`.
+pub(super) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for item in reader.items(node, "write each port on a line that begins with '- '") {
+        let written = match item.text() {
+            Some(text) => PublishSpec::short(text),
+            None => Ok(reader.item(item, PORT, PublishSpec::default())),
+        };
+        let ports = written.and_then(|mut publish| {
+            publish.host = publish.host.filter(|host| !host.is_empty());
+            publish.address = publish
+                .address
+                .filter(|address| !matches!(&**address, "::" | "[::]")); // all addresses, which is the default
+            publish.ports()
+        });
+        let Ok(ports) = ports.map_err(|what| reader.bad_value(&item.place, what, HELP)) else {
+            continue;
+        };
+        if ports
+            .iter()
+            .any(|port| port.listen_address().is_some_and(|at| at.is_loopback()))
+        {
+            let what =
+                "this port is on a loopback address, so only processes on the node itself can reach it";
+            let help = "other services need no published port: they connect by name";
+            reader.add(Kind::LoopbackPort, &item.place, what, help);
+        }
+        for port in ports {
+            if port.host == 0 {
+                let (target, protocol) = (port.target, if port.udp { "/udp" } else { "" });
+                let why = format!("port {target}{protocol} has no host port to be published on");
+                reader.deploy_error(format!("{why}; write \"{target}:{target}\""));
+            }
+            // An override file may repeat a port.
+            if !to.spec.ports.contains(&port) {
+                to.spec.ports.push(port);
+            }
+        }
+    }
+    reader.show("ports", to.spec.ports.iter().map(port_json).collect::<Value>());
+}
+
+fn port_json(port: &PublishedPort) -> Value {
+    without_empty(json!({
+        "published": nonzero(port.host),
+        "target": port.target,
+        "protocol": port.protocol(),
+        "mode": port.docker_mode(),
+        "address": port.listen_address(),
+    }))
+}
+
+/// Exports a port in the long form, omitting defaults.
+pub(super) fn exported(port: &PublishedPort) -> Value {
+    without_empty(json!({
+        "target": port.target,
+        "published": port.host.to_string(),
+        "protocol": port.udp.then_some("udp"),
+        "mode": (port.mode() == PublishMode::Host).then_some("host"),
+        "host_ip": port.listen_address(),
+    }))
+}

@@ -1,0 +1,566 @@
+//! The keys of a service.
+
+use bulkhead_docker::view::{health_test, ulimit};
+use bulkhead_proto::grant::is_device;
+use bulkhead_proto::signal;
+use bulkhead_proto::wire::{
+    BindMount, Dependency, DependencyState, HealthCheck, NetworkMember, Resources, RestartCondition,
+    ServiceSpec, Sysctl, Ulimit,
+};
+use serde_json::{Map, Value as Json, json};
+
+use super::deploy::DEPLOY;
+use super::field::Field::{Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time};
+use super::finding::Kind;
+use super::key::{Key, Pair, Reader, exported, without_empty};
+use super::model::{self, Service};
+use super::yaml::{Node, SourceLocation};
+use super::{environment, mount, port};
+use crate::args::field::{self, RESTART_CONDITION};
+use crate::args::mount::Mount;
+use crate::args::quantity::nonzero;
+use crate::commands::service::{defaults, value};
+
+/// A service's spec while it is being read, with the parts that are added at the end.
+#[derive(Debug, Default)]
+pub(super) struct ServiceBuilder {
+    /// The spec so far. Referenced resources still have their names from the file.
+    pub(super) spec: ServiceSpec,
+    pub(super) labels: model::Texts,
+    sysctls: model::Texts,
+    /// If a name occurs twice, the later variable wins.
+    pub(super) environment: Vec<Pair>,
+    /// The `stack config` output for all mounts.
+    pub(super) mounts: Vec<Json>,
+    pub(super) depends_on: Vec<(String, SourceLocation)>,
+}
+
+const NODE_MANAGED_NOTE: &str = "managed by the node";
+const DNS_NOTE: &str = "the cluster resolves DNS names";
+
+pub(super) const DEVICE_NOTE: &str = "access to a host device requires a grant";
+const GRANT_DEVICE: &str = "add it to the host's allowlist and run 'bulkhead grant create device'";
+pub(super) const GPU_HINT: &str = "add the GPU's devices to the hosts' allowlists and declare their count; then list them under devices, \
+ and gpu under generic_resources";
+
+/// The default capabilities of root in a task. Files often combine `cap_drop: [ALL]` with some of these.
+const BASELINE_CAPABILITIES: &[&str] = &[
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "SETGID",
+    "SETUID",
+    "NET_BIND_SERVICE",
+    "SYS_CHROOT",
+];
+
+pub(super) const SERVICE: &[Key<ServiceBuilder>] = &[
+    Key::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
+        .note("pulled once, and then the same for all replicas"),
+    // An empty entrypoint leaves the command alone.
+    Key::<ServiceBuilder>::custom("entrypoint", |reader, node, to| {
+        to.spec.command = words(reader, "entrypoint", node)
+    })
+    .export(|object| json!(object.spec.command)),
+    Key::<ServiceBuilder>::custom("command", |reader, node, to| {
+        to.spec.arguments = words(reader, "command", node)
+    })
+    .export(|object| json!(object.spec.arguments)),
+    Key::<ServiceBuilder>::custom("environment", |reader, node, to| {
+        to.environment = reader.pairs(node)
+    })
+    .note("placeholders such as {{.Task.Slot}} are expanded; put passwords in secrets")
+    .export(|object| json!(object.spec.environment)),
+    Key::custom("env_file", environment::env_file),
+    Key::custom("label_file", environment::label_file),
+    Key::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
+        .note("merged with deploy.labels"),
+    Key::custom("ports", port::read)
+        .note("published on every node unless mode is host")
+        .export(|object| object.spec.ports.iter().map(port::exported).collect()),
+    Key::custom("volumes", mount::volumes)
+        .note("volumes, and files next to the stack file; bind mounts need a grant"),
+    Key::custom("tmpfs", mount::tmpfs),
+    Key::custom("secrets", mount::secrets),
+    Key::custom("configs", mount::configs),
+    Key::custom("networks", networks).note("services in the same network may connect to each other"),
+    Key::custom("network_mode", network_mode)
+        .note("none, or the default; host needs a grant, and service:NAME is denied")
+        .export(|object| object.spec.host_network.then_some("host").into()),
+    Key::custom("depends_on", depends_on).note("at the first start of the stack"),
+    Key::alias("cpus", "as deploy.resources.limits.cpus"),
+    Key::alias("mem_limit", "as deploy.resources.limits.memory"),
+    Key::alias("mem_reservation", "as deploy.resources.reservations.memory"),
+    Key::alias("pids_limit", "as deploy.resources.limits.pids"),
+    Key::custom("restart", restart).note("used if deploy.restart_policy is missing"),
+    Key::<ServiceBuilder>::custom("deploy", |reader, node, to| reader.fields(node, DEPLOY, to))
+        .export(|object| exported(DEPLOY, object)),
+    Key::alias("scale", "as deploy.replicas"),
+    Key::<ServiceBuilder>::custom("healthcheck", |reader, node, to| {
+        reader.part("health", node, HEALTH, to.spec.health.get_or_insert_default());
+    })
+    .export(|object| exported(HEALTH, object.spec.health.get_or_insert_default())),
+    Key::field("user", Text(|object| &mut object.spec.user)),
+    Key::field(
+        "group_add",
+        DisplayOnly(|reader, node| reader.plain_texts(node).into()),
+    )
+    .not_implemented("name the group in user, as USER:GROUP"),
+    Key::field("hostname", DisplayOnly(|reader, node| reader.text(node).into()))
+        .not_implemented("a task's host name comes from its service and slot"),
+    Key::field("working_dir", Text(|object| &mut object.spec.working_dir)),
+    Key::field("init", Bool(|object| &mut object.spec.init)),
+    Key::<ServiceBuilder>::field(
+        "read_only",
+        Bool(|object| object.spec.read_only.get_or_insert_default()),
+    )
+    .export(|object| object.spec.read_only.into()),
+    Key::<ServiceBuilder>::custom("stop_signal", |reader, node, to| {
+        let Some(text) = reader.text(node) else { return };
+        match signal::number(&text) {
+            Some(number) => to.spec.stop_signal = number,
+            None => reader.deploy_error(format!("'{text}' is not a valid signal; write one like SIGINT")),
+        }
+        reader.show("stop_signal", text);
+    })
+    .export(|object| nonzero(object.spec.stop_signal).into()),
+    Key::field(
+        "stop_grace_period",
+        DefaultedTime(|object| &mut object.spec.stop_grace_ms),
+    ),
+    Key::field("shm_size", Size(|object| &mut object.spec.shm_bytes)),
+    Key::custom("ulimits", ulimits).export(|object| ulimits_json(&object.spec.ulimits)),
+    Key::<ServiceBuilder>::field("sysctls", Pairs(|object| &mut object.sysctls))
+        .note("namespaced parameters only"),
+    Key::field("dns", DisplayOnly(|reader, node| reader.plain_texts(node).into())).not_implemented(DNS_NOTE),
+    Key::field(
+        "extra_hosts",
+        DisplayOnly(|reader, node| json!(reader.plain_pairs(node))),
+    )
+    .not_implemented(DNS_NOTE),
+    Key::unread("extends"),
+    Key::unread("profiles").note("a service with a profile is skipped unless --profile enables it"),
+    Key::unread("build").note("images are built elsewhere; has no effect if 'image' is set"),
+    Key::field("cap_drop", Texts(|object| &mut object.spec.capabilities_dropped)),
+    Key::<ServiceBuilder>::custom("x-egress", |reader, node, to| {
+        let places = reader.plain_texts(node);
+        for place in &places {
+            match value::egress(place) {
+                Ok(place) => to.spec.egress.push(place),
+                Err(why) => reader.deploy_error(format!("x-egress: {why}")),
+            }
+        }
+        reader.show("egress", places);
+    })
+    .note("the only external destinations that it may connect to, like api.example.com:443 or any")
+    .export(|object| object.spec.egress.iter().map(value::egress_text).collect()),
+    Key::<ServiceBuilder>::field(
+        "x-schedule",
+        Text(|object| &mut object.spec.schedule.get_or_insert_default().cron),
+    )
+    .note("a cron schedule on which its tasks run to completion, like 0 3 * * * Europe/Berlin"),
+    Key::<ServiceBuilder>::custom("x-priority", |reader, node, to| {
+        let priority = reader.parse(node, "a number from -1000 to 1000", |text| text.parse().ok());
+        to.spec.priority = priority.unwrap_or(0);
+        reader.show("priority", priority);
+    })
+    .note("from -1000 to 1000: if no node has capacity, tasks of lower priority are preempted")
+    .export(|object| {
+        Some(object.spec.priority)
+            .filter(|priority| *priority != 0)
+            .into()
+    }),
+    Key::<ServiceBuilder>::field("x-pack", Bool(|object| &mut object.spec.pack))
+        .note("whether its replicas are bin-packed instead of spread"),
+    Key::<ServiceBuilder>::field("x-cluster-api", Bool(|object| &mut object.spec.cluster_api)).note(
+        "lets it read services, tasks, nodes and networks through the Docker API at \
+         tcp://cluster.internal:2375",
+    ),
+    Key::custom("privileged", privileged).denied("every task runs in a sandbox"),
+    Key::custom("cap_add", cap_add)
+        .denied("except those that tasks already have by default")
+        .export(|object| json!(object.spec.capabilities_added)),
+    Key::custom("devices", devices)
+        .denied("unless they are granted")
+        .export(devices_json),
+    Key::custom("gpus", |reader, node, _| {
+        reader.add(Kind::Device, &node.place, DEVICE_NOTE, GPU_HINT);
+    })
+    .denied(GPU_HINT),
+    Key::custom("security_opt", security).denied("if it disables part of the sandbox"),
+    Key::custom("pid ipc", host_namespace).denied("if it is host or service:NAME"),
+    Key::custom("uts userns_mode cgroup", host_namespace).denied("if it is host"),
+    Key::custom("use_api_socket", |reader, node, _| {
+        if reader.boolean(node) == Some(true) {
+            mount::report_docker_socket(reader, &node.place);
+        }
+    })
+    .denied(""),
+    Key::unread("container_name").ignored_with_warning("tasks are named after their service: NAME.1"),
+    Key::unread("links external_links")
+        .ignored_with_warning("services in the same network find each other by name"),
+    Key::unread("expose")
+        .ignored_with_warning("services in the same network can reach all of each other's ports"),
+    Key::unread("logging").ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
+    Key::unread("pull_policy").ignored_with_warning("an image is pulled when the cluster does not have it"),
+    Key::unread("platform").ignored_with_warning("images always use the cluster's platform"),
+    Key::unread("develop").ignored_with_warning("it only applies to development machines"),
+    Key::unread("domainname").ignored_with_warning("DNS names come from the service names"),
+    Key::unread("mac_address").ignored_with_warning("a task has no network interface of its own"),
+    Key::unread("dns_search dns_opt").ignored_with_warning("names are resolved exactly as written"),
+    Key::unread("oom_kill_disable").ignored_with_warning("a task that exceeds its memory limit is killed"),
+    Key::unread("cpu_shares").ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
+    Key::unread("cpu_quota cpu_period cpu_count cpu_percent")
+        .ignored_with_warning("limit CPUs with deploy.resources.limits.cpus"),
+    Key::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
+        .ignored_with_warning(NODE_MANAGED_NOTE),
+    Key::unread("cpuset cgroup_parent blkio_config").ignored_with_warning(NODE_MANAGED_NOTE),
+    Key::unread("storage_opt").ignored_with_warning("use a volume with a size instead"),
+    Key::unread("annotations").ignored("for other tools"),
+    Key::unread("attach").ignored("for 'docker compose up'"),
+    Key::unread("stdin_open tty").ignored("a service has no terminal; 'bulkhead exec -it' gives one"),
+    Key::unread("isolation").ignored("for Windows"),
+    Key::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
+    Key::unread("volumes_from").unsupported("name the volumes in both services"),
+    Key::unread("runtime").unsupported("every task runs in the cluster's own sandbox"),
+    Key::unread("credential_spec").unsupported("it is for Windows"),
+    Key::unread("provider").unsupported("run what it provides as a service"),
+    Key::unread("models").unsupported("run the model as a service, and connect to that"),
+    Key::unread("post_start").unsupported("do it in the image's entrypoint script"),
+    Key::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
+];
+
+pub(super) const HEALTH: &[Key<HealthCheck>] = &[
+    Key::<HealthCheck>::custom("test", |reader, node, to| {
+        let test = match node.text() {
+            Some(text) => vec!["CMD-SHELL".to_owned(), text.to_owned()],
+            None => reader.plain_texts(node),
+        };
+        match test.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            ["NONE", ..] => to.none = true,
+            ["CMD", ..] => to.command = test[1..].to_vec(),
+            ["CMD-SHELL", ..] => to.command = value::shell_command(&test[1..].join(" ")),
+            _ => {
+                let help = "begin it with CMD, CMD-SHELL or NONE";
+                return reader.bad_value(&node.place, "the list does not say how to run the test", help);
+            }
+        }
+        reader.show("test", test);
+    })
+    .export(|object| health_test(object).into()),
+    Key::custom("disable", |reader, node, to| {
+        if reader.boolean(node) == Some(true) {
+            (to.none, to.command) = (true, Vec::new());
+            reader.show("test", ["NONE"].as_slice());
+        }
+    }),
+    Key::field("interval", Time(|object| &mut object.interval_ms)),
+    Key::field("timeout", Time(|object| &mut object.timeout_ms)),
+    Key::field("retries", Number(|object| &mut object.retries)),
+    Key::field("start_period", Time(|object| &mut object.start_period_ms)),
+    Key::field("start_interval", Time(|object| &mut object.start_interval_ms)),
+];
+
+/// Reads a command line, and shows it even if it is empty.
+fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
+    let words = reader.command(node);
+    let shown = words.as_ref().map(|words| (name.to_owned(), json!(words)));
+    reader.service.shown.extend(shown);
+    words.unwrap_or_default()
+}
+
+fn privileged(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+    if reader.boolean(node) == Some(true) {
+        let what = "a privileged task has root access to its host";
+        let help = "remove it: what applications usually need it for can be granted separately, as devices, bind \
+         mounts or the host's network";
+        reader.add(Kind::Privileged, &node.place, what, help);
+    }
+}
+
+fn cap_add(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    let mut usual = Vec::new();
+    for (place, name) in reader.texts(node) {
+        let name = value::capability_name(&name);
+        if BASELINE_CAPABILITIES.contains(&&*name) {
+            usual.push(name);
+            continue;
+        }
+        let what = format!("the capability {name} allows operations that the sandbox forbids");
+        let help = "try without it: many files request more than the application needs";
+        reader.add(Kind::Capability, &place, what, help);
+    }
+    reader.show("cap_add", usual.as_slice());
+    // If nothing is dropped, the task already has these capabilities.
+    if !to.spec.capabilities_dropped.is_empty() {
+        to.spec.capabilities_added = usual;
+    }
+}
+
+fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    const DEVICE_KEYS: &[Key<[String; 3]>] = &[
+        Key::field("source", Text(|fields| &mut fields[0])),
+        Key::field("target", Text(|fields| &mut fields[1])),
+        Key::field("permissions", Text(|fields| &mut fields[2])),
+    ];
+    let mut all = Vec::new();
+    for item in reader.items(node, mount::LIST_HINT) {
+        let mut parts = match item.text() {
+            Some(text) => vec![text.to_owned()],
+            None => reader.item(item, DEVICE_KEYS, Default::default()).to_vec(),
+        };
+        parts.retain(|part| !part.is_empty());
+        let text = parts.join(":");
+        reader.add(Kind::Device, &item.place, DEVICE_NOTE, GRANT_DEVICE);
+        if let Ok(Mount::Host(device)) = crate::args::mount::device(&text) {
+            reader.findings.mark_grantable(Kind::Device, &item.place);
+            to.spec.bind_mounts.push(device);
+            all.push(text);
+        }
+    }
+    reader.show("devices", all);
+}
+
+fn devices_json(of: &mut ServiceBuilder) -> Json {
+    let one = |device: &BindMount| {
+        let rights = if device.read_only { "r" } else { "rwm" };
+        format!("{}:{}:{rights}", device.source, device.path)
+    };
+    let devices = of
+        .spec
+        .bind_mounts
+        .iter()
+        .filter(|mount| is_device(&mount.source));
+    devices.map(one).collect()
+}
+
+fn security(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+    for (place, text) in reader.texts(node) {
+        let (name, value) = text.split_once(['=', ':']).unwrap_or((&text, "true"));
+        let is_off = value.contains("unconfined")
+            || value == "disable"
+            || (name, value) == ("no-new-privileges", "false");
+        if is_off {
+            let what = format!("'{text}' disables part of the sandbox");
+            let help = "remove it: ordinary applications work in the sandbox";
+            reader.add(Kind::Unconfined, &place, what, help);
+        } else if name != "no-new-privileges" {
+            let what = format!("'{text}' has no effect");
+            let help = "every task has the cluster's own sandbox, which is stricter than most";
+            reader.add(Kind::Ignored, &place, what, help);
+        }
+    }
+}
+
+fn host_namespace(reader: &mut Reader<'_>, node: &Node, _: &mut ServiceBuilder) {
+    let Some(text) = reader.text(node) else { return };
+    if text == "host" || text.contains(':') {
+        let what = format!("with '{text}' the task would share a namespace with its host or another service");
+        let help = "remove it; to see a node's resources, use 'bulkhead node inspect'";
+        reader.add(Kind::HostNamespace, &node.place, what, help);
+    }
+}
+
+fn networks(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    const NETWORK: &[Key<Vec<String>>] = &[
+        Key::field("aliases", Texts(|list| list)),
+        Key::unread("ipv4_address ipv6_address").ignored_with_warning(
+            "a service has one stable address, which the cluster assigns: use its name",
+        ),
+        Key::unread("link_local_ips mac_address")
+            .ignored_with_warning("a task has no network interface of its own"),
+        Key::unread("interface_name priority gw_priority driver_opts").ignored(""),
+    ];
+    let mut shown = Map::new();
+    for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
+        let aliases = reader.item(value, NETWORK, Vec::new());
+        shown.insert(name.to_string(), json!(aliases));
+        reader.refer(Kind::UndefinedNetwork, name, &value.place);
+        to.spec.networks.push(NetworkMember {
+            name: name.to_string(),
+            aliases: aliases.iter().map(|alias| alias.to_lowercase()).collect(),
+            ..NetworkMember::default()
+        });
+    }
+    reader.show("networks", shown);
+}
+
+fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    let Some(mode) = reader.text(node) else { return };
+    match mode.as_str() {
+        "bridge" | "default" => return,
+        "none" => {}
+        "host" => {
+            super::report_host_network(reader, &node.place);
+            to.spec.host_network = true;
+        }
+        other if other.starts_with("service:") || other.starts_with("container:") => {
+            let what = "services cannot share a network namespace";
+            let help = "attach both services to one network, where they find each other by name";
+            reader.add(Kind::SharedNetwork, &node.place, what, help);
+        }
+        other => {
+            let what = format!("unknown network mode '{other}'");
+            reader.bad_value(&node.place, what, "write none, or leave it out");
+        }
+    }
+    reader.show("network_mode", mode);
+}
+
+fn depends_on(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    const CONDITIONS: &[&str] = &[
+        "service_started",
+        "service_healthy",
+        "service_completed_successfully",
+    ];
+    /// The condition to wait for, and whether the dependency must be defined in the file.
+    const DEPENDENCY: &[Key<(Option<&str>, bool)>] = &[
+        Key::custom("condition", |reader, node, to| {
+            to.0 = reader.word(node, CONDITIONS)
+        }),
+        Key::field("required", Bool(|object| &mut object.1)),
+        Key::unread("restart").ignored_with_warning("a service is not restarted when a dependency restarts"),
+    ];
+    let mut shown = Map::new();
+    for (name, value) in reader.named(node, "write depends_on: [NAME]").entries() {
+        let (condition, is_required) = reader.item(value, DEPENDENCY, (None, true));
+        if is_required {
+            reader.refer(Kind::UndefinedService, name, &value.place);
+        }
+        let (word, state) = match condition {
+            Some("service_completed_successfully") => ("completed", DependencyState::Completed),
+            // A task counts as running once its health check passed.
+            Some("service_healthy") => ("healthy", DependencyState::Unspecified),
+            _ => ("started", DependencyState::Unspecified),
+        };
+        let service = name.to_string();
+        let state = state.into();
+        shown.insert(service.clone(), word.into());
+        to.depends_on.push((service.clone(), value.place.clone()));
+        to.spec.depends_on.push(Dependency { service, state });
+    }
+    reader.show("depends_on", shown);
+}
+
+fn restart(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    let Some(text) = reader.text(node) else { return };
+    let (condition, attempts) = text.split_once(':').unwrap_or((&text, ""));
+    let condition = match condition {
+        "no" | "false" => RestartCondition::None,
+        "always" | "unless-stopped" => RestartCondition::Any,
+        "on-failure" => RestartCondition::OnFailure,
+        _ => {
+            let help = "write no, always, on-failure or unless-stopped";
+            return reader.bad_value(&node.place, format!("'{text}' is not a valid condition"), help);
+        }
+    };
+    let attempts: Option<u32> = attempts.parse().ok();
+    let policy = to.spec.restart.get_or_insert_default();
+    policy.condition = condition.into();
+    policy.max_attempts = attempts.unwrap_or(0);
+    let shown = json!({ "condition": RESTART_CONDITION.word(policy.condition), "max_attempts": attempts });
+    reader.show("restart", without_empty(shown));
+}
+
+fn ulimits(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    const LIMIT: &[Key<[u64; 2]>] = &[
+        Key::custom("soft", |reader, node, to| to[0] = limit(reader, node)),
+        Key::custom("hard", |reader, node, to| to[1] = limit(reader, node)),
+    ];
+    fn limit(reader: &mut Reader<'_>, node: &Node) -> u64 {
+        let number = reader.parse(node, "a whole number", |text| text.parse::<i64>().ok());
+        number
+            .and_then(|number| number.try_into().ok())
+            .unwrap_or(u64::MAX) // -1: no limit
+    }
+    for (name, value) in reader.entries(node) {
+        let [soft, hard] = match value.text() {
+            Some(_) => [limit(reader, value); 2],
+            None => reader.item(value, LIMIT, [u64::MAX; 2]),
+        };
+        let name = name.to_string();
+        to.spec.ulimits.push(Ulimit { name, soft, hard });
+    }
+    reader.show("ulimits", ulimits_json(&to.spec.ulimits));
+}
+
+/// Returns ulimits in stack file syntax.
+fn ulimits_json(all: &[Ulimit]) -> Json {
+    let limits = |entry: &Ulimit| json!({ "soft": ulimit(entry.soft), "hard": ulimit(entry.hard) });
+    all.iter().map(|entry| (&*entry.name, limits(entry))).collect()
+}
+
+impl ServiceBuilder {
+    /// Creates a builder with the default settings.
+    pub(super) fn new() -> Self {
+        Self::from_spec(ServiceSpec {
+            replicas: 1,
+            // Match 'service create', so that the tasks are identical however the service was created.
+            limit: Some(Resources::default()),
+            reservation: Some(Resources::default()),
+            ..defaults()
+        })
+    }
+
+    /// Creates a builder from an existing spec.
+    pub(super) fn from_spec(spec: ServiceSpec) -> Self {
+        let (labels, sysctls) = (spec.labels.iter(), spec.sysctls.iter());
+        Self {
+            labels: labels
+                .map(|label| (label.key.clone(), label.value.clone()))
+                .collect(),
+            sysctls: sysctls
+                .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+                .collect(),
+            spec,
+            ..Self::default()
+        }
+    }
+
+    /// Builds the service once all of its keys have been read.
+    pub(super) fn finish(self, reader: &mut Reader<'_>, name: &str) -> Service {
+        let mut spec = self.spec;
+        let is_shown = |state: &Reader<'_>, key: &str| state.service.shown.contains_key(key);
+        if spec.global {
+            spec.replicas = 0; // computed by the cluster
+        } else {
+            reader.show("replicas", spec.replicas);
+        }
+        reader.service.shown.entry("mode").or_insert("replicated".into());
+        if !is_shown(reader, "networks") && !is_shown(reader, "network_mode") {
+            reader.show("networks", json!({ "default": [] }));
+            spec.networks.push(NetworkMember {
+                name: "default".to_owned(),
+                ..NetworkMember::default()
+            });
+        }
+        if spec.command.iter().all(String::is_empty) && is_shown(reader, "entrypoint") {
+            spec.command = std::mem::take(&mut spec.arguments);
+            if spec.command.is_empty() {
+                reader.deploy_error("an empty entrypoint requires a command");
+            }
+        }
+        spec.health.take_if(|health| *health == HealthCheck::default());
+        for dropped in &mut spec.capabilities_dropped {
+            *dropped = value::capability_name(dropped);
+        }
+        spec.labels = field::labels(&self.labels);
+        let sysctl = |(name, value)| Sysctl { name, value };
+        spec.sysctls = self.sysctls.into_iter().map(sysctl).collect();
+        // Sort, so that reordering the file does not change the spec.
+        spec.networks.sort_by_key(|network| network.name.clone());
+        spec.depends_on
+            .sort_by_key(|dependency| dependency.service.clone());
+        spec.ulimits.sort_by_key(|limit| limit.name.clone());
+        spec.resources.sort_by_key(|resource| resource.name.clone());
+        reader.show("mounts", self.mounts);
+        spec.environment = environment::finish(reader, self.environment, name);
+        Service {
+            name: name.to_owned(),
+            spec,
+            ..std::mem::take(&mut reader.service)
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Converts the services of a stack file to cluster specs. This adds everything that depends on the stack's
+//! name, its networks and volumes, and the other services. A note records each deviation from the file.
+
+use bulkhead_proto::selector;
+use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};
+
+use super::model::{Application, Resource, Resources, Service};
+use crate::args::mount::SLOT;
+
+/// The specs of a stack's services, with notes and errors.
+#[derive(Debug, Default)]
+pub(super) struct Specs {
+    pub(super) services: Vec<ServiceSpec>,
+    /// Deviations from the file.
+    pub(super) notes: Vec<String>,
+    /// Errors that prevent deployment.
+    pub(super) errors: Vec<String>,
+}
+
+/// Returns the cluster name of the resource with key `name` in the file.
+pub(super) fn cluster_name(stack: &str, name: &str, resources: &Resources) -> String {
+    match resources.get(name).map(|resource| &*resource.name) {
+        None | Some("") => prefixed(stack, name),
+        Some(name) => name.to_owned(),
+    }
+}
+
+/// Prefixes `name` with the stack's name, if there is one.
+fn prefixed(stack: &str, name: &str) -> String {
+    match stack {
+        "" => name.to_owned(),
+        stack => format!("{stack}_{name}"),
+    }
+}
+
+/// Builds the specs for the stack called `stack`. Uploaded files are attached later.
+pub(super) fn specs(stack: &str, application: &Application) -> Specs {
+    let mut all = Specs::default();
+    for service in &application.services {
+        let (mut notes, mut mistakes) = (service.notes.clone(), service.deploy_errors.clone());
+        let spec = spec(stack, application, service, &mut notes);
+        if let Err(error) = selector::validate_member_name(&spec.name) {
+            mistakes.push(format!("{error} of a service; {}", error.hint()));
+        }
+        let of_service = |what: String| format!("{}: {what}", service.name);
+        all.notes.extend(notes.into_iter().map(of_service));
+        all.errors.extend(mistakes.into_iter().map(of_service));
+        all.services.push(spec);
+    }
+    all
+}
+
+fn spec(stack: &str, application: &Application, service: &Service, notes: &mut Vec<String>) -> ServiceSpec {
+    let mut spec = service.spec.clone();
+    spec.name = prefixed(stack, &service.name);
+    spec.stack = stack.to_owned();
+    for dependency in &mut spec.depends_on {
+        dependency.service = prefixed(stack, &dependency.service);
+    }
+    networks(stack, application, service, &mut spec);
+    if spec.host_network && !spec.ports.is_empty() {
+        let note =
+            "it uses the host's network, where every port that it opens is exposed: 'ports' has no effect";
+        notes.push(note.to_owned());
+        spec.ports.clear();
+    }
+    volumes(stack, application, &mut spec, notes);
+    spec.configs
+        .retain(|config| application.is_cluster_config(&config.name));
+    for config in &mut spec.configs {
+        config.name = cluster_name(stack, &config.name, &application.configs);
+    }
+    for secret in &mut spec.secrets {
+        secret.source = cluster_name(stack, &secret.source, &application.secrets);
+    }
+    let is_set = |name: &str, field: &str| {
+        service
+            .shown
+            .get(name)
+            .and_then(|section| section.get(field))
+            .is_some()
+    };
+    if !is_set("restart", "condition") && (is_job(service) || is_awaited(application, service)) {
+        spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
+    }
+    spec
+}
+
+/// Returns whether the service's tasks run to completion.
+fn is_job(service: &Service) -> bool {
+    let mode = service.shown.get("mode").and_then(|value| value.as_str());
+    service.spec.schedule.is_some() || mode.is_some_and(|name| name.ends_with("-job"))
+}
+
+/// Returns whether other services wait for this one to complete.
+fn is_awaited(application: &Application, service: &Service) -> bool {
+    let mut dependencies = application
+        .services
+        .iter()
+        .flat_map(|other| &other.spec.depends_on);
+    dependencies.any(|dependency| {
+        dependency.service == service.name && dependency.state() == DependencyState::Completed
+    })
+}
+
+/// Resolves a service's networks. A stack's network with no other member is dropped. Docker's `host` network
+/// selects host networking.
+fn networks(stack: &str, application: &Application, service: &Service, spec: &mut ServiceSpec) {
+    let known = |name: &str| application.networks.get(name);
+    let mut joined = spec.networks.iter().filter_map(|member| known(&member.name));
+    spec.host_network |= joined.any(Resource::is_host_network);
+    if spec.host_network {
+        return spec.networks.clear();
+    }
+    let others = application
+        .services
+        .iter()
+        .filter(|other| other.name != service.name);
+    let others: Vec<_> = others.flat_map(|other| &other.spec.networks).collect();
+    spec.networks.retain(|member| {
+        known(&member.name).is_some_and(|network| network.external)
+            || others.iter().any(|other| other.name == member.name)
+    });
+    for network in &mut spec.networks {
+        network.name = cluster_name(stack, &network.name, &application.networks);
+    }
+}
+
+/// Resolves volume names. A tmpfs-backed volume becomes a separate tmpfs mount in each task.
+fn volumes(stack: &str, application: &Application, spec: &mut ServiceSpec, notes: &mut Vec<String>) {
+    let is_shared = spec.global || spec.replicas > 1;
+    for mut volume in std::mem::take(&mut spec.volumes) {
+        let known = application.volumes.get(&volume.source);
+        if let Some(memory) = known.filter(|resource| resource.option("type") == "tmpfs") {
+            let mut options = memory.option("o").split(',');
+            let size =
+                options.find_map(|option| crate::args::quantity::size(option.strip_prefix("size=")?).ok());
+            spec.tmpfs.push(TmpfsMount {
+                path: volume.path,
+                size_bytes: size.unwrap_or(0),
+            });
+            continue;
+        }
+        if !volume.source.is_empty() {
+            volume.source = cluster_name(stack, &volume.source, &application.volumes);
+            let name = &volume.source;
+            if is_shared && !name.contains(SLOT) {
+                notes.push(format!(
+                    "its replicas share the volume {name} and run on the node that has it; for one volume \
+                     per replica, set name: {name}-{SLOT} on the volume"
+                ));
+            }
+        }
+        spec.volumes.push(volume);
+    }
+}

@@ -1,0 +1,55 @@
+//! Prints the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
+//! the parser's own tables, so the two cannot disagree.
+
+use super::key::{Key, KeySupport};
+use super::{deploy, project, resource, service};
+
+/// Returns the table in Markdown.
+pub(crate) fn keys() -> String {
+    [
+        "| key | support | notes |\n|---|---|---|\n".to_owned(),
+        rows("", project::FILE),
+        rows("services.NAME.", service::SERVICE),
+        rows("services.NAME.healthcheck.", service::HEALTH),
+        rows("services.NAME.deploy.", deploy::DEPLOY),
+        rows("services.NAME.deploy.placement.", deploy::PLACEMENT),
+        rows("services.NAME.deploy.resources.limits.", deploy::AMOUNTS),
+        rows("services.NAME.deploy.restart_policy.", deploy::RESTART),
+        rows("services.NAME.deploy.update_config.", deploy::UPDATE),
+        rows("networks.NAME.", resource::NETWORK),
+        rows("volumes.NAME.", resource::VOLUME),
+        rows("configs.NAME.", resource::CONFIG),
+        rows("secrets.NAME.", resource::SECRET),
+    ]
+    .concat()
+}
+
+fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
+    let each = keys
+        .iter()
+        .flat_map(|key| key.names.split(' ').map(move |name| (name, key)));
+    let row = |(name, key): (&str, &Key<T>)| {
+        let fate = match key.support {
+            KeySupport::Supported => "supported",
+            KeySupport::NotImplemented => "parsed, not implemented yet",
+            KeySupport::Denied => "denied",
+            KeySupport::IgnoredWithWarning => "ignored with a warning",
+            KeySupport::Ignored => "ignored",
+            KeySupport::Unsupported => "unsupported (error)",
+        };
+        format!("| `{path}{name}` | {fate} | {} |\n", key.note)
+    };
+    each.map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn documentation_contains_current_table() {
+        let page = include_str!("../../../../docs/reference/stack-files.md");
+        assert!(
+            page.contains(&super::keys()),
+            "update the page with the output of 'bulkhead help stack-keys'"
+        );
+    }
+}

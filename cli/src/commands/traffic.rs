@@ -1,0 +1,253 @@
+//! `traffic`: shows the traffic between services, including what was denied.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, TrafficStats};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::client::connection::Control;
+use crate::error::{CliError, Exit};
+use crate::output::{Filters, Listing, Row, text};
+
+/// Poll interval for `--live`.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The source label for external clients.
+const OUTSIDE: &str = "(outside)";
+
+/// Flags of `traffic`.
+#[derive(Debug, Args)]
+pub(crate) struct TrafficOptions {
+    /// Show only traffic from or to this service
+    service: Option<String>,
+    /// Show only traffic that was denied, or would be if its policy were enforced
+    #[arg(long = "denied")]
+    refused: bool,
+    /// Keep printing new traffic, every two seconds
+    #[arg(long)]
+    live: bool,
+    /// Print a Graphviz graph: 'bulkhead traffic --dot | dot -Tsvg > traffic.svg'
+    #[arg(long, conflicts_with = "live")]
+    dot: bool,
+    #[command(flatten)]
+    filters: Filters,
+}
+
+pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Exit, CliError> {
+    let service = options.service.unwrap_or_default();
+    let mut before = BTreeMap::new();
+    loop {
+        let mut response = fetch_stats(app, service.clone()).await?;
+        for missing in &response.missing {
+            app.info(&format!("no response from: {missing}"));
+        }
+        if let left_out @ 1.. = response.omitted {
+            app.info(&format!(
+                "{left_out} entries are omitted; specify a service to narrow the list"
+            ));
+        }
+        if options.refused {
+            response.stats.retain(|stats| stats.denied + stats.unlisted > 0);
+        }
+        if options.dot {
+            app.print(&dot(&response.stats))?;
+            return Ok(Exit::Done);
+        }
+        let counts = |stats: &TrafficStats| (stats_key(stats), [stats.allowed, stats.denied, stats.unlisted]);
+        let now = response.stats.iter().map(counts).collect();
+        if options.live && !before.is_empty() {
+            let new = response
+                .stats
+                .into_iter()
+                .filter_map(|stats| delta_since(&before, stats));
+            response.stats = new.collect();
+        }
+        if !options.live || !response.stats.is_empty() {
+            let listing = Listing {
+                headers: &[
+                    "FROM", "TO", "REQUEST", "CALLS", "OPEN", "REFUSED", "TOOK", "LAST",
+                ],
+                keys: &["from", "to", "port"],
+                rows: response.stats.iter().map(row).collect(),
+            };
+            app.list(listing, &options.filters)?;
+        }
+        if !options.live {
+            return Ok(Exit::Done);
+        }
+        before = now;
+        tokio::select! {
+            biased;
+            _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Fetches the traffic statistics of all workers.
+pub(crate) async fn fetch_stats(app: &App<'_>, service: String) -> Result<GetTrafficStatsResponse, CliError> {
+    let request = GetTrafficStatsRequest { service };
+    let mut connection = app.connect()?;
+    connection
+        .query("traffic", request, Control::get_traffic_stats)
+        .await
+}
+
+type StatsKey = (String, String, u32, String);
+
+fn stats_key(stats: &TrafficStats) -> StatsKey {
+    (
+        stats.source.clone(),
+        stats.destination.clone(),
+        stats.port,
+        stats.request.clone(),
+    )
+}
+
+/// Returns the increase of an entry's counters since the previous poll, or `None` if there was no new
+/// traffic.
+fn delta_since(before: &BTreeMap<StatsKey, [u64; 3]>, mut stats: TrafficStats) -> Option<TrafficStats> {
+    let known = before.get(&stats_key(&stats)).copied().unwrap_or_default();
+    let counts = [&mut stats.allowed, &mut stats.denied, &mut stats.unlisted];
+    for (count, known) in counts.into_iter().zip(known) {
+        // A proxy restart resets its counters.
+        *count = count.checked_sub(known).unwrap_or(*count);
+    }
+    (stats.allowed + stats.denied > 0).then_some(stats)
+}
+
+fn source_label(stats: &TrafficStats) -> &str {
+    text::or(&stats.source, OUTSIDE)
+}
+
+fn row(stats: &TrafficStats) -> Row {
+    let refused = match (stats.denied, stats.unlisted) {
+        (refused, 0) => refused.to_string(),
+        (0, unlisted) => format!("{unlisted} would be"),
+        (refused, unlisted) => format!("{refused}, {unlisted} would be"),
+    };
+    let took = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
+    Row {
+        id: format!("{} {}:{}", source_label(stats), stats.destination, stats.port),
+        cells: vec![
+            source_label(stats).to_owned(),
+            format!("{}:{}", stats.destination, stats.port),
+            text::or_dash(&stats.request),
+            stats.allowed.to_string(),
+            stats.open.to_string(),
+            refused,
+            took,
+            format!(
+                "{} ago",
+                text::rough_duration(Duration::from_millis(stats.last_ms_ago))
+            ),
+        ],
+        json: json(stats),
+    }
+}
+
+/// Returns the mean duration of the completed connections or requests, in milliseconds.
+fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
+    let ended = stats.allowed.saturating_sub(stats.open.into());
+    stats.lasted_ms.checked_div(ended)
+}
+
+fn json(stats: &TrafficStats) -> Value {
+    json!({
+        "from": source_label(stats), "to": stats.destination, "port": stats.port, "request": stats.request,
+        "passed": stats.allowed, "refused": stats.denied, "would_be_refused": stats.unlisted, "open": stats.open,
+        "mean_ms": mean_duration_ms(stats), "last_ms_ago": stats.last_ms_ago, "reference": stats.reference,
+    })
+}
+
+/// Renders the service graph in DOT format: one edge per pair, red if any traffic was denied.
+fn dot(calls: &[TrafficStats]) -> String {
+    let mut edges: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
+    for stats in calls {
+        let (passed, refused) = edges
+            .entry((source_label(stats), &stats.destination))
+            .or_default();
+        *passed += stats.allowed;
+        *refused += stats.denied;
+    }
+    let quoted = |text: &str| format!("\"{}\"", text.replace(['"', '\\'], "'"));
+    let mut graph = "digraph calls {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
+    for ((from, to), counts) in edges {
+        let (label, color) = match counts {
+            (passed, 0) => (passed.to_string(), "black"),
+            (0, refused) => (format!("{refused} denied"), "red"),
+            (passed, refused) => (format!("{passed}, {refused} denied"), "red"),
+        };
+        let from = quoted(from);
+        let to = quoted(to);
+        graph += &format!("  {from} -> {to} [label=\"{label}\", color={color}];\n");
+    }
+    graph + "}\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(caller: &str, called: &str, passed: u64, refused: u64) -> TrafficStats {
+        TrafficStats {
+            source: caller.into(),
+            destination: called.into(),
+            port: 80,
+            allowed: passed,
+            denied: refused,
+            lasted_ms: 30,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn graph_has_one_edge_per_pair() {
+        let calls = [
+            call("", "web", 7, 0),
+            call("web", "api", 3, 0),
+            call("web", "api", 0, 2),
+            call("web", "8.8.8.8", 0, 1),
+        ];
+        let want = "\
+digraph calls {
+  rankdir=LR;
+  node [shape=box];
+  \"(outside)\" -> \"web\" [label=\"7\", color=black];
+  \"web\" -> \"8.8.8.8\" [label=\"1 denied\", color=red];
+  \"web\" -> \"api\" [label=\"3, 2 denied\", color=red];
+}
+";
+        assert_eq!(dot(&calls), want);
+    }
+
+    #[test]
+    fn live_mode_shows_deltas() {
+        let before = [(stats_key(&call("", "web", 0, 0)), [7, 1, 0])].into();
+        assert_eq!(delta_since(&before, call("", "web", 7, 1)), None);
+        assert_eq!(
+            delta_since(&before, call("", "web", 9, 1)).map(|stats| stats.allowed),
+            Some(2)
+        );
+        assert_eq!(
+            delta_since(&before, call("", "web", 3, 0)).map(|stats| stats.allowed),
+            Some(3),
+            "the counters were reset"
+        );
+    }
+
+    #[test]
+    fn row_shows_mean_duration() {
+        let row = row(&TrafficStats {
+            unlisted: 2,
+            open: 1,
+            ..call("web", "api", 4, 0)
+        });
+        assert_eq!(
+            row.cells[..7],
+            ["web", "api:80", "-", "4", "1", "2 would be", "10 ms"]
+        );
+    }
+}

@@ -1,0 +1,199 @@
+//! The errors that the CLI prints. Each states what went wrong and what to do next.
+
+use std::fmt::{self, Display};
+use std::path::Path;
+
+use bulkhead_identity::platform::local::{DialError, SocketError};
+use bulkhead_proto::HINT_KEY;
+use bulkhead_proto::text::printable;
+pub use bulkhead_proto::{Code, Exit};
+use tonic::Status;
+
+/// An error with a code, a location, a reason and a hint. It is never truncated when printed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CliError {
+    code: Code,
+    place: String,
+    reason: String,
+    help: String,
+}
+
+impl CliError {
+    /// Creates an error. `place` is the flag, file or object concerned, and `help` is the suggested next
+    /// step.
+    pub fn new(
+        code: Code,
+        place: impl Into<String>,
+        reason: impl Into<String>,
+        help: impl Into<String>,
+    ) -> Self {
+        Self {
+            code,
+            place: place.into(),
+            reason: reason.into(),
+            help: help.into(),
+        }
+    }
+
+    /// Returns the error code.
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
+    /// Returns the reason.
+    pub fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    /// Returns the suggested next step.
+    pub(crate) fn help(&self) -> &str {
+        &self.help
+    }
+
+    /// Returns the exit status for this error.
+    pub fn exit(&self) -> Exit {
+        self.code.exit()
+    }
+
+    /// Formats the error on one line, for embedding in another message such as clap's.
+    pub fn one_line(&self) -> String {
+        format!("{} ({}; {})", self.reason, self.help, self.code.as_str())
+    }
+}
+
+impl Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "error[{}]: {}", self.code.as_str(), self.code.title())?;
+        writeln!(f, "  where: {}", printable(&self.place))?;
+        writeln!(f, "  why:   {}", printable(&self.reason))?;
+        write!(f, "  help:  {}", printable(&self.help))
+    }
+}
+
+impl std::error::Error for CliError {}
+
+/// Converts any error into a [`CliError`] that has the error as its reason.
+pub(crate) trait CliResultExt<T>: Sized {
+    /// Maps the error to a [`CliError`] with this code, location and hint.
+    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError>;
+
+    /// Maps the error to a [`CliError`] for the unreadable file at `path`.
+    fn or_unreadable(self, path: &Path) -> Result<T, CliError> {
+        self.or_cli_error(
+            Code::Unreadable,
+            path.display(),
+            crate::args::input::CHECK_PATH_HINT,
+        )
+    }
+}
+
+impl<T, E: Display> CliResultExt<T> for Result<T, E> {
+    fn or_cli_error(self, code: Code, place: impl Display, help: &str) -> Result<T, CliError> {
+        self.map_err(|error| CliError::new(code, place.to_string(), error.to_string(), help))
+    }
+}
+
+/// Converts a gRPC status or a connection failure to a [`CliError`]. `place` is the subject of the request.
+pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
+    use tonic::Code as Grpc;
+    if let Some(DialError { path, why }) = DialError::of(status) {
+        let code = match why {
+            SocketError::Missing | SocketError::Io(_) => Code::Unreachable,
+            SocketError::Unnamed => Code::BadField,
+            SocketError::NotSocket(_)
+            | SocketError::UntrustedUser { .. }
+            | SocketError::WrongDaemon { .. }
+            | SocketError::Unknown(_) => Code::WrongPeer,
+        };
+        return CliError::new(code, path.display().to_string(), why.to_string(), why.hint());
+    }
+    let (code, help) = match status.code() {
+        Grpc::NotFound => (
+            Code::NotFound,
+            "the 'ls' command of this kind of object lists what exists",
+        ),
+        Grpc::AlreadyExists => (Code::NameTaken, "choose another name"),
+        Grpc::PermissionDenied => (
+            Code::Denied,
+            "use a context that has the permission, see 'bulkhead context ls'",
+        ),
+        Grpc::Unauthenticated => (
+            Code::UnknownCaller,
+            "request a new certificate: 'bulkhead operator issue'",
+        ),
+        Grpc::FailedPrecondition => (Code::InUse, "first remove whatever still uses it"),
+        Grpc::Aborted => (Code::Conflict, "inspect the object and try again"),
+        Grpc::InvalidArgument => (Code::Invalid, "correct it and try again"),
+        Grpc::ResourceExhausted => (Code::OverLimit, "reduce the size of the request"),
+        Grpc::Unimplemented => (
+            Code::Unsupported,
+            "'bulkhead health' with the same --socket shows what the daemon is waiting for; also check \
+             the versions",
+        ),
+        Grpc::Unavailable | Grpc::DeadlineExceeded => (
+            Code::NoQuorum,
+            "'bulkhead cluster status' shows which managers are up",
+        ),
+        _ => (Code::Internal, "see the manager's log"),
+    };
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let help = match hint.and_then(|hint| hint.to_bytes().ok()) {
+        Some(hint) if !hint.is_empty() => String::from_utf8_lossy(&hint).into_owned(),
+        _ => help.to_owned(),
+    };
+    // A server that does not know the gRPC service sends no message.
+    let why = match (status.code(), status.message()) {
+        (Grpc::Unimplemented, "") => "the daemon does not serve that request, or not yet",
+        (_, message) => message,
+    };
+    let code = bulkhead_proto::status_error::code(status).unwrap_or(code);
+    CliError::new(code, place, why, help)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::CODE_KEY;
+
+    use super::*;
+
+    #[test]
+    fn error_shows_code_location_reason_and_hint() {
+        let refusal = CliError::new(
+            Code::Unreadable,
+            "a.tar",
+            "it is a directory\u{1b}[2J",
+            "name a file",
+        );
+        assert_eq!(
+            refusal.to_string(),
+            "error[BH-E0010]: cannot read\n  where: a.tar\n  why:   it is a directory\\u{1b}[2J\n  help:  name a file"
+        );
+    }
+
+    #[test]
+    fn empty_unimplemented_status_gets_a_default_reason() {
+        let refusal = from_status(&Status::unimplemented(""), "cluster status").to_string();
+        assert!(refusal.contains("does not serve that"), "{refusal}");
+        assert!(refusal.contains("bulkhead health"), "{refusal}");
+    }
+
+    #[test]
+    fn status_keeps_its_code_and_hint() {
+        let mut status = Status::failed_precondition("service web uses it");
+        status
+            .metadata_mut()
+            .insert(CODE_KEY, "BH-E0064".parse().expect("ASCII"));
+        let hint = tonic::metadata::MetadataValue::from_bytes("remove 'web' – first".as_bytes());
+        status.metadata_mut().insert_bin(HINT_KEY, hint);
+        let refusal = from_status(&status, "secret db");
+        assert_eq!(
+            refusal.to_string(),
+            "error[BH-E0064]: still in use\n  where: secret db\n  why:   service web uses it\n  help:  remove 'web' – first"
+        );
+        assert_eq!(
+            from_status(&Status::unauthenticated("x"), "x").exit(),
+            Exit::Denied
+        );
+        assert_eq!(from_status(&Status::unavailable("x"), "x").exit(), Exit::NoQuorum);
+    }
+}

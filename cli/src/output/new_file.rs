@@ -1,0 +1,34 @@
+//! Creates files for keys and backups: only their owner can read them, and they never replace an existing file.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use crate::error::{CliError, Code};
+
+/// Creates a new file with mode 0600. Call this before generating the content, so that the content cannot be
+/// lost because the path is unwritable.
+pub(crate) fn create_private(path: &Path) -> Result<File, CliError> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600);
+    options.open(path).map_err(|error| unwritable(path, &error))
+}
+
+/// Returns the directory that contains `path`.
+pub(crate) fn parent_directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
+}
+
+/// Returns the error for a file that cannot be written.
+pub(crate) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
+    let place = path.display().to_string();
+    let help = "use -o to name a new file in a writable directory";
+    CliError::new(Code::Unwritable, place, error.to_string(), help)
+}
+
+/// Removes a file from [`create_private`] that is no longer needed.
+pub(crate) fn discard(path: &Path) {
+    // Best effort: a leftover file is empty or useless, and the next attempt reports that it exists.
+    let _ = std::fs::remove_file(path);
+}

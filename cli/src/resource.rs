@@ -1,0 +1,200 @@
+//! Listing, inspecting and removing objects, written once for all kinds.
+
+use std::marker::PhantomData;
+
+use bulkhead_proto::object::{KindInfo, OPERATOR, Stored};
+use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::client::connection::{Connection, removal};
+use crate::error::{CliError, Code};
+use crate::output::{Filters, Listing, Row, text};
+
+/// An object kind that the CLI can print. `more` holds the details that managers add to an object in a list.
+pub(crate) trait Printable: Stored {
+    /// The columns of a list.
+    const HEADERS: &'static [&'static str];
+    /// The fields that a filter may use, in addition to `label`.
+    const KEYS: &'static [&'static str];
+
+    /// Returns the object's table row.
+    fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String>;
+
+    /// Returns the object's JSON representation.
+    fn json(&self, more: &ListItem) -> Value;
+
+    /// Returns the name by which a list is sorted.
+    fn title(&self, more: &ListItem) -> Value {
+        self.json(more)["name"].take()
+    }
+}
+
+/// Command-line arguments that select objects of one kind.
+#[derive(Debug, Args)]
+pub(crate) struct Selectors<T: Stored> {
+    /// Names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = &*T::ABOUT.noun.to_uppercase().leak())]
+    pub(crate) selectors: Vec<String>,
+    #[arg(skip)]
+    kind: PhantomData<T>,
+}
+
+/// Returns the object in a list item, of any kind.
+pub(crate) fn any(listed: &ListItem) -> Option<&Any> {
+    listed.object.as_ref()?.object.as_ref()
+}
+
+/// Returns an object's creation time, in Unix milliseconds.
+pub(crate) fn created_at(object: &impl Stored) -> i64 {
+    object.meta().map_or(0, |meta| meta.created_at)
+}
+
+/// Returns the actor that last changed an object.
+pub(crate) fn updated_by(object: &impl Stored) -> &str {
+    object.meta().map_or("", |meta| &meta.last_actor)
+}
+
+/// Adds to the JSON of an object the fields that all objects with a name and labels have.
+pub(crate) fn with_common_fields(
+    object: &impl Stored,
+    name: &str,
+    labels: &[Label],
+    mut json: Value,
+) -> Value {
+    json["id"] = text::id(object.id()).into();
+    json["name"] = name.into();
+    json["labels"] = text::labels(labels);
+    json["created_at"] = text::time(created_at(object));
+    json["updated_by"] = updated_by(object).into();
+    json
+}
+
+/// Prints all objects of a kind.
+pub(crate) async fn ls<T: Printable>(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+    let all = app.connect()?.list(ListRequest::of(T::KIND)).await?;
+    list::<T>(app, &all, filters)
+}
+
+/// Prints these objects.
+pub(crate) fn list<T: Printable>(
+    app: &mut App<'_>,
+    all: &[ListItem],
+    filters: &Filters,
+) -> Result<(), CliError> {
+    // Skip building the full JSON, which can be large, if only a table is printed.
+    let is_table = app.prints_table(filters);
+    let row = |item: &ListItem| {
+        let object = item.of::<T>()?;
+        Some(Row {
+            id: text::id(object.id()),
+            cells: object.cells(item, app),
+            json: match is_table {
+                true => json!({ "name": object.title(item) }),
+                false => object.json(item),
+            },
+        })
+    };
+    let listing = Listing {
+        headers: T::HEADERS,
+        keys: T::KEYS,
+        rows: all.iter().filter_map(row).collect(),
+    };
+    app.list(listing, filters)
+}
+
+/// Prints all details of the selected objects.
+pub(crate) async fn inspect<T: Printable>(app: &mut App<'_>, selectors: &[String]) -> Result<(), CliError> {
+    let json = async |_: &mut Connection, _: &str, item: &ListItem| {
+        Ok(item.of::<T>().map(|object| object.json(item)))
+    };
+    inspect_as(app, T::ABOUT, selectors, json).await
+}
+
+/// Like [`inspect`], with a custom function for an object's JSON, which may send further requests.
+pub(crate) async fn inspect_as(
+    app: &mut App<'_>,
+    what: KindInfo,
+    selectors: &[String],
+    json: impl AsyncFn(&mut Connection, &str, &ListItem) -> Result<Option<Value>, CliError>,
+) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let mut found = Vec::new();
+    for selector in selectors {
+        let item = connection.one(what, selector).await?;
+        found.extend(json(&mut connection, selector, &item).await?);
+    }
+    app.inspect(&found)
+}
+
+/// Removes the selected objects, and prints the id or name of each.
+pub(crate) async fn rm(
+    app: &mut App<'_>,
+    what: KindInfo,
+    selectors: &[String],
+    force: bool,
+    print_as: Identify,
+) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    for selector in selectors {
+        let found = connection.one(what, selector).await?;
+        let Some(object) = any(&found) else { continue };
+        let request = RemoveRequest {
+            operators: what == OPERATOR,
+            force,
+            ..removal(what.kind, object.id())
+        };
+        let place = format!("{} {selector}", what.noun);
+        connection.remove(&place, request).await?;
+        match print_as {
+            Identify::ById => app.print_id(object.id())?,
+            Identify::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
+        }
+    }
+    Ok(())
+}
+
+/// How a removed object is identified in the output.
+#[derive(Clone, Copy)]
+pub(crate) enum Identify {
+    ById,
+    ByName,
+}
+
+/// Removes unused objects after a confirmation prompt. `also` is appended to the prompt to name further
+/// losses.
+pub(crate) async fn prune<T: Stored>(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    unused: &[T],
+    also: &str,
+) -> Result<(), CliError> {
+    let noun = T::ABOUT.noun;
+    if unused.is_empty() {
+        app.info(&format!("every {noun} is used by a service"));
+        return Ok(());
+    }
+    let names: Vec<&str> = unused
+        .iter()
+        .map(|unused| unused.name().unwrap_or_default())
+        .collect();
+    app.confirm(&format!("Remove {}{also}?", names.join(", ")))?;
+    for (object, name) in unused.iter().zip(names) {
+        let place = format!("{noun} {name}");
+        match connection.remove(&place, removal(T::KIND, object.id())).await {
+            Ok(()) => app.print(&format!("{name}\n"))?,
+            // A stopping task or an older spec still uses it, or it was removed concurrently.
+            Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.info(&kept.to_string()),
+            Err(refusal) => return Err(refusal),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the objects of a kind that no service uses.
+pub(crate) async fn unused<T: Stored>(connection: &mut Connection) -> Result<Vec<T>, CliError> {
+    let all = connection.list(ListRequest::of(T::KIND)).await?;
+    let unused = all.iter().filter(|item| item.services.is_empty());
+    Ok(unused.filter_map(ListItem::of).cloned().collect())
+}

@@ -1,0 +1,6 @@
+//! Joining a cluster with a join token, re-enrolling, and renewing a certificate.
+
+pub mod join;
+pub mod join_token;
+pub mod reenroll;
+pub mod renewal;

@@ -1,0 +1,461 @@
+//! Joins a cluster with a join token, as a sequence of small steps whose errors include a hint.
+//!
+//! The order of the steps protects the token's secret: it is sent only over a connection that chains to the
+//! root that the token names. Several addresses are tried in turn with one key and one request id, so that a
+//! retry after a lost response does not use the token twice. The same holds for the next call with the same
+//! [`JoinAttempts`].
+//!
+//! If the token requires approval, the node polls until an operator has decided. That state is stored on disk
+//! ([`JoinAttempts::persistent`]), so that a restarted daemon resumes waiting as the same node.
+
+mod attempts;
+
+use std::time::Duration;
+
+use bulkhead_proto::code::{Code, HINT_KEY};
+use bulkhead_proto::limits::MAX_CLOCK_SKEW;
+use bulkhead_proto::text::printable;
+use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS};
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::{
+    EnrollRequest, EnrollResponse, JoinProgress, ManagerAddress, NodeDescription, StepState,
+};
+use bulkhead_proto::{MemberId, Role};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::Status;
+use x509_parser::time::ASN1Time;
+
+use crate::enrollment::join_token::JoinToken;
+use crate::platform::dial::{self, DialError};
+use crate::platform::environment::Clock;
+use crate::{Bundle, Credentials, UnlockKey, tls};
+
+use self::attempts::Attempt;
+pub use self::attempts::JoinAttempts;
+
+/// Maximum number of manager addresses in one join.
+pub const MAX_JOIN_ADDRESSES: usize = 16;
+/// Timeout of the enrollment RPC. It includes committing the token's use, and possibly an election.
+const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval at which a pending approval is polled.
+const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of a response, which has a certificate, the roots and the managers.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// Maximum length of a manager's message that is passed on to the user.
+const MAX_QUOTED_CHARS: usize = 512;
+
+/// The parameters of a join.
+#[derive(Debug)]
+pub struct JoinOptions {
+    /// The join token.
+    pub join_token: JoinToken,
+    /// Managers, `host:port`, tried in turn. If the list is empty, the addresses in the token are used.
+    pub addresses: Vec<String>,
+    /// The role of this process. It cannot use a certificate for another role.
+    pub role: Role,
+    /// The node's self-reported description.
+    pub description: NodeDescription,
+    /// Managers: the listen address, `IP:PORT`. It is not sent to the cluster.
+    pub listen: String,
+    /// Managers: the advertised address, `host:port`. Empty for other roles.
+    pub advertise: String,
+    /// The preferred name. If it is empty, the cluster chooses one.
+    pub name: String,
+    /// Whether the join fails if the name is taken. Otherwise the cluster chooses a similar name.
+    pub require_name: bool,
+}
+
+/// The result of a successful join.
+#[derive(Debug)]
+pub struct Enrolled {
+    /// Key, certificate and roots.
+    pub credentials: Credentials,
+    /// The name that the cluster gave.
+    pub name: String,
+    /// Managers: the Raft member id.
+    pub member: Option<MemberId>,
+    /// The cluster epoch.
+    pub epoch: u64,
+    /// The commit index of the node's record.
+    pub index: u64,
+    /// The managers.
+    pub managers: Vec<ManagerAddress>,
+    /// Managers, if autolock is on: the key to encrypt the key file with.
+    pub lock: Option<UnlockKey>,
+    /// The cluster's election timeout.
+    pub election_timeout: Duration,
+}
+
+/// An error from joining. `Display` describes it and [`hint`](Self::hint) suggests the next step.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The connection failed or reached the wrong server. Another manager may work.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// This manager is currently unusable. Another manager may work.
+    #[error(transparent)]
+    Unavailable(Failure),
+    /// Trying another manager would not help.
+    #[error(transparent)]
+    Final(Failure),
+}
+
+/// The code, message and hint of a failed join.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    code: Code,
+    message: String,
+    hint: String,
+}
+
+fn failure(code: Code, message: impl Into<String>, hint: &str) -> Failure {
+    let message = message.into();
+    let hint = hint.to_owned();
+    Failure { code, message, hint }
+}
+
+impl JoinError {
+    /// The stable code of the failure.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Dial(DialError::WrongRoot { .. }) => Code::RootMismatch,
+            Self::Dial(DialError::RetiredRoot { .. }) => Code::JoinTokenOld,
+            Self::Dial(DialError::Name { .. } | DialError::Tcp { .. }) => Code::Unreachable,
+            Self::Dial(DialError::Tls { .. } | DialError::Protocol { .. }) => Code::WrongPeer,
+            Self::Dial(DialError::Address(_)) => Code::Invalid,
+            Self::Unavailable(failure) | Self::Final(failure) => failure.code,
+        }
+    }
+
+    /// Returns a hint on how to fix the error.
+    pub fn hint(&self) -> String {
+        match self {
+            Self::Dial(error) => error.hint().to_owned(),
+            Self::Unavailable(failure) | Self::Final(failure) => failure.hint.clone(),
+        }
+    }
+
+    /// Returns whether a retry may succeed.
+    fn is_retryable(&self) -> bool {
+        !matches!(self, Self::Final(failure) if failure.code != Code::Busy)
+    }
+}
+
+/// Joins a cluster and reports the start and end of each step. Writes to disk only the state needed to wait
+/// for approval.
+///
+/// After a successful join, call [`JoinAttempts::forget`] once the credentials are on disk. Until then, a
+/// retry counts as the same node.
+///
+/// # Errors
+/// [`JoinError`] of the last address that was tried.
+pub async fn enroll(
+    mut request: JoinOptions,
+    attempts: &JoinAttempts,
+    clock: &dyn Clock,
+    steps: mpsc::Sender<JoinProgress>,
+) -> Result<Enrolled, JoinError> {
+    if let Some(hints) = request
+        .join_token
+        .hints()
+        .filter(|_| request.addresses.is_empty())
+    {
+        request.addresses.clone_from(&hints.managers);
+    }
+    if request.addresses.is_empty() || request.addresses.len() > MAX_JOIN_ADDRESSES {
+        let message = format!("a join takes 1 to {MAX_JOIN_ADDRESSES} manager addresses");
+        let hint = "pass --join HOST:PORT for one or more managers";
+        return Err(JoinError::Final(failure(Code::Invalid, message, hint)));
+    }
+    let joiner = Joiner {
+        attempt: attempts.attempt_for(&request).ok_or_else(no_entropy)?,
+        request: &request,
+        clock,
+    };
+    let steps = ProgressReporter(Some(steps));
+    let verified = match joiner.try_managers(&steps).await {
+        Ok(verified) if verified.response.waits_until != 0 => {
+            attempts.persist(&request);
+            Box::pin(joiner.wait_for_approval(&verified.response, &steps)).await
+        }
+        result => result,
+    };
+    // If an earlier attempt had been admitted, this one would be too. So the key is useless, like a removed
+    // one.
+    if verified.as_ref().is_err_and(|error| !error.is_retryable()) {
+        attempts.forget();
+    }
+    let verified = verified?;
+    let address = verified.address.clone();
+    let accepted = async { joiner.accept(verified) };
+    steps.run("certificate", &address, accepted).await
+}
+
+/// A manager's response and the roots that the manager was verified against.
+struct VerifiedResponse {
+    address: String,
+    response: EnrollResponse,
+    bundle: Bundle,
+}
+
+struct Joiner<'a> {
+    attempt: Attempt,
+    request: &'a JoinOptions,
+    clock: &'a dyn Clock,
+}
+
+impl Joiner<'_> {
+    /// Tries the managers in turn and returns the first definitive result.
+    async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedResponse, JoinError> {
+        let (last, others) = self
+            .request
+            .addresses
+            .split_last()
+            .expect("there is at least one address");
+        for address in others {
+            if let decided @ (Ok(_) | Err(JoinError::Final(_))) = self.enroll_at(address, steps).await {
+                return decided;
+            }
+        }
+        self.enroll_at(last, steps).await
+    }
+
+    /// Polls until an operator approves or rejects the join, or the token expires. Unavailable managers are
+    /// retried, because the pending join is committed.
+    async fn wait_for_approval(
+        &self,
+        first: &EnrollResponse,
+        steps: &ProgressReporter,
+    ) -> Result<VerifiedResponse, JoinError> {
+        const STEP: &str = "approval";
+        // Show the command that an operator must run, and the key that identifies this node.
+        let name = quoted(&first.name);
+        let until = time_text(first.waits_until);
+        let key = self.attempt.key.key_id();
+        let detail = format!("for 'bulkhead node approve {name}', until {until}; this node's key is {key}");
+        steps.report(STEP, StepState::Waiting, detail, None).await;
+        let decision = loop {
+            tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
+            match Box::pin(self.try_managers(&ProgressReporter(None))).await {
+                Ok(verified) if verified.response.waits_until != 0 => {}
+                Err(error) if error.is_retryable() && self.clock.now_ms() <= first.waits_until => {}
+                Err(error) if error.is_retryable() => {
+                    let message = "no operator approved this node before its join token expired";
+                    let hint = "create a new join token with a longer --ttl: bulkhead cluster join-token create --approve";
+                    break Err(JoinError::Final(failure(Code::JoinTokenExpired, message, hint)));
+                }
+                decision => break decision,
+            }
+        };
+        steps.report_end(STEP, "", decision.as_ref().err()).await;
+        decision
+    }
+
+    async fn enroll_at(
+        &self,
+        address: &str,
+        steps: &ProgressReporter,
+    ) -> Result<VerifiedResponse, JoinError> {
+        let found = steps.run("name", address, dial::resolve(address)).await?;
+        let stream = steps.run("tcp", address, dial::connect(address, &found)).await?;
+        let sent_at_ms = self.clock.now_ms();
+        // Boxed, because the handshake state makes the future large.
+        let roots = Box::pin(tls::fetch_roots(address, stream, &self.request.join_token));
+        let (bundle, theirs) = steps.run("root", address, roots).await?;
+        let compared = compare_clocks(sent_at_ms.midpoint(self.clock.now_ms()), theirs);
+        steps.run("clock", address, async { compared }).await?;
+        let answer = Box::pin(self.send_enroll_request(address, &bundle));
+        Ok(VerifiedResponse {
+            response: steps.run("token", address, answer).await?,
+            address: address.to_owned(),
+            bundle,
+        })
+    }
+
+    /// Sends the enrollment request over a connection that chains to the token's root. This is the only place
+    /// that sends the secret.
+    async fn send_enroll_request(&self, address: &str, bundle: &Bundle) -> Result<EnrollResponse, JoinError> {
+        let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::ExpectedServer::AnyManager));
+        let stream = tls::open(address, config, bundle.cluster()).await?;
+        let channel = tls::channel_over(address, stream).await?;
+        let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let message = EnrollRequest {
+            join_token_secret: self.request.join_token.secret().expose().to_vec(),
+            csr: self.attempt.key.csr().map_err(|_| no_entropy())?,
+            description: Some(self.request.description.clone()),
+            advertise: self.request.advertise.clone(),
+            request_id: self.attempt.request_id.to_wire(),
+            name: self.request.name.clone(),
+            require_name: self.request.require_name,
+            role: self.request.role.to_wire().into(),
+        };
+        let late = |_| Status::deadline_exceeded(format!("timed out after {} s", ENROLL_TIMEOUT.as_secs()));
+        match timeout(ENROLL_TIMEOUT, client.enroll(message))
+            .await
+            .map_err(late)
+            .flatten()
+        {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => Err(classify_status(address, &status)),
+        }
+    }
+
+    /// Validates a response. The certificate must be for our key, our role and the token's cluster, and the
+    /// roots must include the one that the token names.
+    fn accept(&self, verified: VerifiedResponse) -> Result<Enrolled, JoinError> {
+        let address = verified.address;
+        let response = verified.response;
+        let named = verified.bundle.ders();
+        let unusable = |what: &str| {
+            let message = format!("the manager at {address} returned an unusable certificate: {what}");
+            let hint = "the manager may run another version; check its log before joining again, because the join \
+             token was used";
+            JoinError::Final(failure(Code::JoinFailed, message, hint))
+        };
+        let bundle = Bundle::from_ders(response.roots).map_err(|error| unusable(&error.to_string()))?;
+        if !bundle.ders().iter().any(|root| named.contains(root)) {
+            return Err(unusable(
+                "its roots do not include the one that the join token names",
+            ));
+        }
+        let certificate = bundle.verify_at(&response.certificate, &[], self.clock.now_ms());
+        let certificate = certificate.map_err(|error| unusable(&error.to_string()))?;
+        if certificate.key_id() != self.attempt.key.key_id() {
+            return Err(unusable("it is for another key"));
+        }
+        let wanted = self.request.role;
+        let got = certificate.subject().role;
+        if got != wanted {
+            let message = format!("the join token is for a {got}, but this process is a {wanted}");
+            let hint =
+                "create a join token for the right role: bulkhead cluster join-token create --role ROLE";
+            return Err(JoinError::Final(failure(Code::JoinTokenRole, message, hint)));
+        }
+        if (got == Role::Manager) != (response.member_id != 0) {
+            return Err(unusable(
+                "a member id must be set for managers, and only for them",
+            ));
+        }
+        Ok(Enrolled {
+            credentials: Credentials {
+                key: self.attempt.key.clone(),
+                certificate,
+                chain: response.chain,
+                bundle,
+            },
+            name: response.name,
+            member: (response.member_id != 0).then_some(MemberId(response.member_id)),
+            epoch: response.epoch,
+            index: response.index,
+            managers: response.managers,
+            election_timeout: timeouts::clamp(response.election_timeout_ms, &ELECTION_TIMEOUTS),
+            lock: UnlockKey::from_bytes(response.unlock_generation, &response.unlock_key),
+        })
+    }
+}
+
+fn no_entropy() -> JoinError {
+    let message = "cannot generate a key: the system's random number generator failed";
+    let hint = "check that the getrandom system call is allowed";
+    JoinError::Final(failure(Code::JoinFailed, message, hint))
+}
+
+fn time_text(millis: i64) -> String {
+    match ASN1Time::from_timestamp(millis / 1000) {
+        Ok(time) => time.to_string(),
+        Err(_) => format!("{millis} ms since 1970"),
+    }
+}
+
+fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
+    if Duration::from_millis(ours_ms.abs_diff(theirs_ms)) <= MAX_CLOCK_SKEW {
+        return Ok(());
+    }
+    let ours = time_text(ours_ms);
+    let theirs = time_text(theirs_ms);
+    let message = format!("this machine's clock reads {ours}, but the manager's reads {theirs}");
+    let hint = "synchronize both clocks, preferably with NTP, then join again; the join token was not sent to this \
+     manager";
+    Err(JoinError::Unavailable(failure(Code::ClockSkew, message, hint)))
+}
+
+/// Converts a gRPC status to a join error, distinguishing transient failures from rejections.
+fn classify_status(address: &str, status: &Status) -> JoinError {
+    use tonic::Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
+    let reason = quoted(status.message());
+    if let Unavailable | DeadlineExceeded | Cancelled | Unknown = status.code() {
+        let message = format!("the manager at {address} did not respond: {reason}");
+        let hint = "check `bulkhead cluster status` there, then repeat the join; the manager may have admitted this \
+         node anyway, which used the join token once, but a retry counts as the same node as long as this \
+         process keeps running";
+        return JoinError::Unavailable(failure(Code::Unreachable, message, hint));
+    }
+    let code = bulkhead_proto::status_error::code(status).unwrap_or(Code::JoinFailed);
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let hint = hint.and_then(|value| value.to_bytes().ok()).unwrap_or_default();
+    let hint = quoted(&String::from_utf8_lossy(&hint));
+    let hint = match (hint.as_str(), code) {
+        ("", Code::JoinTokenExpired | Code::JoinTokenUsed | Code::JoinTokenRefused) => {
+            "create a new one on a manager: bulkhead cluster join-token create"
+        }
+        ("", _) => "read the manager's log for the reason",
+        (hint, _) => hint,
+    };
+    let message = format!("the manager at {address} rejected the join: {reason}");
+    JoinError::Final(failure(code, message, hint))
+}
+
+/// Truncates and escapes untrusted text for display.
+fn quoted(words: &str) -> String {
+    printable(&words.chars().take(MAX_QUOTED_CHARS).collect::<String>())
+}
+
+/// Reports progress to an optional listener. The join continues if the listener is dropped.
+struct ProgressReporter(Option<mpsc::Sender<JoinProgress>>);
+
+impl ProgressReporter {
+    async fn run<T>(
+        &self,
+        step: &str,
+        address: &str,
+        work: impl Future<Output = Result<T, impl Into<JoinError>>>,
+    ) -> Result<T, JoinError> {
+        self.report(step, StepState::Started, address.to_owned(), None)
+            .await;
+        let done = work.await.map_err(Into::into);
+        self.report_end(step, address, done.as_ref().err()).await;
+        done
+    }
+
+    async fn report_end(&self, step: &str, detail: &str, error: Option<&JoinError>) {
+        let (state, detail) = match error {
+            None => (StepState::Done, detail.to_owned()),
+            Some(error) => (StepState::Failed, format_error_chain(error)),
+        };
+        self.report(step, state, detail, error).await;
+    }
+
+    async fn report(&self, step: &str, state: StepState, detail: String, error: Option<&JoinError>) {
+        let Some(listener) = &self.0 else { return };
+        let progress = JoinProgress {
+            step: step.to_owned(),
+            state: state.into(),
+            detail,
+            hint: error.map(JoinError::hint).unwrap_or_default(),
+            code: error.map(|e| e.code().as_str().to_owned()).unwrap_or_default(),
+            ..JoinProgress::default()
+        };
+        let _ = listener.send(progress).await; // the listener may be gone
+    }
+}
+
+/// Formats an error with its chain of causes.
+fn format_error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests;

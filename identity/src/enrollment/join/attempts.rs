@@ -1,0 +1,170 @@
+//! A joining node keeps its key, its request and the request's id between attempts, so that a retry counts as
+//! the same node.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bulkhead_proto::wire::JoinRequest;
+use bulkhead_proto::{RequestId, Role};
+use prost::Message;
+use sha2::{Digest as _, Sha256};
+use zeroize::{ZeroizeOnDrop, Zeroizing};
+
+use super::JoinOptions;
+use crate::Key;
+use crate::keys::key_file;
+use crate::platform::environment::{SystemEntropy, random};
+
+/// The key and request id of the last join attempt, reused by the next attempt with the same parameters.
+///
+/// A process keeps this for its lifetime. It is on disk only while approval is pending, so a restart at any
+/// other time makes the next attempt a different node.
+#[derive(Debug, Default)]
+pub struct JoinAttempts {
+    last: Mutex<Option<Attempt>>,
+    file: Option<PathBuf>,
+    pending: Option<JoinRequest>,
+}
+
+/// The identity under which a node tries to join.
+#[derive(Debug, Clone)]
+pub(super) struct Attempt {
+    /// The digest of the join parameters.
+    request_digest: [u8; 32],
+    pub(super) key: Key,
+    pub(super) request_id: RequestId,
+}
+
+impl JoinAttempts {
+    /// Creates the state for a daemon with `role` that stores a pending approval in `file`, readable only by
+    /// its owner. Resumes from an existing file ([`JoinAttempts::pending`]) and ignores an unreadable one.
+    pub fn persistent(file: &Path, role: Role) -> Self {
+        let found = read(file, role).unwrap_or_else(|reason| {
+            tracing::warn!(file = %file.display(), reason, "cannot resume an earlier join that was awaiting approval");
+            None
+        });
+        let (pending, attempt) = found.unzip();
+        Self {
+            last: Mutex::new(attempt),
+            file: Some(file.to_owned()),
+            pending,
+        }
+    }
+
+    /// Returns the join that awaited approval before the restart, until it has succeeded or failed.
+    pub fn pending(&self) -> Option<JoinRequest> {
+        self.last().as_ref().and(self.pending.clone())
+    }
+
+    /// Returns the last attempt if it had the same parameters, otherwise a new one. Returns `None` if the
+    /// random number generator fails.
+    pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<Attempt> {
+        let digest = digest_request(request.role, &to_join_request(request));
+        let mut last = self.last();
+        if last
+            .as_ref()
+            .is_none_or(|attempt| attempt.request_digest != digest)
+        {
+            *last = Attempt::new(digest);
+        }
+        last.clone()
+    }
+
+    /// Writes the last attempt to disk, because the wait for approval may outlast this process.
+    pub(super) fn persist(&self, request: &JoinOptions) {
+        let last = self.last();
+        let (Some(file), Some(attempt)) = (&self.file, last.as_ref()) else {
+            return;
+        };
+        let kept = PersistedAttempt {
+            order: Some(to_join_request(request)),
+            key: attempt.key.pkcs8().to_vec(),
+            request_id: attempt.request_id.to_wire(),
+        };
+        if let Err(error) = key_file::replace(file, &Zeroizing::new(kept.encode_to_vec())) {
+            // The wait continues for as long as this process runs.
+            tracing::warn!(file = %file.display(), %error, "cannot save the pending join; a restart would abandon it");
+        }
+    }
+
+    /// Discards the attempt, so that the next join counts as a new node. Call this once the key file is on
+    /// disk or the key was permanently rejected.
+    ///
+    /// The file is overwritten before it is removed, because with autolock no manager key may remain on disk
+    /// in plaintext.
+    pub fn forget(&self) {
+        *self.last() = None;
+        if let Some(file) = &self.file
+            && let Err(error) = key_file::erase(file)
+        {
+            tracing::warn!(file = %file.display(), %error, "the file of a finished join could not be removed");
+        }
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<Attempt>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Attempt {
+    fn new(wish: [u8; 32]) -> Option<Self> {
+        Some(Self {
+            request_digest: wish,
+            key: Key::generate().ok()?,
+            request_id: RequestId::from_bytes(random(&SystemEntropy).ok()?),
+        })
+    }
+}
+
+/// Converts the join options to the equivalent local API request.
+fn to_join_request(request: &JoinOptions) -> JoinRequest {
+    JoinRequest {
+        join_token: request.join_token.to_text().to_string(),
+        addresses: request.addresses.clone(),
+        listen: request.listen.clone(),
+        advertise: request.advertise.clone(),
+        name: request.name.clone(),
+        require_name: request.require_name,
+    }
+}
+
+/// Returns the digest of all parameters that determine the node's record.
+fn digest_request(role: Role, order: &JoinRequest) -> [u8; 32] {
+    let mut digest = Sha256::new();
+    let role = role.as_str();
+    for part in [order.join_token.trim(), role, &order.advertise, &order.name] {
+        digest.update((part.len() as u64).to_be_bytes());
+        digest.update(part);
+    }
+    digest.finalize().into()
+}
+
+#[derive(Message, ZeroizeOnDrop)]
+#[prost(skip_debug)]
+struct PersistedAttempt {
+    #[prost(message, optional, tag = "1")]
+    #[zeroize(skip)]
+    order: Option<JoinRequest>,
+    #[prost(bytes = "vec", tag = "2")]
+    key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    request_id: Vec<u8>,
+}
+
+fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'static str> {
+    let bytes = match key_file::read(file) {
+        Ok(bytes) => bytes,
+        Err(key_file::StoreError::Missing(_)) => return Ok(None),
+        Err(_) => return Err("the file cannot be read, or other users can read it"),
+    };
+    let mut kept = PersistedAttempt::decode(bytes.as_slice()).map_err(|_| "the file is corrupt")?;
+    let order = kept.order.take().ok_or("it holds no join request")?;
+    let attempt = Attempt {
+        request_digest: digest_request(role, &order),
+        key: Key::from_pkcs8(&kept.key).map_err(|_| "its private key is not valid")?,
+        request_id: kept.request_id[..]
+            .try_into()
+            .map_err(|_| "its request id is malformed")?,
+    };
+    Ok(Some((order, attempt)))
+}

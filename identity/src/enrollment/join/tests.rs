@@ -1,0 +1,411 @@
+use std::sync::{Arc, Mutex};
+
+use bulkhead_proto::CODE_KEY;
+use bulkhead_proto::wire::enrollment_server::{Enrollment as Service, EnrollmentServer};
+use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
+use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response};
+use zeroize::Zeroizing;
+
+use super::*;
+use crate::enrollment::join_token::JoinTokenSecret;
+use crate::platform::environment::SystemClock;
+use crate::testing::{HOUR_MS, authority, credentials, now_ms, subject};
+use crate::x509::csr;
+use crate::{Authority, Identity};
+
+/// A fake manager that admits nodes and records their requests.
+#[derive(Clone)]
+struct FakeManager {
+    authority: Arc<Authority>,
+    role: Role,
+    clock_ahead_ms: i64,
+    refusal: Option<(tonic::Code, Code)>,
+    /// Number of "approval pending" responses to send before the certificate.
+    waits: Arc<Mutex<u32>>,
+    former: Vec<Vec<u8>>,
+    requests: Arc<Mutex<Vec<EnrollRequest>>>,
+}
+
+#[tonic::async_trait]
+impl Service for FakeManager {
+    async fn get_root(&self, _: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
+        let roots = vec![self.authority.root_der().to_vec()];
+        Ok(Response::new(GetRootResponse {
+            roots,
+            previous_roots: self.former.clone(),
+            now: now_ms() + self.clock_ahead_ms,
+            ..Default::default()
+        }))
+    }
+
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+        let request = request.into_inner();
+        self.requests.lock().expect("heard").push(request.clone());
+        if let Some((grpc, code)) = self.refusal {
+            let mut status = Status::new(grpc, "the join token\x1b[2J expired");
+            status
+                .metadata_mut()
+                .insert(CODE_KEY, code.as_str().parse().expect("ASCII"));
+            status
+                .metadata_mut()
+                .insert_bin(HINT_KEY, MetadataValue::from_bytes("make another".as_bytes()));
+            return Err(status);
+        }
+        let mut waits = self.waits.lock().expect("waits");
+        if *waits > 0 {
+            *waits -= 1;
+            return Ok(Response::new(EnrollResponse {
+                waits_until: now_ms() + HOUR_MS,
+                name: "n9".into(),
+                ..Default::default()
+            }));
+        }
+        let key = csr::public_key(&request.csr).expect("a request");
+        let end = now_ms() + HOUR_MS;
+        Ok(Response::new(EnrollResponse {
+            certificate: self
+                .authority
+                .issue(&subject(self.role, 9), &key, now_ms(), end)
+                .expect("a leaf"),
+            roots: vec![self.authority.root_der().to_vec()],
+            member_id: if self.role == Role::Manager { 7 } else { 0 },
+            name: "n9".into(),
+            ..Default::default()
+        }))
+    }
+
+    async fn get_managers(
+        &self,
+        _: Request<bulkhead_proto::wire::GetManagersRequest>,
+    ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn reenroll(
+        &self,
+        _: Request<bulkhead_proto::wire::ReenrollRequest>,
+    ) -> Result<Response<EnrollResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+}
+
+impl FakeManager {
+    fn new(role: Role) -> Self {
+        let (authority, requests) = (Arc::new(authority()), Arc::default());
+        Self {
+            authority,
+            role,
+            clock_ahead_ms: 0,
+            refusal: None,
+            waits: Arc::default(),
+            former: Vec::new(),
+            requests,
+        }
+    }
+
+    async fn serve(&self) -> (String, AbortOnDropHandle<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let identity = Identity::new(credentials(&self.authority, Role::Manager, 1)).expect("credentials");
+        let stream = tls::incoming(
+            listener,
+            identity,
+            Arc::new(crate::platform::environment::SystemClock::start()),
+            |_| true,
+        );
+        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(self.clone()));
+        let task = tokio::spawn(async move { server.serve_with_incoming(stream).await.expect("a server") });
+        (address, AbortOnDropHandle::new(task))
+    }
+
+    fn join_token(&self) -> JoinToken {
+        JoinToken::new(
+            self.authority.root_der(),
+            JoinTokenSecret::new(Zeroizing::new([0xAB; 16])),
+        )
+    }
+}
+
+/// A worker's request.
+fn request(addresses: &[&str], join_token: JoinToken) -> JoinOptions {
+    JoinOptions {
+        require_name: false,
+        join_token,
+        addresses: addresses.iter().map(|&address| address.to_owned()).collect(),
+        role: Role::Worker,
+        description: NodeDescription::default(),
+        listen: String::new(),
+        advertise: String::new(),
+        name: String::new(),
+    }
+}
+
+/// Joins as a worker and returns the result with all reported steps.
+async fn join(addresses: &[&str], join_token: JoinToken) -> (Result<Enrolled, JoinError>, Vec<JoinProgress>) {
+    let request = request(addresses, join_token);
+    let (send, mut receive) = mpsc::channel(64);
+    let outcome = enroll(request, &JoinAttempts::default(), &SystemClock::start(), send).await;
+    let mut steps = Vec::new();
+    while let Some(step) = receive.recv().await {
+        steps.push(step);
+    }
+    (outcome, steps)
+}
+
+#[tokio::test]
+async fn worker_join_reports_each_step() {
+    let manager = FakeManager::new(Role::Worker);
+    let (address, _server) = manager.serve().await;
+    let (outcome, steps) = join(&[&address], manager.join_token()).await;
+    let enrolled = outcome.expect("joined");
+    assert_eq!(
+        enrolled.credentials.certificate.subject(),
+        subject(Role::Worker, 9)
+    );
+    assert_eq!((enrolled.name.as_str(), enrolled.member), ("n9", None));
+    Identity::new(enrolled.credentials).expect("parts that belong together");
+    let done: Vec<_> = steps
+        .iter()
+        .filter(|step| step.state() == StepState::Done)
+        .map(|step| step.step.as_str())
+        .collect();
+    assert_eq!(done, ["name", "tcp", "root", "clock", "token", "certificate"]);
+    assert_eq!(
+        manager.requests.lock().expect("heard")[0].join_token_secret,
+        [0xAB; 16]
+    );
+}
+
+#[tokio::test]
+async fn retry_after_lost_response_is_same_node() {
+    let mut manager = FakeManager::new(Role::Worker);
+    manager.refusal = Some((tonic::Code::Unavailable, Code::NoQuorum));
+    let (address, _server) = manager.serve().await;
+    let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+    let ask = async |name: &str| {
+        let mut request = request(&[&address], manager.join_token());
+        request.name = name.to_owned();
+        let (send, _receive) = mpsc::channel(64);
+        enroll(request, &attempts, &clock, send)
+            .await
+            .expect_err("no answer");
+        let received = manager
+            .requests
+            .lock()
+            .expect("heard")
+            .pop()
+            .expect("it was asked");
+        let key = crate::x509::csr::public_key(&received.csr)
+            .expect("a request")
+            .key_id();
+        (received.request_id, key)
+    };
+    let first = ask("a").await;
+    assert_eq!(ask("a").await, first);
+    assert_ne!(
+        ask("b").await,
+        first,
+        "different parameters make a different node"
+    );
+}
+
+#[tokio::test]
+async fn retry_after_rejection_uses_new_key() {
+    let mut manager = FakeManager::new(Role::Worker);
+    manager.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenRefused));
+    let (address, _server) = manager.serve().await;
+    let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
+    let mut keys = Vec::new();
+    for _ in 0..2 {
+        let (send, _receive) = mpsc::channel(64);
+        let request = request(&[&address], manager.join_token());
+        enroll(request, &attempts, &clock, send)
+            .await
+            .expect_err("refused");
+        let received = manager
+            .requests
+            .lock()
+            .expect("heard")
+            .pop()
+            .expect("it was asked");
+        keys.push(
+            crate::x509::csr::public_key(&received.csr)
+                .expect("a request")
+                .key_id(),
+        );
+    }
+    assert_ne!(keys[0], keys[1]);
+}
+
+#[tokio::test]
+async fn unreachable_address_falls_back_to_next() {
+    let manager = FakeManager::new(Role::Worker);
+    let (address, _server) = manager.serve().await;
+    let free = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port")
+        .local_addr()
+        .expect("an address");
+    let (outcome, steps) = join(&[&free.to_string(), &address], manager.join_token()).await;
+    outcome.expect("joined at the second");
+    let failed: Vec<_> = steps
+        .iter()
+        .filter(|step| step.state() == StepState::Failed)
+        .collect();
+    assert_eq!(failed.len(), 1);
+    assert!(
+        failed[0].step == "tcp" && failed[0].hint.contains("port"),
+        "{failed:?}"
+    );
+}
+
+#[tokio::test]
+async fn secret_is_not_sent_to_wrong_root() {
+    let (impostor, ours) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
+    let (address, _server) = impostor.serve().await;
+    let (outcome, _) = join(&[&address], ours.join_token()).await;
+    assert_eq!(outcome.expect_err("another root").code(), Code::RootMismatch);
+    assert!(impostor.requests.lock().expect("heard").is_empty());
+}
+
+#[tokio::test]
+async fn token_for_retired_root_is_reported_as_outdated() {
+    let (old, mut now) = (FakeManager::new(Role::Worker), FakeManager::new(Role::Worker));
+    let other = FakeManager::new(Role::Worker).authority;
+    now.former = [other, old.authority.clone()]
+        .map(|authority| authority.root_der().to_vec())
+        .into();
+    let (address, _server) = now.serve().await;
+    let (outcome, _) = join(&[&address], old.join_token()).await;
+    let error = outcome.expect_err("an old join token");
+    assert_eq!(error.code(), Code::JoinTokenOld);
+    assert!(
+        error.to_string().contains("older than the cluster's root"),
+        "{error}"
+    );
+    assert!(
+        now.requests.lock().expect("heard").is_empty(),
+        "the secret is not sent"
+    );
+}
+
+#[tokio::test]
+async fn pending_approval_survives_restart() {
+    let manager = FakeManager::new(Role::Worker);
+    *manager.waits.lock().expect("waits") = u32::MAX;
+    let (address, _server) = manager.serve().await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("joining");
+    let clock = SystemClock::start();
+    let attempts = JoinAttempts::persistent(&file, Role::Worker);
+    assert!(attempts.pending().is_none());
+    let (send, mut steps) = mpsc::channel::<JoinProgress>(64);
+    let waits = async {
+        while let Some(step) = steps.recv().await {
+            if step.state() == StepState::Waiting {
+                return step.detail;
+            }
+        }
+        String::new()
+    };
+    // The process exits while it waits.
+    let detail = tokio::select! {
+        biased;
+        detail = waits => detail,
+        ended = enroll(request(&[&address], manager.join_token()), &attempts, &clock, send) => {
+            panic!("it waits: {ended:?}")
+        }
+    };
+    let received = manager.requests.lock().expect("heard").pop().expect("it asked");
+    let key = crate::x509::csr::public_key(&received.csr)
+        .expect("a request")
+        .key_id();
+    assert!(
+        detail.contains("node approve n9") && detail.contains(&key.to_string()),
+        "{detail}"
+    );
+
+    *manager.waits.lock().expect("waits") = 1;
+    let attempts = JoinAttempts::persistent(&file, Role::Worker);
+    let pending = attempts.pending().expect("the join resumes");
+    let join_token = pending.join_token.parse().expect("a join token");
+    let addresses: Vec<&str> = pending.addresses.iter().map(String::as_str).collect();
+    let (send, _steps) = mpsc::channel(64);
+    let enrolled = enroll(request(&addresses, join_token), &attempts, &clock, send).await;
+    let enrolled = enrolled.expect("approved");
+    assert_eq!(enrolled.credentials.certificate.key_id(), key);
+    // The credentials may not reach the disk, so after a restart the daemon must still be the same node.
+    assert!(JoinAttempts::persistent(&file, Role::Worker).pending().is_some());
+    let copy = directory.path().join("another name of the file");
+    std::fs::hard_link(&file, &copy).expect("a link");
+    attempts.forget();
+    assert!(!file.exists() && attempts.pending().is_none());
+    let left = std::fs::read(&copy).expect("its bytes");
+    assert!(
+        !left.is_empty() && left.iter().all(|&byte| byte == 0),
+        "the key is overwritten"
+    );
+}
+
+#[tokio::test]
+async fn secret_is_not_sent_to_impostor_with_copied_root() {
+    // The impostor returns the real root from GetRoot, but its own certificate is from another CA.
+    let ours = FakeManager::new(Role::Worker);
+    let impostor = FakeManager::new(Role::Worker);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let identity = Identity::new(credentials(&impostor.authority, Role::Manager, 1)).expect("credentials");
+    let stream = tls::incoming(
+        listener,
+        identity,
+        Arc::new(crate::platform::environment::SystemClock::start()),
+        |_| true,
+    );
+    let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(ours.clone()));
+    let task = tokio::spawn(async move { server.serve_with_incoming(stream).await.expect("a server") });
+    let _server = AbortOnDropHandle::new(task);
+    let (outcome, _) = join(&[&address], ours.join_token()).await;
+    assert_eq!(outcome.expect_err("an impostor").code(), Code::WrongPeer);
+    assert!(ours.requests.lock().expect("heard").is_empty());
+}
+
+#[tokio::test]
+async fn each_failure_has_code_and_hint() {
+    for (change, code, hint) in [
+        (
+            (|m| m.clock_ahead_ms = 31_000) as fn(&mut FakeManager),
+            Code::ClockSkew,
+            "NTP",
+        ),
+        (|m| m.clock_ahead_ms = -31_000, Code::ClockSkew, "NTP"),
+        (|m| m.role = Role::Manager, Code::JoinTokenRole, "role"),
+        (
+            |m| m.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenExpired)),
+            Code::JoinTokenExpired,
+            "make another",
+        ),
+        (
+            |m| m.refusal = Some((tonic::Code::Unavailable, Code::NoQuorum)),
+            Code::Unreachable,
+            "used the join token",
+        ),
+    ] {
+        let mut manager = FakeManager::new(Role::Worker);
+        change(&mut manager);
+        let (address, _server) = manager.serve().await;
+        let (outcome, steps) = join(&[&address], manager.join_token()).await;
+        let error = outcome.expect_err("refused");
+        assert_eq!(error.code(), code, "{error}");
+        let last = steps.last().expect("a step");
+        assert_eq!(last.state(), StepState::Failed);
+        assert!(last.hint.contains(hint) && error.hint() == last.hint, "{last:?}");
+        assert!(!last.detail.contains('\x1b') && !format!("{error:?}{last:?}").contains("171, 171"));
+        assert_eq!(
+            manager.requests.lock().expect("heard").is_empty(),
+            code == Code::ClockSkew
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! The public part of a join token that tells a machine where and as what to join.
+
+use bulkhead_proto::ids::{ID_BYTES, base32_lower};
+use bulkhead_proto::{ClusterId, Role};
+
+use crate::enrollment::join::MAX_JOIN_ADDRESSES;
+
+/// Bytes of all addresses with their separators. With this limit, a token fits into `limits::MAX_JOIN_TOKEN_BYTES`.
+const MAX_ADDRESS_BYTES: usize = 520;
+
+/// The cluster, role and manager addresses of a join token.
+///
+/// The encoding is base32 of the 16-byte cluster id, followed by the role and the addresses, separated by commas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinHints {
+    /// The cluster that issued the token.
+    pub cluster: ClusterId,
+    /// The role that the token grants.
+    pub role: Role,
+    /// The managers when the token was created, as `host:port`.
+    pub managers: Vec<String>,
+}
+
+impl JoinHints {
+    /// Creates hints with as many of the first addresses as fit into a token.
+    pub fn new(cluster: ClusterId, role: Role, managers: impl IntoIterator<Item = String>) -> Self {
+        let mut bytes = 0;
+        let fitting = managers
+            .into_iter()
+            .take(MAX_JOIN_ADDRESSES)
+            .take_while(|address| {
+                bytes += address.len() + 1;
+                bytes <= MAX_ADDRESS_BYTES
+            });
+        Self {
+            cluster,
+            role,
+            managers: fitting.collect(),
+        }
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let mut fields = vec![self.role.as_str()];
+        fields.extend(self.managers.iter().map(String::as_str));
+        base32_lower().encode(&[self.cluster.as_bytes(), fields.join(",").as_bytes()].concat())
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let bytes = base32_lower().decode(text.as_bytes()).ok()?;
+        let (cluster, fields) = bytes.split_first_chunk::<ID_BYTES>()?;
+        let mut fields = std::str::from_utf8(fields).ok()?.split(',');
+        let role = fields.next()?.parse().ok()?;
+        let managers: Vec<String> = fields.map(str::to_owned).collect();
+        let is_address =
+            |address: &String| !address.is_empty() && address.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid = managers.len() <= MAX_JOIN_ADDRESSES && managers.iter().all(is_address);
+        is_valid.then(|| Self {
+            cluster: ClusterId::from_bytes(*cluster),
+            role,
+            managers,
+        })
+    }
+}

@@ -1,0 +1,280 @@
+//! Re-enrollment: how a node gets a new certificate after its own expired, or its root was retired while it
+//! was offline. The node connects without a certificate, verifies the manager, and signs a CSR for a new key
+//! with its last committed key.
+//!
+//! The signature covers the cluster, the node, the new key and a recent challenge from the manager. An old
+//! request therefore cannot be replayed, and a copied request only yields a certificate for a key that the
+//! attacker does not have.
+
+use std::time::Duration;
+
+use bulkhead_proto::limits::MAX_MESSAGE_BYTES;
+use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+use bulkhead_proto::wire::{GetRootRequest, ReenrollRequest, RenewRequest};
+use ring::hmac;
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use sha2::{Digest as _, Sha256};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+use crate::platform::environment::{Entropy, EntropyError, millis, random};
+use crate::root_rotation::Renewal;
+use crate::x509::certificate::parse;
+use crate::{
+    BundleError, Certificate, Credentials, CredentialsError, DialError, KeyError, ProfileError, Subject, tls,
+};
+
+/// How long a challenge is valid.
+const CHALLENGE_TTL: Duration = Duration::from_secs(60);
+/// Timeout of a re-enrollment at one manager.
+const REENROLL_TIMEOUT: Duration = Duration::from_secs(10);
+const NONCE_BYTES: usize = 16;
+const TIME_BYTES: usize = 8;
+
+/// Issues and verifies challenges without storing them.
+#[derive(Debug)] // ring prints no key
+pub struct ChallengeIssuer(hmac::Key);
+
+impl ChallengeIssuer {
+    /// Creates an issuer with a random key. Its challenges are valid only within this process.
+    ///
+    /// # Errors
+    /// Fails if the random number generator fails.
+    pub fn new() -> Result<Self, KeyError> {
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
+        Ok(Self(key.map_err(|_| KeyError::Generate)?))
+    }
+
+    /// Issues a challenge. `now` is a reading of a monotonic clock.
+    ///
+    /// # Errors
+    /// Fails if `entropy` fails.
+    pub fn issue(&self, entropy: &dyn Entropy, now: Duration) -> Result<Vec<u8>, EntropyError> {
+        let mut challenge = random::<NONCE_BYTES>(entropy)?.to_vec();
+        challenge.extend(millis(now).to_be_bytes());
+        let tag = hmac::sign(&self.0, &challenge);
+        challenge.extend(tag.as_ref());
+        Ok(challenge)
+    }
+
+    /// Returns whether this issuer created the challenge within the last minute.
+    pub fn is_valid(&self, challenge: &[u8], now: Duration) -> bool {
+        let Some((drawn, tag)) = challenge.split_at_checked(NONCE_BYTES + TIME_BYTES) else {
+            return false;
+        };
+        let at = drawn[NONCE_BYTES..].try_into().map_or(0, i64::from_be_bytes);
+        let age = millis(now).saturating_sub(at);
+        hmac::verify(&self.0, drawn, tag).is_ok() && (0..=millis(CHALLENGE_TTL)).contains(&age)
+    }
+}
+
+/// The purpose of a signature. A signature for one purpose is invalid for any other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose<'a> {
+    /// Re-enrollment with this CSR.
+    Reenroll(&'a [u8]),
+    /// A request for the list of managers.
+    Discovery,
+}
+
+impl Purpose<'_> {
+    /// Returns the message that the certificate's holder signs in response to a challenge.
+    pub(crate) fn message(self, certificate: &Certificate, challenge: &[u8]) -> Vec<u8> {
+        let (purpose, csr) = match self {
+            Purpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
+            Purpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
+        };
+        let Subject { cluster, node, .. } = certificate.subject();
+        let challenge = Sha256::digest(challenge);
+        let csr = Sha256::digest(csr);
+        [purpose, cluster.as_bytes(), node.as_bytes(), &challenge, &csr].concat()
+    }
+}
+
+/// Returns whether the certificate's key signed `challenge` for `purpose`.
+pub fn verify_proof(
+    certificate: &Certificate,
+    challenge: &[u8],
+    purpose: Purpose<'_>,
+    signature: &[u8],
+) -> bool {
+    let message = purpose.message(certificate, challenge);
+    parse(certificate.der()).is_ok_and(|x509| {
+        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &x509.public_key().subject_public_key);
+        key.verify(&message, signature).is_ok()
+    })
+}
+
+/// Connects to a manager without a client certificate and requests a challenge.
+pub(crate) async fn fetch_challenge(
+    current: &Credentials,
+    address: &str,
+    expect: tls::ExpectedServer,
+) -> Result<(EnrollmentClient<Channel>, Vec<u8>), RenewError> {
+    let channel = tls::bundle_channel(&current.bundle, address, expect)?;
+    let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
+    Ok((client, root.into_inner().challenge))
+}
+
+/// An error from re-enrolling or renewing a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewError {
+    /// The address is invalid.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The manager rejected the request or was unreachable.
+    #[error("the request to the manager failed")]
+    Rpc(#[from] Box<tonic::Status>),
+    /// The request timed out.
+    #[error("the manager did not respond in time")]
+    Timeout,
+    /// Key generation or signing failed.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// No request id could be generated.
+    #[error(transparent)]
+    Entropy(#[from] EntropyError),
+    /// The returned certificate is invalid.
+    #[error("the certificate in the manager's response does not match the profile")]
+    Profile(#[from] ProfileError),
+    /// The returned roots are invalid.
+    #[error("the root certificates in the manager's response are not valid")]
+    Roots(#[from] BundleError),
+    /// The returned certificate is for another node or key.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+}
+
+impl RenewError {
+    /// Returns whether no manager made a decision, because none was reachable or able to respond.
+    pub fn is_undecided(&self) -> bool {
+        match self {
+            Self::Dial(_) | Self::Timeout => true,
+            Self::Rpc(status) => matches!(
+                status.code(),
+                tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Cancelled
+            ),
+            _ => false,
+        }
+    }
+}
+
+/// Re-enrolls this node at the manager at `host:port`. Stores nothing, so the caller must install the new
+/// credentials immediately. A manager that re-enrolls names its peer in `expect`; the peer's certificate may
+/// then have expired too.
+///
+/// # Errors
+/// [`RenewError`].
+pub async fn reenroll(
+    current: &Credentials,
+    address: &str,
+    expect: tls::ExpectedServer,
+    entropy: &dyn Entropy,
+) -> Result<Credentials, RenewError> {
+    let subject = current.certificate.subject();
+    let exchange = async {
+        let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
+        let renewal = Renewal::new(entropy)?;
+        let RenewRequest { csr, request_id, .. } = renewal.request.clone();
+        let message = Purpose::Reenroll(&csr).message(&current.certificate, &challenge);
+        let request = ReenrollRequest {
+            node_id: subject.node.to_wire(),
+            signature: current.key.sign(&message)?,
+            key_id: current.key.key_id().to_wire(),
+            certificate: current.certificate.der().to_vec(),
+            chain: current.chain.clone(),
+            challenge,
+            csr,
+            request_id,
+        };
+        let response = client.reenroll(request).await.map_err(Box::new)?.into_inner();
+        let mut credentials = renewal.accept(&response.certificate, response.chain, response.roots)?;
+        // Keep the previous root, to reach managers that have not re-enrolled yet.
+        credentials.bundle = credentials
+            .bundle
+            .with_previous_root(current.bundle.previous_root())?;
+        if credentials.certificate.subject() != subject {
+            return Err(CredentialsError::Subject.into());
+        }
+        Ok(credentials.with_rollover_from(current)?)
+    };
+    timeout(REENROLL_TIMEOUT, exchange)
+        .await
+        .map_err(|_| RenewError::Timeout)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::environment::SystemEntropy;
+    use crate::testing::{authority, credentials};
+    use bulkhead_proto::Role;
+
+    #[test]
+    fn only_own_unexpired_challenge_is_valid() {
+        let (ours, others) = (
+            ChallengeIssuer::new().expect("random"),
+            ChallengeIssuer::new().expect("random"),
+        );
+        let at = Duration::from_secs(1_000);
+        let challenge = ours.issue(&SystemEntropy, at).expect("random");
+        assert!(ours.is_valid(&challenge, at) && ours.is_valid(&challenge, at + CHALLENGE_TTL));
+        assert!(!ours.is_valid(&challenge, at + CHALLENGE_TTL + Duration::from_millis(1)));
+        assert!(!ours.is_valid(&challenge, at - Duration::from_millis(1)));
+        assert!(!others.is_valid(&challenge, at));
+        for at_byte in 0..challenge.len() {
+            let mut forged = challenge.clone();
+            forged[at_byte] ^= 1;
+            assert!(!ours.is_valid(&forged, at), "byte {at_byte}");
+            assert!(!ours.is_valid(&challenge[..at_byte], at), "cut at {at_byte}");
+        }
+    }
+
+    #[test]
+    fn proof_is_bound_to_key_challenge_and_purpose() {
+        let authority = authority();
+        let (mine, others) = (
+            credentials(&authority, Role::Worker, 1),
+            credentials(&authority, Role::Worker, 2),
+        );
+        let sign = |by: &Credentials, challenge: &[u8], csr: &[u8]| {
+            let message = Purpose::Reenroll(csr).message(&mine.certificate, challenge);
+            by.key.sign(&message).expect("signed")
+        };
+        let good = sign(&mine, b"now", b"csr");
+        assert!(verify_proof(
+            &mine.certificate,
+            b"now",
+            Purpose::Reenroll(b"csr"),
+            &good
+        ));
+        assert!(!verify_proof(
+            &mine.certificate,
+            b"now",
+            Purpose::Discovery,
+            &good
+        ));
+        for (challenge, csr, signature) in [
+            (b"old".as_slice(), b"csr".as_slice(), good.clone()),
+            (b"now", b"another", good.clone()),
+            (b"now", b"csr", sign(&others, b"now", b"csr")),
+            (b"now", b"csr", Vec::new()),
+            (b"now", b"csr", good[1..].to_vec()),
+        ] {
+            assert!(!verify_proof(
+                &mine.certificate,
+                challenge,
+                Purpose::Reenroll(csr),
+                &signature
+            ));
+        }
+        assert!(!verify_proof(
+            &others.certificate,
+            b"now",
+            Purpose::Reenroll(b"csr"),
+            &good
+        ));
+    }
+}

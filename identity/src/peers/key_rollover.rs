@@ -1,0 +1,127 @@
+//! Key rollover: how a node that pinned an older key of a manager recognizes the manager's new key.
+//!
+//! A node that was offline while the managers renewed knows only their old keys. So whenever a manager
+//! changes its key, the old key signs a rollover note that names the new one, and the manager presents these
+//! notes with its certificate in the handshake. A note is a self-signed certificate of the old key whose
+//! subject is the id of the next key.
+//!
+//! Notes prove nothing about the cluster, because anyone with an old key can write one. They only transfer
+//! trust from a key to its successor, so an untrusted key cannot make another key trusted.
+
+use bulkhead_proto::KeyId;
+use rcgen::{CertificateParams, DistinguishedName, DnType};
+use rustls_pki_types::CertificateDer;
+use x509_parser::oid_registry::OID_X509_COMMON_NAME;
+
+use crate::x509::certificate::{attributes, parse};
+use crate::{Key, KeyError};
+
+/// Number of notes that a manager keeps. A node that knows only older keys must join again. With the default
+/// 90-day certificates this covers more than two years; each note adds about 350 bytes to a handshake between
+/// managers.
+pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
+
+/// Creates the note in which `old` names its successor.
+pub(crate) fn sign_note(old: &Key, next: KeyId) -> Result<Vec<u8>, KeyError> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, next.to_string());
+    let note = params.self_signed(old).map_err(|_| KeyError::Sign)?;
+    Ok(note.der().to_vec())
+}
+
+/// Returns whether `der` is a rollover note. All other certificates in a chain name a cluster.
+pub(crate) fn is_note(der: &[u8]) -> bool {
+    parse_note(der).is_some()
+}
+
+/// Returns the keys that a peer proved, newest first: `key` and its chain of predecessors. Considers at most
+/// [`MAX_ROLLOVER_NOTES`] notes.
+pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
+    let mut notes: Vec<RolloverNote> = presented
+        .iter()
+        .filter_map(|der| parse_note(der))
+        .take(MAX_ROLLOVER_NOTES)
+        .collect();
+    let mut keys = vec![key];
+    while let Some(newest) = keys.last().copied()
+        && let Some(at) = notes.iter().position(|note| note.next == newest.to_string())
+    {
+        let note = notes.swap_remove(at);
+        // Skip a note with an invalid signature. It has been removed, so the loop terminates.
+        if parse(note.der).is_ok_and(|x509| x509.verify_signature(None).is_ok()) {
+            keys.push(note.signer);
+        }
+    }
+    keys
+}
+
+struct RolloverNote<'a> {
+    der: &'a [u8],
+    signer: KeyId,
+    next: String,
+}
+
+fn parse_note(der: &[u8]) -> Option<RolloverNote<'_>> {
+    let x509 = parse(der).ok()?;
+    let [next] = attributes(x509.subject(), [OID_X509_COMMON_NAME])?;
+    Some(RolloverNote {
+        der,
+        signer: KeyId::of_spki(x509.public_key().raw),
+        next: next.to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys<const N: usize>() -> [Key; N] {
+        std::array::from_fn(|_| Key::generate().expect("random"))
+    }
+
+    fn signed_notes(notes: &[(&Key, &Key)]) -> Vec<CertificateDer<'static>> {
+        let note = |(old, next): &(&Key, &Key)| sign_note(old, next.key_id()).expect("signed").into();
+        notes.iter().map(note).collect()
+    }
+
+    #[test]
+    fn lineage_follows_chain_of_notes() {
+        let [first, second, third, other] = keys();
+        let ids = |keys: &[&Key]| keys.iter().map(|key| key.key_id()).collect::<Vec<_>>();
+        let all = signed_notes(&[(&first, &second), (&second, &third)]);
+        assert_eq!(key_lineage(third.key_id(), &all), ids(&[&third, &second, &first]));
+        assert_eq!(key_lineage(second.key_id(), &all), ids(&[&second, &first]));
+        assert_eq!(key_lineage(other.key_id(), &all), ids(&[&other]));
+        assert_eq!(key_lineage(third.key_id(), &all[..1]), ids(&[&third]), "a gap");
+    }
+
+    #[test]
+    fn forged_note_is_ignored() {
+        let [old, next] = keys();
+        let mut forged = signed_notes(&[(&old, &next)])[0].to_vec();
+        let last = forged.len() - 1;
+        forged[last] ^= 1;
+        assert!(is_note(&forged));
+        assert_eq!(key_lineage(next.key_id(), &[forged.into()]), [next.key_id()]);
+    }
+
+    #[test]
+    fn lineage_terminates_on_cycles_and_long_chains() {
+        let [one, two] = keys();
+        let circle = signed_notes(&[(&one, &two), (&two, &one)]);
+        assert_eq!(
+            key_lineage(one.key_id(), &circle),
+            [one.key_id(), two.key_id(), one.key_id()]
+        );
+        let keys = keys::<{ MAX_ROLLOVER_NOTES + 3 }>();
+        let pairs: Vec<_> = keys.windows(2).map(|pair| (&pair[0], &pair[1])).collect();
+        let long = signed_notes(&pairs[pairs.len() - MAX_ROLLOVER_NOTES..]);
+        assert_eq!(
+            key_lineage(keys[MAX_ROLLOVER_NOTES + 2].key_id(), &long).len(),
+            MAX_ROLLOVER_NOTES + 1
+        );
+    }
+}

@@ -1,0 +1,120 @@
+//! Tracks which managers a worker or standby currently trusts.
+//!
+//! While the node has a session, its manager sends it the list. After losing contact, the node queries a
+//! majority of the managers that it knew ([`crate::peers::manager_discovery`]), because one of them may have been removed in the
+//! meantime.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bulkhead_proto::wire::ManagerAddress;
+use tokio::time::Instant;
+
+use crate::peers::manager_discovery::{self, DiscoveryError, Quorum};
+use crate::tls::ExpectedServer;
+use crate::{Credentials, PinnedKeys};
+
+/// How long the list from the last session is trusted. Failing over to another manager takes less. With a
+/// longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
+const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
+/// How long a discovered list is trusted. Halving it doubles the queries to a cluster that has no quorum.
+const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
+
+/// The managers to connect to, and how to verify them.
+#[derive(Debug, Clone)]
+pub struct TrustedManagers {
+    /// The managers.
+    pub managers: Vec<ManagerAddress>,
+    /// The identity that a server must prove.
+    pub expect: ExpectedServer,
+}
+
+impl TrustedManagers {
+    /// Returns an empty set, for a node that cannot determine whom to trust.
+    pub fn empty() -> Self {
+        Self::of(Vec::new())
+    }
+
+    /// Trusts these managers, pinned to their listed keys.
+    pub fn of(managers: Vec<ManagerAddress>) -> Self {
+        Self {
+            expect: ExpectedServer::Pinned(PinnedKeys::from_list(managers.clone())),
+            managers,
+        }
+    }
+}
+
+/// A node's in-memory record of its last contact with the managers.
+#[derive(Debug, Default)]
+pub struct ManagerDirectory(Mutex<ContactState>);
+
+#[derive(Debug, Default)]
+struct ContactState {
+    last_contact: Option<Instant>,
+    discovered: Option<(Instant, Vec<ManagerAddress>)>,
+}
+
+impl ManagerDirectory {
+    /// Records that a trusted manager is serving this node.
+    pub fn record_contact(&self) {
+        *self.state() = ContactState {
+            last_contact: Some(Instant::now()),
+            // An earlier discovery result is now outdated.
+            discovered: None,
+        };
+    }
+
+    /// Returns the managers to trust, given the last known list `managers`.
+    ///
+    /// If too few respond and the node has had contact since its process started, it trusts any manager
+    /// certificate under its current roots: the old managers are gone, so the cluster must have been
+    /// recovered or restored. A root that was retired earlier does not help an impostor. A node that was
+    /// powered off cannot distinguish this case from an attack.
+    ///
+    /// # Errors
+    /// [`DiscoveryError`].
+    pub async fn trusted_managers(
+        &self,
+        current: &Credentials,
+        managers: &[ManagerAddress],
+    ) -> Result<TrustedManagers, DiscoveryError> {
+        let any_manager = || TrustedManagers {
+            managers: managers.to_vec(),
+            expect: ExpectedServer::AnyManager,
+        };
+        // Saved by a version without key pinning; the first contact supplies the keys.
+        if managers.iter().all(|manager| manager.keys.is_empty()) {
+            return Ok(any_manager());
+        }
+        let had_contact = {
+            let memory = self.state();
+            if memory
+                .last_contact
+                .is_some_and(|at| at.elapsed() < SESSION_LIST_TTL)
+            {
+                return Ok(TrustedManagers::of(managers.to_vec()));
+            }
+            if let Some((at, introduced)) = &memory.discovered
+                && at.elapsed() < DISCOVERED_LIST_TTL
+            {
+                return Ok(TrustedManagers::of(introduced.clone()));
+            }
+            memory.last_contact.is_some()
+        };
+        let known = PinnedKeys::from_list(managers.to_vec());
+        let responses = manager_discovery::query_managers(current, managers, &known, Quorum::Majority).await;
+        let own = current.certificate.subject().node;
+        match manager_discovery::select_trusted(own, managers, &responses, Quorum::Majority) {
+            Ok(introduced) => {
+                self.state().discovered = Some((Instant::now(), introduced.clone()));
+                Ok(TrustedManagers::of(introduced))
+            }
+            Err(DiscoveryError::TooFewResponses { .. }) if had_contact => Ok(any_manager()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, ContactState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

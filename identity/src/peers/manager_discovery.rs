@@ -1,0 +1,421 @@
+//! Manager discovery for a node that was offline. It queries the managers that it knew and trusts no single
+//! response.
+//!
+//! While the node was offline, a manager may have been removed, and an attacker may hold its key. So the node
+//! trusts a manager, and each of its keys, only if enough of the *other* managers list it. What a manager
+//! reports about itself does not count.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{GetManagersRequest, ManagerAddress};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use crate::enrollment::reenroll::{Purpose, RenewError, fetch_challenge};
+use crate::{Credentials, PinnedKeys, tls};
+
+/// Timeout of the query to one manager.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Once enough managers have responded, the rest have this long to contradict them.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum number of managers that are queried or accepted from a response. More than a cluster ever has
+/// voters.
+const MAX_MANAGERS: usize = 64;
+
+/// The number of known managers that must respond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Quorum {
+    /// For a manager: enough to form a majority together with it.
+    IncludingSelf,
+    /// For other nodes: a majority.
+    Majority,
+}
+
+impl Quorum {
+    fn size(self, managers: usize) -> usize {
+        match self {
+            Quorum::IncludingSelf => managers / 2,
+            Quorum::Majority => managers / 2 + 1,
+        }
+    }
+}
+
+/// The collected responses of the managers.
+#[derive(Debug, Default)]
+pub struct DiscoveryResponses {
+    /// The responses of managers that know this node.
+    pub lists: Vec<ManagerList>,
+    /// Number of managers that responded but have no cluster state yet. They do not count either way.
+    pub uninitialized: usize,
+    /// The message of a manager that denied the request.
+    pub denial: Option<String>,
+}
+
+/// One manager's response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ManagerList {
+    /// The responding manager.
+    pub responder: NodeId,
+    /// The managers that it lists.
+    pub managers: Vec<ManagerAddress>,
+    /// Whether the manager is in contact with a quorum. Otherwise the list is its last known state.
+    pub fresh: bool,
+}
+
+/// The reason why a node could not determine which managers to trust.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DiscoveryError {
+    /// The managers no longer know this node.
+    #[error("the managers denied this node: {0}")]
+    Denied(String),
+    /// Too few managers responded.
+    #[error(
+        "{answered} of the known managers responded, but {needed} are needed to confirm the list of \
+         managers"
+    )]
+    TooFewResponses {
+        /// The number of responses.
+        answered: usize,
+        /// The required number of responses.
+        needed: usize,
+    },
+    /// The responses contradict each other.
+    #[error("the known managers disagree about the list of managers")]
+    Disputed,
+}
+
+/// Returns the managers that the node `own` trusts, given the responses of its `known` managers.
+///
+/// A new manager is trusted once a quorum of other managers lists it, and more list it than omit it. A known
+/// manager stays trusted until the same holds for omitting it. The same rules apply to each key of a manager.
+///
+/// # Errors
+/// [`DiscoveryError`].
+pub fn select_trusted(
+    own: NodeId,
+    known: &[ManagerAddress],
+    responses: &DiscoveryResponses,
+    quorum: Quorum,
+) -> Result<Vec<ManagerAddress>, DiscoveryError> {
+    let answers = &responses.lists;
+    let needed = quorum.size(known.len().saturating_sub(responses.uninitialized));
+    let fresh: Vec<&ManagerList> = answers.iter().filter(|answer| answer.fresh).collect();
+    // A stale manager may have missed a removal. Stale responses are used only if too few are fresh, as after
+    // a power outage.
+    let heard = match fresh.len() >= needed.max(1) {
+        true => fresh,
+        false => answers.iter().collect(),
+    };
+    if heard.len() < needed {
+        let answered = heard.len();
+        return Err(match &responses.denial {
+            Some(refusal) => DiscoveryError::Denied(refusal.clone()),
+            None => DiscoveryError::TooFewResponses { answered, needed },
+        });
+    }
+    let count = Tally {
+        known,
+        responses: heard,
+        needed,
+    };
+    let named = count.responses.iter().flat_map(|answer| &answer.managers);
+    let mut trusted: Vec<ManagerAddress> = Vec::new();
+    for manager in known.iter().chain(named) {
+        if !trusted.iter().any(|other| is_same(other, manager)) {
+            trusted.extend(count.trusted_entry(manager));
+        }
+    }
+    match needed > 0 && !trusted.iter().any(|manager| manager.node_id != own.as_bytes()) {
+        true => Err(DiscoveryError::Disputed),
+        false => Ok(trusted),
+    }
+}
+
+struct Tally<'a> {
+    known: &'a [ManagerAddress],
+    responses: Vec<&'a ManagerList>,
+    needed: usize,
+}
+
+impl Tally<'_> {
+    /// Returns `manager` with only its trusted keys, or `None` if it is not trusted.
+    fn trusted_entry(&self, manager: &ManagerAddress) -> Option<ManagerAddress> {
+        if !self.is_confirmed(manager, |_| true) {
+            return None;
+        }
+        let lists = self.responses.iter().map(|answer| answer.managers.as_slice());
+        let entries = lists.chain([self.known]).flatten();
+        let all = entries
+            .filter(|entry| is_same(entry, manager))
+            .flat_map(|entry| &entry.keys);
+        let all: BTreeSet<&Vec<u8>> = all.collect();
+        let keys = all
+            .into_iter()
+            .filter(|key| self.is_confirmed(manager, |entry| entry.keys.contains(key)));
+        let keys: Vec<Vec<u8>> = keys.cloned().collect();
+        // An empty key list means that the manager is not pinned. It must never result from rejecting all
+        // keys.
+        let mut known = self.known.iter();
+        let keyless = known.any(|entry| is_same(entry, manager) && entry.keys.is_empty());
+        (keyless || !keys.is_empty()).then(|| ManagerAddress {
+            keys,
+            ..manager.clone()
+        })
+    }
+
+    fn is_confirmed(&self, manager: &ManagerAddress, has: impl Fn(&ManagerAddress) -> bool) -> bool {
+        let lists = |list: &[ManagerAddress]| list.iter().any(|entry| is_same(entry, manager) && has(entry));
+        let is_other = |answer: &&&ManagerList| answer.responder.as_bytes() != manager.node_id.as_slice();
+        let others = self.responses.iter().filter(is_other);
+        let all = others.clone().count();
+        let yes = others.filter(|answer| lists(&answer.managers)).count();
+        let (no, needed) = (all - yes, self.needed.max(1));
+        match lists(self.known) {
+            true => no < needed || no <= yes,
+            false => yes >= needed && yes > no,
+        }
+    }
+}
+
+/// Returns whether both entries are the same Raft member. A manager that lost its store is a new member.
+fn is_same(one: &ManagerAddress, other: &ManagerAddress) -> bool {
+    (one.member_id, &one.node_id) == (other.member_id, &other.node_id)
+}
+
+/// Queries all `managers` except this node concurrently. Managers that fail or deny the request are left out.
+/// Once a quorum has responded, the rest get only a short time. `known` determines the key that each must
+/// prove.
+pub async fn query_managers(
+    current: &Credentials,
+    managers: &[ManagerAddress],
+    known: &PinnedKeys,
+    quorum: Quorum,
+) -> DiscoveryResponses {
+    let own = current.certificate.subject().node;
+    let mut queries = FuturesUnordered::new();
+    for ManagerAddress { node_id, address, .. } in managers.iter().take(MAX_MANAGERS) {
+        let Some(node) = NodeId::try_from(&node_id[..]).ok().filter(|node| *node != own) else {
+            continue;
+        };
+        queries.push(async move {
+            let answer = timeout(QUERY_TIMEOUT, query_manager(current, node, address, known)).await;
+            answer.unwrap_or(Err(RenewError::Timeout)).inspect_err(|error| {
+                let manager = address;
+                let error = error as &dyn std::error::Error;
+                tracing::debug!(
+                    manager,
+                    error,
+                    "failed to query a manager for the list of managers"
+                );
+            })
+        });
+    }
+    let mut responses = DiscoveryResponses::default();
+    while responses.lists.len() < quorum.size(managers.len().saturating_sub(responses.uninitialized)) {
+        match queries.next().await {
+            Some(answer) => responses.add(answer),
+            None => return responses,
+        }
+    }
+    let others = async {
+        while let Some(answer) = queries.next().await {
+            responses.add(answer);
+        }
+    };
+    let _late = timeout(STRAGGLER_TIMEOUT, others).await;
+    responses
+}
+
+impl DiscoveryResponses {
+    fn add(&mut self, answer: Result<ManagerList, RenewError>) {
+        match answer {
+            Ok(answer) => self.lists.push(answer),
+            Err(RenewError::Rpc(status)) => match status.code() {
+                tonic::Code::PermissionDenied => self.denial = Some(status.message().to_owned()),
+                tonic::Code::FailedPrecondition => self.uninitialized += 1, // it has no cluster state yet
+                _ => {}
+            },
+            Err(_) => {}
+        }
+    }
+}
+
+async fn query_manager(
+    current: &Credentials,
+    node: NodeId,
+    address: &str,
+    known: &PinnedKeys,
+) -> Result<ManagerList, RenewError> {
+    let expect = tls::ExpectedServer::Manager(node, known.clone());
+    let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
+    let message = Purpose::Discovery.message(&current.certificate, &challenge);
+    let request = GetManagersRequest {
+        node_id: current.certificate.subject().node.to_wire(),
+        key_id: current.key.key_id().to_wire(),
+        signature: current.key.sign(&message)?,
+        certificate: current.certificate.der().to_vec(),
+        chain: current.chain.clone(),
+        challenge,
+    };
+    let response = client.get_managers(request).await.map_err(Box::new)?.into_inner();
+    Ok(ManagerList {
+        responder: node,
+        managers: response.managers.into_iter().take(MAX_MANAGERS).collect(),
+        fresh: response.fresh,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: u8 = 1;
+
+    fn manager((node, key): (u8, u8)) -> ManagerAddress {
+        ManagerAddress {
+            node_id: vec![node; 16],
+            member_id: node.into(),
+            keys: vec![vec![key; 32]],
+            ..Default::default()
+        }
+    }
+
+    fn list(managers: &[(u8, u8)]) -> Vec<ManagerAddress> {
+        managers.iter().copied().map(manager).collect()
+    }
+
+    fn response_from(by: u8, fresh: bool, managers: &[(u8, u8)]) -> ManagerList {
+        ManagerList {
+            responder: NodeId::from_bytes([by; 16]),
+            managers: list(managers),
+            fresh,
+        }
+    }
+
+    /// Returns the (manager, key) pairs that a node which knew `known` trusts after these responses.
+    fn trusted(known: &[(u8, u8)], answers: &[ManagerList]) -> Result<Vec<(u8, u8)>, DiscoveryError> {
+        let own = NodeId::from_bytes([OWN; 16]);
+        let responses = DiscoveryResponses {
+            lists: answers.to_vec(),
+            ..DiscoveryResponses::default()
+        };
+        let managers = select_trusted(own, &list(known), &responses, Quorum::IncludingSelf)?;
+        let all = managers
+            .iter()
+            .flat_map(|manager| manager.keys.iter().map(|key| (manager.node_id[0], key[0])));
+        Ok(all.collect())
+    }
+
+    const FIVE: [(u8, u8); 5] = [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)];
+
+    #[test]
+    fn manager_needs_a_majority_including_itself() {
+        assert_eq!(trusted(&FIVE[..1], &[]), Ok(vec![(1, 1)]));
+        for (known, needed) in [(2, 1), (3, 1), (4, 2), (5, 2)] {
+            let known = &FIVE[..known];
+            let answers: Vec<ManagerList> = (2..)
+                .take(needed)
+                .map(|by| response_from(by, true, known))
+                .collect();
+            let few = DiscoveryError::TooFewResponses {
+                answered: needed - 1,
+                needed,
+            };
+            assert_eq!(trusted(known, &answers[1..]), Err(few));
+            assert_eq!(trusted(known, &answers), Ok(known.to_vec()));
+        }
+    }
+
+    #[test]
+    fn uninitialized_managers_do_not_count_toward_quorum() {
+        let known = list(&FIVE);
+        let judged = |new| {
+            let responses = DiscoveryResponses {
+                lists: vec![response_from(2, true, &FIVE)],
+                uninitialized: new,
+                denial: None,
+            };
+            select_trusted(
+                NodeId::from_bytes([OWN; 16]),
+                &known,
+                &responses,
+                Quorum::IncludingSelf,
+            )
+            .is_ok()
+        };
+        assert_eq!([0, 1, 2, 3].map(judged), [false, false, true, true]);
+    }
+
+    #[test]
+    fn removed_manager_is_outvoted() {
+        // 5 was removed, 6 joined, and all rotated their keys. An attacker with the key of 5 sends a forged
+        // list.
+        let now = [(1, 1), (2, 12), (3, 13), (4, 14), (6, 16)];
+        let truth = [2, 3, 4].map(|by| response_from(by, true, &now));
+        let lie = response_from(5, true, &[(1, 1), (5, 5), (9, 9)]);
+        assert_eq!(trusted(&FIVE, &truth), Ok(now.to_vec()));
+        let all = [&truth[..], std::slice::from_ref(&lie)].concat();
+        assert_eq!(trusted(&FIVE, &all), Ok(now.to_vec()));
+        let few = DiscoveryError::TooFewResponses {
+            answered: 1,
+            needed: 2,
+        };
+        assert_eq!(trusted(&FIVE, &[lie]), Err(few), "the only one that answers");
+    }
+
+    #[test]
+    fn managers_that_omit_each_other_are_not_trusted() {
+        let known = &FIVE[..3];
+        let answers = [
+            response_from(2, true, &[(1, 1), (2, 2)]),
+            response_from(3, true, &[(1, 1), (3, 3)]),
+        ];
+        assert_eq!(trusted(known, &answers), Err(DiscoveryError::Disputed));
+    }
+
+    #[test]
+    fn stale_responses_are_used_only_without_fresh_ones() {
+        let (before, now) = (&FIVE[..3], [(1, 1), (2, 2), (4, 4)]);
+        let (fresh, stale) = (response_from(2, true, &now), response_from(3, false, before));
+        assert_eq!(trusted(before, &[fresh, stale.clone()]), Ok(now.to_vec()));
+        assert_eq!(
+            trusted(before, &[stale]),
+            Ok(before.to_vec()),
+            "after a power cut"
+        );
+    }
+
+    #[test]
+    fn self_reported_key_is_ignored() {
+        let known = &FIVE[..3];
+        let answer = response_from(2, true, &[(1, 1), (2, 9), (3, 3)]);
+        assert_eq!(trusted(known, &[answer]), Ok(known.to_vec()));
+    }
+
+    #[test]
+    fn manager_with_all_keys_rejected_is_not_unpinned() {
+        let known = list(&FIVE[..3]);
+        let without = |by: u8| ManagerList {
+            managers: known
+                .iter()
+                .map(|manager| ManagerAddress {
+                    keys: Vec::new(),
+                    ..manager.clone()
+                })
+                .collect(),
+            ..response_from(by, true, &[])
+        };
+        let own = NodeId::from_bytes([OWN; 16]);
+        let responses = DiscoveryResponses {
+            lists: vec![without(2), without(3)],
+            ..DiscoveryResponses::default()
+        };
+        assert_eq!(
+            select_trusted(own, &known, &responses, Quorum::IncludingSelf),
+            Err(DiscoveryError::Disputed)
+        );
+    }
+}

@@ -1,0 +1,236 @@
+//! TLS 1.3 connections from a manager to an external service, with one address, a dedicated CA and this
+//! node's certificate.
+//!
+//! The system trust store is not used, only the address's own host name is accepted, and the server learns
+//! which node connects. The application protocol is up to the caller.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use bulkhead_proto::limits;
+use rustls::RootCertStore;
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::{CertificateDer, ServerName};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+pub use crate::platform::dial::connect_tcp as reach_plain;
+use crate::platform::dial::{self, DialError};
+use crate::platform::net::Stream;
+use crate::{Identity, tls};
+
+/// HTTP/1.1 (RFC 7301).
+const ALPN: &[u8] = b"http/1.1";
+
+/// `https://host:port/path`, and nothing else: no user, no query, no fragment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Url {
+    /// `host:port`.
+    address: String,
+    path: String,
+}
+
+/// An error from parsing a [`Url`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// Too long.
+    #[error("it must have at most {} characters", limits::MAX_SIGNER_URL_CHARS)]
+    TooLong,
+    /// Another scheme.
+    #[error("it must begin with https://")]
+    Scheme,
+    /// The host or port is missing, or there is something else, such as a password.
+    #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
+    Address,
+    /// A query, a fragment or a character that would be encoded.
+    #[error("its path may have only letters, digits and - . _ ~ /")]
+    Path,
+}
+
+impl FromStr for Url {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        if text.len() > limits::MAX_SIGNER_URL_CHARS {
+            return Err(UrlError::TooLong);
+        }
+        let rest = text.strip_prefix("https://").ok_or(UrlError::Scheme)?;
+        let (address, path) = match rest.find('/') {
+            Some(at) => rest.split_at(at),
+            None => (rest, "/"),
+        };
+        let (host, _) = dial::split(address).map_err(|_| UrlError::Address)?;
+        ServerName::try_from(host).map_err(|_| UrlError::Address)?;
+        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '~' | '/');
+        match path.chars().all(plain) {
+            true => Ok(Self {
+                address: address.to_owned(),
+                path: path.to_owned(),
+            }),
+            false => Err(UrlError::Path),
+        }
+    }
+}
+
+impl Url {
+    /// `host:port`.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// The path; it begins with `/`.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "https://{}{}", self.address, self.path)
+    }
+}
+
+/// The CAs that verify an external service's certificate.
+#[derive(Debug, Clone)]
+pub struct TrustAnchor(Arc<RootCertStore>);
+
+/// A certificate that is not usable as a trust anchor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TrustAnchorError {
+    /// Too many bytes.
+    #[error("it must have at most {} bytes", limits::MAX_SIGNER_CA_BYTES)]
+    TooLarge,
+    /// Not X.509, or not usable as an authority.
+    #[error("it is not an X.509 certificate of a certificate authority")]
+    Encoding,
+}
+
+impl TrustAnchor {
+    /// Parses one DER certificate. Any key type that TLS 1.3 supports is accepted.
+    ///
+    /// # Errors
+    /// [`TrustAnchorError`].
+    pub fn from_der(der: &[u8]) -> Result<Self, TrustAnchorError> {
+        if der.len() > limits::MAX_SIGNER_CA_BYTES {
+            return Err(TrustAnchorError::TooLarge);
+        }
+        let mut store = RootCertStore::empty();
+        store
+            .add(CertificateDer::from(der.to_vec()))
+            .map_err(|_| TrustAnchorError::Encoding)?;
+        Ok(Self(Arc::new(store)))
+    }
+
+    /// Returns Mozilla's public web PKI roots.
+    pub fn public() -> Self {
+        let roots = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
+        Self(Arc::new(roots))
+    }
+
+    /// Returns the public roots plus one private CA.
+    ///
+    /// # Errors
+    /// As [`TrustAnchor::from_der`].
+    pub fn public_and(der: &[u8]) -> Result<Self, TrustAnchorError> {
+        let mut store = RootCertStore::clone(&Self::from_der(der)?.0);
+        store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        Ok(Self(Arc::new(store)))
+    }
+}
+
+/// Connects to the service at `url` with this node's client certificate. The caller sets the timeout.
+///
+/// # Errors
+/// Fails if there is no connection, or the server's certificate is not valid for the host under `anchor`.
+pub async fn open(
+    identity: &Identity,
+    url: &Url,
+    anchor: &TrustAnchor,
+) -> Result<TlsStream<Stream>, DialError> {
+    let own = tls::presented(&identity.current(), tls::ALPN_H2);
+    connect_tls(url.address(), anchor, Some(own)).await
+}
+
+/// Connects to `host:port` without a client certificate. The caller sets the handshake timeout.
+///
+/// # Errors
+/// As [`open`].
+pub async fn connect_anonymously(
+    address: &str,
+    anchor: &TrustAnchor,
+) -> Result<TlsStream<Stream>, DialError> {
+    connect_tls(address, anchor, None).await
+}
+
+async fn connect_tls(
+    address: &str,
+    anchor: &TrustAnchor,
+    own: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<Stream>, DialError> {
+    let builder = tls::client_builder().with_root_certificates(anchor.0.clone());
+    let connector = TlsConnector::from(Arc::new(tls::finish_client(builder, own, ALPN)));
+    let (host, _) = dial::split(address)?;
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| DialError::Address(address.to_owned()))?;
+    let handshake = connector.connect(name, reach_plain(address).await?).await;
+    handshake.map_err(|error| DialError::tls(address, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_requires_https_host_port_and_plain_path() {
+        let long = format!(
+            "https://signer.example:1/{}",
+            "a".repeat(limits::MAX_SIGNER_URL_CHARS)
+        );
+        for (text, want) in [
+            ("https://signer.example:8443", Ok(("signer.example:8443", "/"))),
+            (
+                "https://signer.example:8443/v1/sign",
+                Ok(("signer.example:8443", "/v1/sign")),
+            ),
+            ("https://[::1]:1/", Ok(("[::1]:1", "/"))),
+            ("https://127.0.0.1:1/", Ok(("127.0.0.1:1", "/"))),
+            ("http://signer.example:8443", Err(UrlError::Scheme)),
+            ("HTTPS://signer.example:8443", Err(UrlError::Scheme)),
+            ("file:///etc/passwd", Err(UrlError::Scheme)),
+            ("", Err(UrlError::Scheme)),
+            ("https://signer.example", Err(UrlError::Address)),
+            ("https://signer.example:0", Err(UrlError::Address)),
+            ("https://me:secret@signer.example:1", Err(UrlError::Address)),
+            ("https://:1/", Err(UrlError::Address)),
+            ("https://signer.example:1?a=b", Err(UrlError::Address)),
+            ("https://signer.example:1/?a=b", Err(UrlError::Path)),
+            ("https://signer.example:1/#a", Err(UrlError::Path)),
+            ("https://signer.example:1/a b", Err(UrlError::Path)),
+            ("https://signer.example:1/a\r\nHost: b", Err(UrlError::Path)),
+            (long.as_str(), Err(UrlError::TooLong)),
+        ] {
+            let got = text.parse::<Url>();
+            let got = got.as_ref().map(|url| (url.address(), url.path()));
+            assert_eq!(got, want.as_ref().map(|parts| *parts), "{text}");
+        }
+    }
+
+    #[test]
+    fn anchor_must_be_one_certificate() {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("a key");
+        let certificate = rcgen::CertificateParams::default()
+            .self_signed(&key)
+            .expect("signed");
+        TrustAnchor::from_der(certificate.der()).expect("any kind of key");
+        for (bytes, want) in [
+            (Vec::new(), TrustAnchorError::Encoding),
+            (b"no certificate".to_vec(), TrustAnchorError::Encoding),
+            (
+                vec![0x30; limits::MAX_SIGNER_CA_BYTES + 1],
+                TrustAnchorError::TooLarge,
+            ),
+        ] {
+            assert_eq!(TrustAnchor::from_der(&bytes).expect_err("refused"), want);
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! A daemon's local Unix socket, accessible only to root and the daemon's own user.
+//!
+//! Access is checked twice: by the file mode and by the peer credentials from the kernel. The client in turn
+//! checks the server's peer credentials ([`dial`]). The socket's name identifies the daemon, and before the
+//! first request both sides exchange a greeting: the server sends what it is, the client what it expects.
+
+mod dial;
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _};
+use hyper_util::rt::TokioIo;
+use rustix::fs::Mode;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tonic::transport::{Channel, Endpoint};
+
+pub use self::dial::{DialError, SocketError};
+use crate::keys::key_file;
+use crate::peer::{ConnectInfo, Connection, Peer};
+use crate::platform::net::Stream;
+use crate::platform::process::DaemonKind;
+
+/// Timeout of the greeting, which normally takes microseconds.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of connections whose greeting is pending. Further ones wait in the kernel's queue.
+const MAX_PENDING_GREETINGS: usize = 64;
+/// Connections that wait to be accepted.
+const BACKLOG: i32 = 128;
+/// The daemons that have a local socket.
+const DAEMONS: [DaemonKind; 2] = [DaemonKind::Manager, DaemonKind::Worker];
+
+/// Returns the daemon that a socket belongs to. The file name must end with `manager.sock` or `worker.sock`.
+fn daemon_for_socket(path: &Path) -> Option<DaemonKind> {
+    let name = path.file_name()?.to_str()?;
+    let is_named = |program: &DaemonKind| name.ends_with(&format!("{program}.sock"));
+    DAEMONS.into_iter().find(is_named)
+}
+
+/// A connection from an authorized local process.
+pub type LocalConnection = Connection<Stream>;
+
+/// Listens on a Unix socket with mode 0600, or 0660 in a set-group-ID directory, whose group is meant to have
+/// access (such as the user of a rootless worker).
+///
+/// A stale socket is replaced, and the socket is removed when the stream is dropped. The stream yields no
+/// errors and never ends. Clients that expect a daemon other than `own` are rejected.
+///
+/// # Errors
+/// Returns `AddrInUse` if another process is listening, or any other I/O error, such as a missing directory.
+pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
+    #[cfg(feature = "simulated")]
+    if let Some(world) = crate::platform::simulated::world() {
+        let mut accepted = world.listen_local(path)?;
+        let uid = rustix::process::geteuid().as_raw();
+        let accepted = stream::poll_fn(move |cx| accepted.poll_recv(cx));
+        return Ok(accepted.map(move |stream| Ok(local(stream, uid))).boxed());
+    }
+    if daemon_for_socket(path) != Some(own) {
+        let why = format!(
+            "the name of a {own}'s socket must end with {own}.sock, because clients identify the daemon \
+             by that name"
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+    }
+    match fs::symlink_metadata(path) {
+        Ok(found) if !found.file_type().is_socket() => {
+            let why = "the path exists and is not a socket";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+        }
+        Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
+            let why = "another process is using this data directory";
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
+        }
+        Ok(_) | Err(_) => {} // stale or missing; binding reports any other problem
+    }
+    // Bind under a temporary name and rename, so that the final path never has a wider mode.
+    let fresh = path.with_extension("new");
+    key_file::remove_if_exists(&fresh)?;
+    let listener = bind(&fresh)?;
+    fs::rename(&fresh, path)?;
+    let socket = Socket {
+        listener,
+        path: path.to_owned(),
+        own,
+        greeted: FuturesUnordered::new(),
+    };
+    let next = |mut socket: Socket| async { Some((Ok(socket.next().await), socket)) };
+    Ok(stream::unfold(socket, next).boxed())
+}
+
+/// Binds a socket with mode 0600. The kernel creates the file with the socket's own mode, so it is never
+/// wider, and unlike a umask this does not affect other threads. In a set-group-ID directory, group access is
+/// added afterward.
+fn bind(path: &Path) -> io::Result<UnixListener> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::fs::fchmod(&socket, Mode::from_raw_mode(0o600))?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    let directory = fs::metadata(key_file::parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?)?;
+    if directory.mode() & 0o2000 != 0 {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o660))?;
+    }
+    rustix::net::listen(&socket, BACKLOG)?;
+    UnixListener::from_std(socket.into())
+}
+
+/// Returns the greeting that identifies a daemon before the first request.
+fn greeting(program: DaemonKind) -> &'static [u8; 16] {
+    match program {
+        DaemonKind::Manager => b"bulkhead-manager",
+        DaemonKind::Worker => b"bulkhead-worker\n",
+        DaemonKind::Proxy => b"bulkhead-proxy\n\n", // it has no local socket
+    }
+}
+
+/// Sends the greeting for `program` and returns the peer's greeting.
+async fn greet(stream: &mut UnixStream, program: DaemonKind) -> io::Result<[u8; 16]> {
+    let mut peer_greeting = [0; 16];
+    let both = async {
+        stream.write_all(greeting(program)).await?;
+        stream.read_exact(&mut peer_greeting).await
+    };
+    tokio::time::timeout(GREETING_TIMEOUT, both).await??;
+    Ok(peer_greeting)
+}
+
+/// Wraps a stream as a connection from the local user `uid`.
+fn local(stream: Stream, uid: u32) -> LocalConnection {
+    let info = ConnectInfo {
+        keys: [].into(),
+        peer: Peer::Local { uid },
+        address: None,
+        opened_ms: 0,
+    };
+    Connection { stream, info }
+}
+
+struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+    own: DaemonKind,
+    greeted: FuturesUnordered<BoxFuture<'static, Option<LocalConnection>>>,
+}
+
+impl Socket {
+    async fn next(&mut self) -> LocalConnection {
+        loop {
+            // Both are cancel-safe: a connection is in the kernel's queue or in the set.
+            let accepted = tokio::select! {
+                Some(greeted) = self.greeted.next() => match greeted {
+                    Some(connection) => return connection,
+                    None => continue,
+                },
+                accepted = self.listener.accept(), if self.greeted.len() < MAX_PENDING_GREETINGS => accepted,
+            };
+            match accepted {
+                Ok((stream, _)) => match stream.peer_cred().map(|credentials| credentials.uid()) {
+                    Ok(uid) if may_connect(uid, rustix::process::geteuid().as_raw()) => {
+                        self.greeted.push(accept_greeting(stream, uid, self.own).boxed());
+                    }
+                    Ok(uid) => tracing::warn!(target: "audit", uid, "local connection denied"),
+                    Err(error) => {
+                        tracing::warn!(%error, "local connection denied: cannot get peer credentials")
+                    }
+                },
+                Err(error) => {
+                    tracing::debug!(%error, "accept failed");
+                    tokio::time::sleep(Duration::from_millis(20)).await; // out of descriptors: wait for some to close
+                }
+            }
+        }
+    }
+}
+
+/// Exchanges greetings, and returns the connection if the client expects this daemon.
+async fn accept_greeting(mut stream: UnixStream, uid: u32, own: DaemonKind) -> Option<LocalConnection> {
+    match greet(&mut stream, own).await {
+        Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),
+        Ok(_) => {
+            tracing::warn!(target: "audit", uid, "local connection denied: the client expected another daemon")
+        }
+        Err(error) => tracing::debug!(%error, "a local client sent no greeting"),
+    }
+    None
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path); // the next start replaces it in any case
+    }
+}
+
+/// Returns whether `uid` is root or the daemon's own user.
+fn may_connect(uid: u32, own: u32) -> bool {
+    uid == 0 || uid == own
+}
+
+/// Returns a channel to the daemon that the socket's name identifies. It connects on the first RPC, which
+/// fails with a [`DialError`] as its cause if anything else is listening.
+pub fn connect(path: &Path) -> Channel {
+    let path = path.to_owned();
+    Endpoint::from_static("http://local").connect_with_connector_lazy(tower::service_fn(move |_| {
+        let path = path.clone();
+        async move {
+            let stream = dial::dial(&path).await;
+            stream.map(TokioIo::new).map_err(|why| DialError { path, why })
+        }
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
+    use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+    use bulkhead_proto::wire::{EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse};
+    use tokio_util::task::AbortOnDropHandle;
+    use tonic::{Request, Response, Status};
+
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    struct EchoUid;
+
+    #[tonic::async_trait]
+    impl Enrollment for EchoUid {
+        async fn get_root(
+            &self,
+            request: Request<GetRootRequest>,
+        ) -> Result<Response<GetRootResponse>, Status> {
+            match request
+                .extensions()
+                .get::<ConnectInfo>()
+                .map(|info| info.peer.clone())
+            {
+                Some(Peer::Local { uid }) => Ok(Response::new(GetRootResponse {
+                    now: uid.into(),
+                    ..Default::default()
+                })),
+                other => Err(Status::internal(format!("{other:?}"))),
+            }
+        }
+
+        async fn enroll(&self, _: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn get_managers(
+            &self,
+            _: Request<bulkhead_proto::wire::GetManagersRequest>,
+        ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn reenroll(
+            &self,
+            _: Request<bulkhead_proto::wire::ReenrollRequest>,
+        ) -> Result<Response<EnrollResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+    }
+
+    fn serve(
+        connections: impl futures::Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
+    ) -> AbortOnDropHandle<()> {
+        let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(EchoUid));
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            server.serve_with_incoming(connections).await.expect("a server");
+        }))
+    }
+
+    /// Returns the uid that the server sees for this client.
+    async fn query_uid(path: &Path) -> Result<i64, Status> {
+        let mut client = EnrollmentClient::new(connect(path));
+        let response = client.get_root(GetRootRequest {}).await?;
+        Ok(response.into_inner().now)
+    }
+
+    /// Returns the reason why the client did not send a request.
+    async fn dial_error(path: &Path) -> String {
+        let status = query_uid(path).await.expect_err("refused");
+        DialError::of(&status)
+            .unwrap_or_else(|| panic!("{status:?}"))
+            .why
+            .to_string()
+    }
+
+    #[tokio::test]
+    async fn client_rejects_symlink_and_wrong_daemon() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        let _server = serve(listen(&path, DaemonKind::Manager).expect("a socket"));
+        assert!(query_uid(&path).await.is_ok());
+        let link = directory.path().join("worker.sock");
+        symlink(&path, &link).expect("a link");
+        assert_eq!(dial_error(&link).await, "this is a symlink, not a socket");
+        fs::remove_file(&link).expect("ours");
+        assert_eq!(dial_error(&link).await, "there is no such socket");
+        fs::hard_link(&path, &link).expect("root may, and the owner");
+        assert_eq!(
+            dial_error(&link).await,
+            "expected a worker on this socket, but found a manager"
+        );
+        assert!(
+            dial_error(&directory.path().join("x.sock"))
+                .await
+                .contains("name does not identify")
+        );
+    }
+
+    /// Any user can create a socket with any name in a directory like `/tmp`.
+    #[tokio::test]
+    async fn client_rejects_socket_of_other_user() {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: it needs root");
+            return;
+        }
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o1777)).expect("its owner may");
+        let path = directory.path().join("manager.sock");
+        let theirs = path.clone();
+        let listener = std::thread::spawn(move || {
+            let stranger = rustix::thread::Uid::from_raw(77_100);
+            rustix::thread::set_thread_res_uid(stranger, stranger, stranger).expect("root may");
+            std::os::unix::net::UnixListener::bind(theirs).expect("anybody may")
+        });
+        let _listener = listener.join().expect("no panic");
+        assert_eq!(
+            dial_error(&path).await,
+            "the socket is served by user 77100, but its directory belongs to user 0"
+        );
+    }
+
+    #[tokio::test]
+    async fn socket_is_created_with_restricted_mode() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("new");
+        let _listener = bind(&path).expect("a socket");
+        let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o7777;
+        assert_eq!(mode(&path), 0o600);
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o2710)).expect("ours");
+        let path = directory.path().join("newer");
+        let _listener = bind(&path).expect("a socket");
+        assert_eq!(mode(&path), 0o660);
+    }
+
+    #[tokio::test]
+    async fn socket_is_private_and_reports_peer_uid() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
+        let stream = listen(&path, DaemonKind::Manager).expect("a socket");
+        assert_eq!(
+            fs::metadata(&path).expect("it is there").permissions().mode() & 0o777,
+            0o600
+        );
+        let server = serve(stream);
+        let own = i64::from(rustix::process::geteuid().as_raw());
+        assert_eq!(query_uid(&path).await.expect("an answer"), own);
+        let second = listen(&path, DaemonKind::Manager)
+            .err()
+            .expect("the socket is in use");
+        assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
+        server.abort();
+        let _ = server.await;
+        assert!(!path.exists());
+    }
+
+    #[tokio::test]
+    async fn regular_file_is_not_replaced() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("worker.sock");
+        fs::write(&path, "precious").expect("a file");
+        let refused = |own| listen(&path, own).err().map(|error| error.kind());
+        assert_eq!(refused(DaemonKind::Worker), Some(io::ErrorKind::AlreadyExists));
+        assert_eq!(refused(DaemonKind::Manager), Some(io::ErrorKind::InvalidInput));
+        assert_eq!(fs::read(&path).expect("it is there"), b"precious");
+    }
+
+    #[test]
+    fn only_root_and_own_user_may_connect() {
+        for (uid, own, may) in [
+            (0, 0, true),
+            (0, 1000, true),
+            (1000, 1000, true),
+            (1000, 0, false),
+            (1001, 1000, false),
+        ] {
+            assert_eq!(may_connect(uid, own), may, "{uid} to {own}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The client side of a local socket. Before sending a request, it checks who owns the socket and which
+//! daemon is listening.
+//!
+//! A service user owns the directory of its daemon's socket and can replace the socket with a symlink to
+//! another daemon's socket, or with its own server. Root can open every socket and must not be misled by
+//! that.
+
+use std::error::Error;
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, openat};
+use rustix::io::Errno;
+use tokio::net::UnixStream;
+
+use super::{DAEMONS, daemon_for_socket, greet, greeting};
+use crate::platform::net::Stream;
+use crate::platform::process::DaemonKind;
+
+/// An error from connecting to a daemon's local socket.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", path.display())]
+pub struct DialError {
+    /// The socket.
+    pub path: PathBuf,
+    /// The reason.
+    pub why: SocketError,
+}
+
+impl DialError {
+    /// Finds a `DialError` in the source chain of `failed`.
+    pub fn of<'a>(failed: &'a (dyn Error + 'static)) -> Option<&'a DialError> {
+        match failed.downcast_ref() {
+            Some(found) => Some(found),
+            None => Self::of(failed.source()?),
+        }
+    }
+}
+
+/// The reason why a local socket cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SocketError {
+    /// The socket does not exist.
+    #[error("there is no such socket")]
+    Missing,
+    /// Its name is not that of a manager's or worker's socket.
+    #[error("its name does not identify a manager or worker socket")]
+    Unnamed,
+    /// The path is not a socket.
+    #[error("this is {0}, not a socket")]
+    NotSocket(&'static str),
+    /// The server's user is not root, the caller or the directory's owner.
+    #[error("the socket is served by user {uid}, but its directory belongs to user {owner}")]
+    UntrustedUser {
+        /// The server's user.
+        uid: u32,
+        /// The owner of the socket's directory.
+        owner: u32,
+    },
+    /// The wrong kind of daemon is listening.
+    #[error("expected a {wanted} on this socket, but found a {answered}")]
+    WrongDaemon {
+        /// The expected daemon.
+        wanted: DaemonKind,
+        /// The actual daemon.
+        answered: DaemonKind,
+    },
+    /// The server sent an unknown greeting.
+    #[error("the process on this socket does not identify itself as a {0}")]
+    Unknown(DaemonKind),
+    /// No process is listening, or the caller lacks permission.
+    #[error("cannot connect: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl SocketError {
+    /// Returns a hint on how to fix the error.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Unnamed => "specify a daemon's socket, whose name ends with manager.sock or worker.sock",
+            Self::Missing => "check the path, and that the daemon is running",
+            Self::NotSocket(_) => {
+                "specify the socket itself; if the daemon created one here, its user replaced it, so \
+                 investigate that first"
+            }
+            Self::UntrustedUser { .. } => {
+                "keep a daemon's socket in a directory that its own user owns; if this is that directory, \
+                 another user is impersonating the daemon"
+            }
+            Self::WrongDaemon { .. } => {
+                "another daemon's socket was put at this path: find out by whom, and specify the right socket"
+            }
+            Self::Unknown(_) => "use the same version for the daemon and the CLI",
+            Self::Io(_) => {
+                "check that the daemon is running, and run this command as root or as the daemon's user"
+            }
+        }
+    }
+}
+
+/// Connects to the daemon that serves exactly this socket.
+pub(super) async fn dial(path: &Path) -> Result<Stream, SocketError> {
+    #[cfg(feature = "simulated")]
+    if let Some(world) = crate::platform::simulated::world() {
+        return Ok(world.connect_local(path)?);
+    }
+    let wanted = daemon_for_socket(path).ok_or(SocketError::Unnamed)?;
+    let (socket, owner) = find(path)?;
+    // Connect through the descriptor, so that replacing the path in the meantime has no effect.
+    let through = PathBuf::from(format!("/proc/self/fd/{}", socket.as_raw_fd()));
+    let mut stream = UnixStream::connect(through).await?;
+    let uid = stream.peer_cred()?.uid();
+    if !may_serve(uid, owner, rustix::process::geteuid().as_raw()) {
+        return Err(SocketError::UntrustedUser { uid, owner });
+    }
+    let answered = greet(&mut stream, wanted).await?;
+    match DAEMONS.into_iter().find(|daemon| *greeting(*daemon) == answered) {
+        Some(answered) if answered == wanted => Ok(Box::new(stream)),
+        Some(answered) => Err(SocketError::WrongDaemon { wanted, answered }),
+        None => Err(SocketError::Unknown(wanted)),
+    }
+}
+
+/// Opens the socket at `path` and returns it with the owner of its directory. Does not follow a symlink in
+/// the last component.
+fn find(path: &Path) -> Result<(OwnedFd, u32), SocketError> {
+    let name = path.file_name().ok_or(SocketError::NotSocket("a directory"))?;
+    let directory = crate::keys::key_file::parent_dir(path).ok_or(SocketError::NotSocket("a directory"))?;
+    let missing = |error| match error {
+        Errno::NOENT => SocketError::Missing,
+        other => SocketError::Io(other.into()),
+    };
+    let only_name = OFlags::PATH | OFlags::CLOEXEC;
+    let directory = openat(CWD, directory, only_name | OFlags::DIRECTORY, Mode::empty()).map_err(missing)?;
+    let socket = openat(&directory, name, only_name | OFlags::NOFOLLOW, Mode::empty()).map_err(missing)?;
+    let owner = fstat(&directory).map_err(missing)?.st_uid;
+    match FileType::from_raw_mode(fstat(&socket).map_err(missing)?.st_mode) {
+        FileType::Socket => Ok((socket, owner)),
+        FileType::Symlink => Err(SocketError::NotSocket("a symlink")),
+        FileType::Directory => Err(SocketError::NotSocket("a directory")),
+        _ => Err(SocketError::NotSocket("a file")),
+    }
+}
+
+/// Returns whether `uid` is root, the caller or the directory's owner. Any user can create a socket in a
+/// world-writable directory.
+fn may_serve(uid: u32, owner: u32, own: u32) -> bool {
+    uid == 0 || uid == own || uid == owner
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_root_caller_and_directory_owner_may_serve() {
+        for (uid, owner, own, may) in [
+            (0, 1000, 1001, true),
+            (1000, 1000, 0, true),
+            (1001, 1000, 1001, true),
+            (1001, 1000, 0, false),
+            (1001, 0, 0, false),
+        ] {
+            assert_eq!(
+                may_serve(uid, owner, own),
+                may,
+                "server {uid}, directory owner {owner}, client {own}"
+            );
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Sets up logging so that an attacker can neither fill the disk nor forge a log line.
+//!
+//! Many log lines are triggered by clients, some of them unauthenticated, and contain what they sent. So each
+//! field is truncated and escaped, and each call site is rate-limited. Suppressed lines are counted and the
+//! count is logged. The cluster's audit log has the complete record of denied requests.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::debug_fn;
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
+
+use crate::platform::environment::{Clock, SystemClock};
+
+/// Maximum length of a field. An error with its causes has a few hundred characters.
+const MAX_FIELD_CHARS: usize = 1_024;
+/// Maximum number of lines per call site in each [`RATE_WINDOW`]. With lines of 300 bytes, a flood writes
+/// about 10 MB per day.
+const MAX_LINES_PER_WINDOW: u64 = 100;
+const RATE_WINDOW: Duration = Duration::from_secs(300);
+/// Interval at which suppressed lines are reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Starts logging to standard error. The caller must run [`LogRateLimiter::report_suppressed`] in the
+/// background.
+pub fn start(filter: EnvFilter) -> LogRateLimiter {
+    let counts = LogRateLimiter::new(Arc::new(SystemClock::start()));
+    subscriber(filter, counts.clone(), std::io::stderr).init();
+    counts
+}
+
+fn subscriber<W>(filter: EnvFilter, counts: LogRateLimiter, writer: W) -> impl Subscriber + Send + Sync
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
+    let fields = debug_fn(|writer, field, value| {
+        if field.name() != "message" {
+            write!(writer, "{}=", field.name())?;
+        }
+        let mut text = SanitizingWriter {
+            writer,
+            left: MAX_FIELD_CHARS,
+        };
+        match write!(text, "{value:?}") {
+            Err(_) if text.left == 0 => Ok(()), // it was truncated
+            written => written,
+        }
+    });
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_ansi(false)
+        .fmt_fields(fields.delimited(" "));
+    Registry::default().with(filter).with(lines).with(counts)
+}
+
+/// A writer that truncates its input and escapes line breaks and terminal control characters.
+struct SanitizingWriter<'a, W> {
+    writer: &'a mut W,
+    left: usize,
+}
+
+impl<W: fmt::Write> fmt::Write for SanitizingWriter<'_, W> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for char in text.chars() {
+            if self.left == 0 {
+                self.writer.write_char('…')?;
+                return Err(fmt::Error); // stops the formatting
+            }
+            self.left -= 1;
+            match char {
+                '"' | '\'' | '\\' => self.writer.write_char(char)?,
+                _ => write!(self.writer, "{}", char.escape_debug())?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The line count of one call site in the current window.
+#[derive(Debug, Default)]
+struct CallSiteCounter {
+    since: Duration,
+    lines: u64,
+    /// The message of the first suppressed line, without its fields.
+    message: String,
+}
+
+/// Limits the number of log lines per call site and counts the suppressed ones.
+#[derive(Debug, Clone)]
+pub struct LogRateLimiter {
+    clock: Arc<dyn Clock>,
+    kinds: Arc<Mutex<BTreeMap<&'static str, CallSiteCounter>>>,
+}
+
+impl LogRateLimiter {
+    fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            kinds: Arc::default(),
+        }
+    }
+
+    /// Periodically logs the number of suppressed lines. Never returns.
+    pub async fn report_suppressed(self) {
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            self.flush_expired();
+        }
+    }
+
+    /// Drops the counters whose window has expired, and logs how many lines each suppressed.
+    fn flush_expired(&self) {
+        let now = self.clock.monotonic();
+        let mut over = Vec::new();
+        self.kinds().retain(|_, kind| {
+            let is_current = now < kind.since + RATE_WINDOW;
+            if !is_current && kind.lines > MAX_LINES_PER_WINDOW {
+                over.push((
+                    std::mem::take(&mut kind.message),
+                    kind.lines - MAX_LINES_PER_WINDOW,
+                ));
+            }
+            is_current
+        });
+        // Log after releasing the lock, because these lines are counted too.
+        for (sample, lines) in over {
+            tracing::warn!(lines, sample, "similar log lines were suppressed");
+        }
+    }
+
+    /// Counts a line from `call_site` and returns whether to write it.
+    fn count(&self, call_site: &'static str, now: Duration, get_message: impl FnOnce() -> String) -> bool {
+        let mut kinds = self.kinds();
+        let kind = kinds.entry(call_site).or_insert_with(|| CallSiteCounter {
+            since: now,
+            ..CallSiteCounter::default()
+        });
+        kind.lines += 1;
+        if kind.lines == MAX_LINES_PER_WINDOW + 1 {
+            kind.message = get_message();
+        }
+        kind.lines <= MAX_LINES_PER_WINDOW
+    }
+
+    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, CallSiteCounter>> {
+        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S: Subscriber> Layer<S> for LogRateLimiter {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let metadata = event.metadata();
+        // Debug and trace output is not rate-limited.
+        *metadata.level() > Level::INFO
+            || self.count(metadata.name(), self.clock.monotonic(), || message(event))
+    }
+}
+
+/// Returns an event's message without its fields.
+fn message(event: &Event<'_>) -> String {
+    let mut message = String::new();
+    event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+        if field.name() == "message" {
+            message = format!("{value:?}");
+        }
+    });
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Default)]
+    struct FakeClock(Mutex<Duration>);
+
+    impl Clock for FakeClock {
+        fn wall_millis(&self) -> u64 {
+            0
+        }
+
+        fn monotonic(&self) -> Duration {
+            *self.0.lock().expect("not poisoned")
+        }
+    }
+
+    /// Returns the lines that are logged during `run`.
+    fn logged(run: impl FnOnce(&LogRateLimiter, &FakeClock)) -> Vec<String> {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        let reading = std::thread::spawn(move || std::io::read_to_string(reader).expect("text"));
+        let clock = Arc::new(FakeClock::default());
+        let counts = LogRateLimiter::new(clock.clone());
+        let writer = Mutex::new(writer);
+        let subscriber = subscriber(EnvFilter::new("info"), counts.clone(), writer);
+        tracing::subscriber::with_default(subscriber, || run(&counts, &clock));
+        let text = reading.join().expect("no panic");
+        text.lines().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn long_field_is_truncated_and_later_fields_are_kept() {
+        let path = "x".repeat(15_000);
+        let lines = logged(|_, _| tracing::warn!(path, actor = %path, code = 7, "call denied"));
+        let [line] = lines.as_slice() else {
+            panic!("{lines:?}")
+        };
+        assert!(line.len() < 2 * MAX_FIELD_CHARS + 200, "{}", line.len());
+        assert!(
+            line.contains("call denied path=\"xxx") && line.ends_with("x… code=7"),
+            "{line}"
+        );
+    }
+
+    #[test]
+    fn field_cannot_forge_a_log_line() {
+        let name = "a\nERROR all is lost \u{1b}[31m \u{202e}";
+        let lines = logged(|_, _| tracing::warn!(name, shown = %name, "it's \"refused\""));
+        let [line] = lines.as_slice() else {
+            panic!("{lines:?}")
+        };
+        assert!(line.contains("it's \"refused\""), "{line}");
+        assert!(!line.contains(['\u{1b}', '\u{202e}']), "{line}");
+    }
+
+    #[test]
+    fn flood_is_rate_limited_and_counted() {
+        let flood = |n| (0..n).for_each(|n| tracing::warn!(n, "call denied"));
+        let lines = logged(|counts, clock| {
+            flood(MAX_LINES_PER_WINDOW + 5_000);
+            tracing::warn!("another thing");
+            counts.flush_expired();
+            *clock.0.lock().expect("not poisoned") = RATE_WINDOW;
+            counts.flush_expired();
+            flood(1);
+        });
+        let written = lines
+            .iter()
+            .filter(|line| line.contains("call denied n="))
+            .count();
+        assert_eq!(written as u64, MAX_LINES_PER_WINDOW + 1);
+        let summary: Vec<_> = lines.iter().filter(|line| line.contains("suppressed")).collect();
+        let [summary] = summary.as_slice() else {
+            panic!("{summary:?}")
+        };
+        assert!(summary.contains("lines=5000 sample=\"call denied\""), "{summary}");
+        assert!(lines.iter().any(|line| line.contains("another thing")));
+    }
+}

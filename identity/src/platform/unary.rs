@@ -1,0 +1,197 @@
+//! Rejects an RPC that sends more than one message, or none, to a method that takes exactly one.
+//!
+//! By default, the gRPC server reads the first message and ignores the rest. A client that sent two would
+//! assume that both were handled, and could keep the call open forever.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::{Code, Method};
+use http_body::Frame;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Bytes, http::Request};
+use tower::Layer;
+use tower::util::MapRequest;
+
+/// Size of a gRPC message prefix: the compression flag and the length.
+const PREFIX_BYTES: u64 = 5;
+
+/// The layer that enforces this for all services of a server. Unknown methods are limited to one message too.
+#[derive(Debug, Clone, Copy)]
+pub struct SingleMessageLayer;
+
+impl<S> Layer<S> for SingleMessageLayer {
+    type Service = MapRequest<S, fn(Request<Body>) -> Request<Body>>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        MapRequest::new(inner, limit)
+    }
+}
+
+fn limit(request: Request<Body>) -> Request<Body> {
+    if Method::from_path(request.uri().path()).is_some_and(Method::takes_stream) {
+        return request;
+    }
+    let read = MessageProgress::default();
+    request.map(|body| Body::new(SingleMessageBody { body, read }))
+}
+
+/// A body that fails if a second message starts, or if it ends without any.
+struct SingleMessageBody {
+    body: Body,
+    read: MessageProgress,
+}
+
+/// The progress of reading the first message.
+#[derive(Debug, Default)]
+struct MessageProgress {
+    prefix: [u8; 5],
+    bytes: u64,
+}
+
+impl MessageProgress {
+    /// Consumes `bytes` and returns whether they extend past the first message.
+    fn goes_past(&mut self, bytes: &[u8]) -> bool {
+        let begun = usize::try_from(self.bytes).unwrap_or(usize::MAX);
+        for (slot, byte) in self.prefix.iter_mut().skip(begun).zip(bytes) {
+            *slot = *byte;
+        }
+        self.bytes = self.bytes.saturating_add(bytes.len() as u64);
+        let [_compressed, length @ ..] = self.prefix;
+        self.bytes > PREFIX_BYTES + u64::from(u32::from_be_bytes(length))
+    }
+}
+
+impl http_body::Body for SingleMessageBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let data = match &frame {
+            Some(Ok(frame)) => frame.data_ref(),
+            Some(Err(_)) => return Poll::Ready(frame),
+            None => None,
+        };
+        Poll::Ready(match data {
+            Some(data) if self.read.goes_past(data) => {
+                Some(Err(message_count_error("more than one was sent")))
+            }
+            None if self.read.bytes == 0 => Some(Err(message_count_error("none was sent"))),
+            Some(_) | None => frame,
+        })
+    }
+}
+
+fn message_count_error(what: &str) -> Status {
+    error_status(
+        Code::Invalid,
+        tonic::Code::InvalidArgument,
+        format!("this method takes exactly one message, but {what}; nothing was done"),
+        "send each message in a separate call",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::status_error::code;
+    use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
+    use bulkhead_proto::wire::{
+        EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse, ReenrollRequest,
+    };
+    use tokio_util::task::AbortOnDropHandle;
+    use tonic::client::Grpc;
+    use tonic::{Request, Response};
+    use tonic_prost::ProstCodec;
+
+    use super::*;
+    use crate::platform::local;
+
+    struct EchoName;
+
+    #[tonic::async_trait]
+    impl Enrollment for EchoName {
+        async fn get_root(&self, _: Request<GetRootRequest>) -> Result<Response<GetRootResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+            Ok(Response::new(EnrollResponse {
+                name: request.into_inner().name,
+                ..Default::default()
+            }))
+        }
+
+        async fn get_managers(
+            &self,
+            _: Request<bulkhead_proto::wire::GetManagersRequest>,
+        ) -> Result<Response<bulkhead_proto::wire::GetManagersResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn reenroll(&self, _: Request<ReenrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+    }
+
+    #[tokio::test]
+    async fn extra_or_missing_message_is_rejected() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("manager.sock");
+        let incoming = local::listen(&path, crate::platform::process::DaemonKind::Manager).expect("a socket");
+        let server = tonic::transport::Server::builder()
+            .layer(SingleMessageLayer)
+            .add_service(EnrollmentServer::new(EchoName));
+        let _server = AbortOnDropHandle::new(tokio::spawn(server.serve_with_incoming(incoming)));
+        let call = async |names: &[&str]| {
+            let messages: Vec<EnrollRequest> = names
+                .iter()
+                .map(|name| EnrollRequest {
+                    name: (*name).to_owned(),
+                    ..Default::default()
+                })
+                .collect();
+            let mut client = Grpc::new(local::connect(&path));
+            client.ready().await.expect("a server");
+            let codec = ProstCodec::<EnrollRequest, EnrollResponse>::default();
+            let messages = Request::new(futures::stream::iter(messages));
+            let method = Method::EnrollmentEnroll.path().parse().expect("a path");
+            let response = client.client_streaming(messages, method, codec).await;
+            response.map(|response| response.into_inner().name)
+        };
+        let long = "x".repeat(100_000);
+        assert_eq!(call(&["one"]).await.expect("an answer"), "one");
+        assert_eq!(
+            call(&[long.as_str()]).await.expect("an answer"),
+            long,
+            "in several frames"
+        );
+        for (messages, expected) in [
+            (vec!["one", "two"], "more than one"),
+            (vec![long.as_str(), ""], "more than one"),
+            (vec![], "none was sent"),
+        ] {
+            let status = call(&messages).await.expect_err(expected);
+            assert_eq!(code(&status), Some(Code::Invalid), "{status:?}");
+            assert!(status.message().contains(expected), "{status:?}");
+        }
+    }
+
+    #[test]
+    fn message_end_is_found_at_any_frame_split() {
+        let message = [0, 0, 0, 1, 2].into_iter().chain([7; 258]).collect::<Vec<u8>>();
+        for cut in 0..message.len() {
+            let mut read = MessageProgress::default();
+            assert!(
+                !read.goes_past(&message[..cut]) && !read.goes_past(&message[cut..]),
+                "{cut}"
+            );
+            assert!(read.goes_past(&[0]));
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! A node's response to a root rotation, as a pure decision, and certificate renewal. Managers, workers and
+//! the CLI learn the trusted roots in different ways, and then share this logic.
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
+use tonic::transport::Channel;
+
+use crate::enrollment::reenroll::RenewError;
+use crate::platform::environment::{Entropy, random};
+use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
+
+/// The roots that the cluster has announced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AnnouncedRoots<'a> {
+    /// The roots to trust, in DER, oldest first. Empty if nothing has been announced yet.
+    pub roots: &'a [Vec<u8>],
+    /// The previous root ([`crate::Bundle::with_previous_root`]), which is announced only to managers.
+    pub former: Option<&'a [u8]>,
+    /// Key id of the current signing root.
+    pub issuer: &'a [u8],
+}
+
+/// A node's next step in a root rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RotationAction {
+    /// Update the trust bundle and keep the certificate.
+    Trust,
+    /// Request a certificate from the signing root.
+    Renew,
+}
+
+/// Returns the next step for a node with the `current` credentials, if any.
+pub fn next_action(current: &Credentials, announced: &AnnouncedRoots<'_>) -> Option<RotationAction> {
+    let bundle = &current.bundle;
+    if announced.roots.is_empty() {
+        return None;
+    }
+    if bundle.ders() != announced.roots || bundle.previous_root() != announced.former {
+        return Some(RotationAction::Trust);
+    }
+    // An issuer outside the bundle would give the node a certificate that it does not trust itself.
+    let mut roots = bundle.roots().iter();
+    let issuer = roots.find(|root| root.key_id().as_bytes()[..] == *announced.issuer)?;
+    (!issuer.is_issuer_of(&current.certificate)).then_some(RotationAction::Renew)
+}
+
+/// A renewal for a new key, retried until it succeeds. All attempts use the same key, so if a response is
+/// lost and the node has not changed since, the retry returns the same certificate.
+#[derive(Debug)]
+pub struct Renewal {
+    key: Key,
+    pub(crate) request: RenewRequest,
+}
+
+impl Renewal {
+    /// Generates the new key.
+    ///
+    /// # Errors
+    /// [`RenewError::Key`], [`RenewError::Entropy`].
+    pub fn new(entropy: &dyn Entropy) -> Result<Self, RenewError> {
+        let key = Key::generate()?;
+        let request = RenewRequest {
+            csr: key.csr()?,
+            request_id: random::<16>(entropy)?.to_vec(),
+            ..Default::default()
+        };
+        Ok(Self { key, request })
+    }
+
+    /// Requests the certificate for another role.
+    #[must_use]
+    pub fn with_role(mut self, role: Role) -> Self {
+        self.request.set_role(role);
+        self
+    }
+
+    /// Requests the certificate, authenticated as the channel's identity. Stores nothing.
+    ///
+    /// # Errors
+    /// [`RenewError`].
+    pub async fn send(&self, channel: Channel) -> Result<Credentials, RenewError> {
+        Ok(self.send_with_response(channel).await?.0)
+    }
+
+    /// Like [`Renewal::send`], but also returns the response, which has more fields for a node that becomes a
+    /// manager.
+    ///
+    /// # Errors
+    /// [`RenewError`].
+    pub async fn send_with_response(
+        &self,
+        channel: Channel,
+    ) -> Result<(Credentials, RenewResponse), RenewError> {
+        let mut client = DispatcherClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let response = client.renew(self.request.clone()).await.map_err(Box::new)?;
+        let response = response.into_inner();
+        let credentials = self.accept(
+            &response.certificate,
+            response.chain.clone(),
+            response.roots.clone(),
+        )?;
+        Ok((credentials, response))
+    }
+
+    /// Builds the credentials from a response.
+    pub(crate) fn accept(
+        &self,
+        certificate: &[u8],
+        chain: Vec<Vec<u8>>,
+        roots: Vec<Vec<u8>>,
+    ) -> Result<Credentials, RenewError> {
+        let certificate = Certificate::from_der(certificate)?;
+        if certificate.key_id() != self.key.key_id() {
+            return Err(CredentialsError::Key.into());
+        }
+        Ok(Credentials {
+            key: self.key.clone(),
+            certificate,
+            chain,
+            bundle: Bundle::from_ders(roots)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::Role;
+
+    use super::*;
+    use crate::testing::{authority, credentials};
+    use crate::{Authority, Bundle};
+
+    #[test]
+    fn bundle_is_updated_before_certificate_is_renewed() {
+        let (old, new, other) = (authority(), authority(), authority());
+        let der = |root: &Authority| root.root_der().to_vec();
+        let id = |root: &Authority| Bundle::from_ders(vec![der(root)]).expect("a root").key_ids()[0].clone();
+        let current = |trusted: &[&Authority], issuer: &Authority| {
+            let roots = trusted.iter().map(|root| der(root)).collect();
+            Credentials {
+                bundle: Bundle::from_ders(roots).expect("roots"),
+                ..credentials(issuer, Role::Worker, 1)
+            }
+        };
+        let both = [der(&old), der(&new)];
+        for (trusts, has, roots, issuer, want) in [
+            (&[&old][..], &old, &both[..], &old, Some(RotationAction::Trust)),
+            (&[&old], &old, &both, &new, Some(RotationAction::Trust)),
+            (&[&old, &new], &old, &both, &old, None),
+            (&[&old, &new], &old, &both, &new, Some(RotationAction::Renew)),
+            (&[&old, &new], &new, &both, &new, None),
+            (&[&old, &new], &new, &both[1..], &new, Some(RotationAction::Trust)),
+            (&[&new], &new, &both[1..], &new, None),
+            // A canceled rotation, no announcement, and an untrusted issuer.
+            (&[&old, &new], &old, &both[..1], &old, Some(RotationAction::Trust)),
+            (&[&old], &old, &[], &new, None),
+            (&[&old], &old, &both[..1], &other, None),
+        ] {
+            let issuer = id(issuer);
+            let announced = AnnouncedRoots {
+                roots,
+                former: None,
+                issuer: &issuer,
+            };
+            assert_eq!(next_action(&current(trusts, has), &announced), want, "{roots:?}");
+        }
+        let manager = current(&[&new], &new);
+        let (issuer, former) = (id(&new), der(&old));
+        let announced = AnnouncedRoots {
+            roots: &both[1..],
+            former: Some(&former),
+            issuer: &issuer,
+        };
+        assert_eq!(next_action(&manager, &announced), Some(RotationAction::Trust));
+        let bundle = manager
+            .bundle
+            .clone()
+            .with_previous_root(Some(&former))
+            .expect("a root");
+        assert_eq!(next_action(&Credentials { bundle, ..manager }, &announced), None);
+    }
+}

@@ -1,0 +1,170 @@
+//! A process's key, certificate and roots, and their replacement at runtime.
+
+use std::sync::Arc;
+
+use bulkhead_proto::Role;
+use rustls::{ClientConfig, ServerConfig};
+use tokio::sync::watch;
+
+use crate::peers::key_rollover::{MAX_ROLLOVER_NOTES, is_note, sign_note};
+use crate::x509::bundle::MAX_INTERMEDIATES;
+use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
+use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
+
+/// Key, certificate and trust bundle: they change together.
+#[derive(Debug, Clone)]
+pub struct Credentials {
+    /// The private key.
+    pub key: Key,
+    /// Its certificate.
+    pub certificate: Certificate,
+    /// The cross-certificates that link it to older roots, in DER. For a manager, its key rollover notes
+    /// follow ([`Credentials::with_rollover_from`]).
+    pub chain: Vec<Vec<u8>>,
+    /// The roots of the cluster.
+    pub bundle: Bundle,
+}
+
+impl Credentials {
+    /// Returns the DER certificates to present for an ALPN protocol: the leaf, and the cross-certificates
+    /// whose issuers are still trusted. With [`crate::tls::ALPN_ENROL`] all cross-certificates are included, and
+    /// with [`crate::tls::ALPN_KNOWN`] also the key rollover notes.
+    pub fn presented(&self, protocol: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let is_presented = move |der: &&Vec<u8>| match protocol {
+            tls::ALPN_KNOWN => true,
+            tls::ALPN_ENROL => !is_note(der),
+            _ => self.bundle.issued(der),
+        };
+        std::iter::once(self.certificate.der())
+            .chain(self.chain.iter().filter(is_presented).map(Vec::as_slice))
+    }
+
+    /// Adds a note, signed with the key of `former`, that names this key as its successor, for peers that
+    /// pinned the old key. Only managers need notes, because no other node accepts connections.
+    ///
+    /// # Errors
+    /// Fails if signing fails.
+    pub fn with_rollover_from(mut self, former: &Credentials) -> Result<Self, KeyError> {
+        if self.certificate.subject().role != Role::Manager {
+            return Ok(self);
+        }
+        let notes = former.chain.iter().filter(|der| is_note(der));
+        let mut notes: Vec<Vec<u8>> = notes.cloned().collect();
+        notes.push(sign_note(&former.key, self.key.key_id())?);
+        notes.drain(..notes.len().saturating_sub(MAX_ROLLOVER_NOTES));
+        self.chain.retain(|der| !is_note(der));
+        self.chain.extend(notes);
+        Ok(self)
+    }
+
+    /// The same key and certificate with other roots.
+    pub fn with_bundle(&self, bundle: Bundle) -> Self {
+        Self {
+            bundle,
+            ..self.clone()
+        }
+    }
+}
+
+/// An inconsistent set of credentials.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CredentialsError {
+    /// The certificate is for another key.
+    #[error("the certificate is not for this key")]
+    Key,
+    /// The certificate and the roots belong to different clusters.
+    #[error("the certificate and the roots belong to different clusters")]
+    Cluster,
+    /// The chain has too many certificates, or one that is too large.
+    #[error("the chain between leaf and root has too many certificates, or one that is too long")]
+    Chain,
+    /// The new credentials have a different subject.
+    #[error("new credentials must have the same cluster, node and role")]
+    Subject,
+}
+
+/// The current identity of this process, shared by all clones. Replaced credentials apply to each new
+/// handshake, inbound and outbound; established connections continue.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    live: watch::Sender<ActiveCredentials>,
+    replacements: watch::Sender<u64>,
+}
+
+/// Credentials and the TLS configuration derived from them.
+#[derive(Debug)]
+struct ActiveCredentials {
+    credentials: Arc<Credentials>,
+    server: Arc<ServerConfig>,
+}
+
+impl ActiveCredentials {
+    fn new(credentials: Arc<Credentials>) -> Result<Self, CredentialsError> {
+        if credentials.certificate.key_id() != credentials.key.key_id() {
+            return Err(CredentialsError::Key);
+        }
+        if credentials.certificate.subject().cluster != credentials.bundle.cluster() {
+            return Err(CredentialsError::Cluster);
+        }
+        let chain = &credentials.chain;
+        if chain.len() > MAX_INTERMEDIATES + MAX_ROLLOVER_NOTES
+            || chain.iter().any(|der| der.len() > MAX_CERTIFICATE_BYTES)
+        {
+            return Err(CredentialsError::Chain);
+        }
+        let server = Arc::new(tls::server_config(&credentials));
+        Ok(Self { credentials, server })
+    }
+}
+
+impl Identity {
+    /// Creates an identity from `credentials`.
+    ///
+    /// # Errors
+    /// Fails if the credentials are inconsistent.
+    pub fn new(credentials: impl Into<Arc<Credentials>>) -> Result<Self, CredentialsError> {
+        Ok(Self {
+            live: watch::Sender::new(ActiveCredentials::new(credentials.into())?),
+            replacements: watch::Sender::new(0),
+        })
+    }
+
+    /// Installs new credentials for the same subject.
+    ///
+    /// # Errors
+    /// Fails if they are inconsistent or have another subject. The old credentials then stay in effect.
+    pub fn replace(&self, credentials: impl Into<Arc<Credentials>>) -> Result<(), CredentialsError> {
+        let credentials = credentials.into();
+        if credentials.certificate.subject() != self.subject() {
+            return Err(CredentialsError::Subject);
+        }
+        self.live.send_replace(ActiveCredentials::new(credentials)?);
+        self.replacements.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    /// Returns the current credentials.
+    pub fn current(&self) -> Arc<Credentials> {
+        self.live.borrow().credentials.clone()
+    }
+
+    /// Returns the subject, which never changes.
+    pub fn subject(&self) -> Subject {
+        self.live.borrow().credentials.certificate.subject()
+    }
+
+    /// Subscribes to the count of [replacements](Self::replace). Call [`current`](Self::current) after each
+    /// change.
+    pub fn changed(&self) -> watch::Receiver<u64> {
+        self.replacements.subscribe()
+    }
+
+    pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
+        self.live.borrow().server.clone()
+    }
+
+    pub(crate) fn client_config(&self, expect: tls::ExpectedServer) -> Arc<ClientConfig> {
+        let own = self.current();
+        Arc::new(tls::client_config(Some(&own), &own.bundle, expect))
+    }
+}

@@ -1,0 +1,11 @@
+//! Certificates, signing requests, trust bundles and the certificate authority.
+
+#[cfg(any(test, feature = "authority"))]
+pub mod authority;
+pub mod bundle;
+pub mod certificate;
+pub mod csr;
+pub mod pem;
+#[cfg(any(test, feature = "authority"))]
+pub mod template;
+pub mod workload;

@@ -1,0 +1,239 @@
+//! The certificate authority: generates roots and issues leaf certificates. Only the manager links this code.
+
+use std::time::Duration;
+
+use bulkhead_proto::limits::ROOT_VALIDITY;
+use bulkhead_proto::{ClusterId, Role};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
+};
+use rustls_pki_types::CertificateDer;
+
+use crate::platform::environment::{SystemEntropy, millis, random};
+use crate::x509::bundle::{CROSS_PATH_LENGTH, Root, RootError, root_name};
+use crate::x509::certificate::{SERIAL_BYTES, manager_name};
+use crate::x509::csr::PublicKey;
+use crate::x509::template::{CertificateKind, CertificateTemplate, TemplateMismatchError};
+use crate::{Key, Subject};
+
+/// A root with its key.
+#[derive(Debug)] // rcgen prints no key
+pub struct Authority {
+    root: Root,
+    issuer: Issuer<'static, Key>,
+}
+
+/// An error from issuing a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum IssueError {
+    /// No key or serial number could be generated.
+    #[error("the system's random number generator failed")]
+    Entropy,
+    /// The times are out of range, or the end is not after the start.
+    #[error("certificate validity period is empty or out of range")]
+    Validity,
+    /// The certificate is for a different cluster than the root.
+    #[error("this root signs only for cluster {0}")]
+    Cluster(ClusterId),
+    /// The root certificate is invalid.
+    #[error("the root certificate does not match the profile")]
+    Root(#[from] RootError),
+    /// The private key is invalid or does not belong to the root.
+    #[error("the private key does not match the root certificate")]
+    Key,
+    /// Signing failed.
+    #[error("the certificate could not be signed")]
+    Sign(#[from] rcgen::Error),
+    /// The signed certificate differs from the template, because this root's or the next root's name is
+    /// encoded differently.
+    #[error("the signed certificate does not match the template")]
+    TemplateMismatch(#[from] TemplateMismatchError),
+}
+
+impl Authority {
+    /// Generates a root for a cluster, valid from `now_ms` for [`ROOT_VALIDITY`].
+    ///
+    /// # Errors
+    /// Fails if the random number generator fails or `now_ms` is out of range.
+    pub fn generate(cluster: ClusterId, now_ms: i64) -> Result<Self, IssueError> {
+        let key = Key::generate().map_err(|_| IssueError::Entropy)?;
+        let validity = base_params(
+            generate_serial()?,
+            now_ms,
+            now_ms.saturating_add(millis(ROOT_VALIDITY)),
+        )?;
+        // Successive roots have distinct names, so that a certificate's issuer is unambiguous.
+        let name = format!("root {}", &key.key_id().to_string()[..16]);
+        // The path length allows for the cross-certificates of rotations that a node missed.
+        let params = authority_params(validity, &cluster.to_string(), &name, CROSS_PATH_LENGTH + 1);
+        let root_der = params.self_signed(&key)?.der().to_vec();
+        Self::from_parts(&root_der, key.pkcs8())
+    }
+
+    /// Loads a stored root and its private key.
+    ///
+    /// # Errors
+    /// Fails if the certificate does not match the profile or the key does not belong to it.
+    pub fn from_parts(root_der: &[u8], pkcs8: &[u8]) -> Result<Self, IssueError> {
+        let root = Root::from_der(root_der)?;
+        let key = Key::from_pkcs8(pkcs8).map_err(|_| IssueError::Key)?;
+        if key.key_id() != root.key_id() {
+            return Err(IssueError::Key);
+        }
+        let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(root_der), key)?;
+        Ok(Self { root, issuer })
+    }
+
+    /// The root certificate.
+    pub fn root_der(&self) -> &[u8] {
+        self.root.der()
+    }
+
+    /// Returns the root's private key, for encrypted storage.
+    pub fn key_pkcs8(&self) -> &[u8] {
+        self.issuer.key().pkcs8()
+    }
+
+    /// The cluster that it signs for.
+    pub fn cluster(&self) -> ClusterId {
+        self.root.cluster()
+    }
+
+    /// Cross-signs the next root, for nodes that trust only this one so far. The cross-certificate is valid
+    /// while both roots are.
+    ///
+    /// # Errors
+    /// Fails if `next` belongs to another cluster or either root has expired.
+    pub fn cross_sign(&self, next: &Root, now_ms: i64) -> Result<Vec<u8>, IssueError> {
+        self.sign(&CertificateTemplate::cross(&self.root, next, now_ms)?)
+    }
+
+    /// Issues a leaf certificate.
+    ///
+    /// # Errors
+    /// Fails if the subject belongs to another cluster or the times are out of range.
+    pub fn issue(
+        &self,
+        subject: &Subject,
+        key: &PublicKey,
+        not_before_ms: i64,
+        not_after_ms: i64,
+    ) -> Result<Vec<u8>, IssueError> {
+        self.sign(&CertificateTemplate::leaf(
+            *subject,
+            key,
+            not_before_ms,
+            not_after_ms,
+        )?)
+    }
+
+    /// Signs a certificate template.
+    ///
+    /// # Errors
+    /// Fails if the template is for another cluster, its times are out of range, or the result does not match
+    /// it.
+    pub fn sign(&self, order: &CertificateTemplate) -> Result<Vec<u8>, IssueError> {
+        let params = base_params(order.serial(), order.not_before_ms(), order.not_after_ms())?;
+        let der = match order.kind() {
+            CertificateKind::Leaf { subject, key } if subject.cluster == self.cluster() => {
+                sign_leaf(node_params(params, subject)?, key, &self.issuer)?
+            }
+            CertificateKind::Cross(next) if next.cluster() == self.cluster() => {
+                self.sign_cross_certificate(params, next)?
+            }
+            CertificateKind::Leaf { .. } | CertificateKind::Cross(_) => {
+                return Err(IssueError::Cluster(self.cluster()));
+            }
+        };
+        order.check(&self.root, &der)?;
+        Ok(der)
+    }
+
+    fn sign_cross_certificate(&self, params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
+        let x509 = crate::x509::certificate::parse(next.der()).map_err(RootError::from)?;
+        // An imported root can have any name.
+        let [cluster, name] = root_name(&x509)?;
+        let mut params = authority_params(params, cluster, name, CROSS_PATH_LENGTH);
+        params.use_authority_key_identifier_extension = true;
+        let public = SubjectPublicKeyInfo::from_der(x509.public_key().raw)?;
+        Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
+    }
+}
+
+/// Adds a node's subject and SANs, and for a manager the `serverAuth` usage.
+fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<CertificateParams, IssueError> {
+    let name = &mut params.distinguished_name;
+    name.push(DnType::OrganizationName, subject.cluster.to_string());
+    name.push(DnType::OrganizationalUnitName, subject.role.as_str());
+    name.push(DnType::CommonName, subject.node.to_string());
+    params.subject_alt_names = vec![SanType::URI(subject.uri().try_into()?)];
+    if subject.role == Role::Manager {
+        let name = SanType::DnsName(manager_name(subject.cluster).try_into()?);
+        params.subject_alt_names.push(name);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    }
+    Ok(params)
+}
+
+/// Adds the subject and extensions of a CA with the path length `levels`.
+pub(crate) fn authority_params(
+    mut params: CertificateParams,
+    cluster: &str,
+    name: &str,
+    levels: u8,
+) -> CertificateParams {
+    params.distinguished_name.push(DnType::OrganizationName, cluster);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(levels));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+/// Signs a node's or task's certificate, which is never a CA and always has the `clientAuth` usage.
+pub(crate) fn sign_leaf(
+    mut params: CertificateParams,
+    key: &PublicKey,
+    issuer: &Issuer<'_, impl rcgen::SigningKey>,
+) -> Result<Vec<u8>, IssueError> {
+    let usages = &mut params.extended_key_usages;
+    usages.insert(0, ExtendedKeyUsagePurpose::ClientAuth);
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.use_authority_key_identifier_extension = true;
+    let public = SubjectPublicKeyInfo::from_der(key.spki_der())?;
+    Ok(params.signed_by(&public, issuer)?.der().to_vec())
+}
+
+/// Generates a random serial number that is positive and always has the full length.
+pub(crate) fn generate_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
+    let mut serial = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
+    serial[0] = serial[0] & 0x7f | 0x40;
+    Ok(serial)
+}
+
+/// Returns parameters with only the serial number and validity set.
+pub(crate) fn base_params(
+    serial: [u8; SERIAL_BYTES],
+    not_before_ms: i64,
+    not_after_ms: i64,
+) -> Result<CertificateParams, IssueError> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.serial_number = Some(SerialNumber::from_slice(&serial));
+    params.not_before = date_time_ymd(1970, 1, 1) + since_1970(not_before_ms)?;
+    params.not_after = date_time_ymd(1970, 1, 1) + since_1970(not_after_ms)?;
+    if params.not_before >= params.not_after {
+        return Err(IssueError::Validity);
+    }
+    Ok(params)
+}
+
+/// Converts a timestamp to whole seconds, as X.509 uses. X.509 cannot represent times after the year 9999.
+fn since_1970(millis: i64) -> Result<Duration, IssueError> {
+    const YEAR_10000: u64 = 253_402_300_800;
+    match u64::try_from(millis).map(|millis| millis / 1000) {
+        Ok(seconds @ ..YEAR_10000) => Ok(Duration::from_secs(seconds)),
+        _ => Err(IssueError::Validity),
+    }
+}

@@ -1,0 +1,455 @@
+//! The trust bundle: the root certificates of one cluster, and the verification of certificates against them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_proto::{ClusterId, KeyId, Role, limits};
+use rustls::RootCertStore;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
+
+use crate::peers::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
+use crate::tls::provider;
+use crate::x509::certificate::{self, Certificate, ProfileError, manager_name};
+
+/// Maximum number of roots in a bundle: the old one, the new one, and spares for an interrupted rotation.
+pub const MAX_ROOTS: usize = 4;
+/// Maximum number of intermediates, which are the cross-certificates of rotations that a node missed.
+pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
+/// Path length of a cross-certificate (RFC 5280 §4.2.1.9), which allows for those of later rotations below
+/// it.
+pub(crate) const CROSS_PATH_LENGTH: u8 = 3;
+const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
+
+/// A root certificate that matches the profile: self-signed, for one cluster, and only for signing
+/// certificates.
+#[derive(Debug, Clone)]
+pub struct Root {
+    der: CertificateDer<'static>,
+    cluster: ClusterId,
+    key_id: KeyId,
+    /// DER of its name.
+    pub(crate) name: Vec<u8>,
+    not_before_ms: i64,
+    not_after_ms: i64,
+}
+
+/// An invalid root certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RootError {
+    /// It violates the rules that apply to all certificates.
+    #[error(transparent)]
+    Profile(#[from] ProfileError),
+    /// Its subject or issuer has the wrong form.
+    #[error("a root's subject and issuer must both be O=<cluster id>, CN=<name>")]
+    Name,
+    /// It is not a CA certificate.
+    #[error("a root must be a CA certificate, with critical basic constraints")]
+    Authority,
+    /// Its path length allows no intermediates.
+    #[error("a root's path length must be at least 1, but it is 0")]
+    PathLength,
+    /// A cross-certificate has the wrong path length.
+    #[error("a cross-certificate's path length must be {CROSS_PATH_LENGTH}")]
+    CrossPathLength,
+    /// Its key usage is not exactly `keyCertSign`.
+    #[error("a root's key usage must be critical and allow only certificate signing")]
+    KeyUsage,
+    /// It is not self-signed.
+    #[error("a root must be self-signed")]
+    Signature,
+}
+
+impl Root {
+    /// Parses and validates a root certificate.
+    ///
+    /// # Errors
+    /// Returns the first violation found.
+    pub fn from_der(der: &[u8]) -> Result<Self, RootError> {
+        let x509 = certificate::parse(der)?;
+        let [cluster, _] = root_name(&x509)?;
+        let cluster = cluster.parse().map_err(|_| RootError::Name)?;
+        if x509.subject().as_raw() != x509.issuer().as_raw() {
+            return Err(RootError::Name);
+        }
+        let (not_before_ms, not_after_ms) = certificate::validity(&x509)?;
+        if check_authority(&x509)? == Some(0) {
+            return Err(RootError::PathLength);
+        }
+        x509.verify_signature(None).map_err(|_| RootError::Signature)?;
+        Ok(Self {
+            der: CertificateDer::from(der.to_vec()),
+            cluster,
+            key_id: KeyId::of_spki(x509.public_key().raw),
+            name: x509.subject().as_raw().to_vec(),
+            not_before_ms,
+            not_after_ms,
+        })
+    }
+
+    /// Returns whether `certificate` names this root as its issuer. The handshake verifies the signature.
+    pub fn is_issuer_of(&self, certificate: &Certificate) -> bool {
+        self.name == certificate.issuer
+    }
+
+    /// The certificate itself.
+    pub fn der(&self) -> &[u8] {
+        &self.der
+    }
+
+    /// Returns the cluster that the root belongs to.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// The id of its public key.
+    pub fn key_id(&self) -> KeyId {
+        self.key_id
+    }
+
+    /// Returns whether `other` has the same subject, which would make the issuer of a certificate ambiguous.
+    pub fn has_same_subject(&self, other: &Root) -> bool {
+        self.name == other.name
+    }
+
+    /// Start of validity, milliseconds since 1970.
+    pub fn not_before_ms(&self) -> i64 {
+        self.not_before_ms
+    }
+
+    /// End of validity, milliseconds since 1970.
+    pub fn not_after_ms(&self) -> i64 {
+        self.not_after_ms
+    }
+}
+
+/// Bit 5 of a key usage (RFC 5280 §4.2.1.3), as x509-parser counts.
+const KEY_CERT_SIGN: u16 = 1 << 5;
+
+/// Returns the `O=` and `CN=` of a root's subject, which must have no other attributes.
+pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootError> {
+    let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
+    certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)
+}
+
+/// Checks that the certificate is a CA that may only sign certificates, and returns its path length.
+pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootError> {
+    let (mut basic, mut usage) = (0, 0);
+    let mut levels = None;
+    for extension in x509.extensions() {
+        let (count, fits, otherwise) = match extension.parsed_extension() {
+            ParsedExtension::BasicConstraints(constraints) => {
+                levels = constraints.path_len_constraint;
+                (&mut basic, constraints.ca, RootError::Authority)
+            }
+            ParsedExtension::KeyUsage(bits) => (&mut usage, bits.flags == KEY_CERT_SIGN, RootError::KeyUsage),
+            ParsedExtension::SubjectKeyIdentifier(_) | ParsedExtension::AuthorityKeyIdentifier(_)
+                if !extension.critical =>
+            {
+                continue;
+            }
+            _ => return Err(ProfileError::Extension.into()),
+        };
+        *count += 1;
+        if !fits || !extension.critical {
+            return Err(otherwise);
+        }
+    }
+    match (basic, usage) {
+        (1, 1) => Ok(levels),
+        (1, _) => Err(RootError::KeyUsage),
+        _ => Err(RootError::Authority),
+    }
+}
+
+/// The roots of one cluster, oldest first. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Bundle {
+    roots: Arc<[Root]>,
+    verifiers: Verifiers,
+    former: Option<Arc<PreviousRoot>>,
+}
+
+/// A recently retired root, accepted only for connections between managers.
+#[derive(Debug)]
+struct PreviousRoot {
+    root: Root,
+    /// Verifiers for all roots, including this one.
+    verifiers: Verifiers,
+}
+
+/// Chain verifiers for a set of roots.
+#[derive(Debug, Clone)]
+struct Verifiers {
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Verifiers {
+    fn of<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Self, RootError> {
+        let mut store = RootCertStore::empty();
+        for root in roots {
+            store.add(root.der.clone()).map_err(|_| ProfileError::Encoding)?;
+        }
+        let store = Arc::new(store);
+        let servers = WebPkiServerVerifier::builder_with_provider(store.clone(), provider()).build();
+        let clients = WebPkiClientVerifier::builder_with_provider(store, provider()).build();
+        Ok(Self {
+            servers: servers.expect("a verifier with roots and no revocation list"),
+            clients: clients.expect("a verifier with roots and no revocation list"),
+        })
+    }
+
+    /// Checks role, name, chain and validity of a server's certificate.
+    fn verify_manager(
+        &self,
+        leaf: Certificate,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Certificate, VerifyError> {
+        if leaf.subject.role != Role::Manager {
+            return Err(VerifyError::NotManager(leaf.subject.role));
+        }
+        let name = manager_name(leaf.subject.cluster);
+        let name = ServerName::try_from(name).expect("a cluster id is a DNS label");
+        self.servers
+            .verify_server_cert(&leaf.der().into(), intermediates, &name, &[], now)?;
+        Ok(leaf)
+    }
+}
+
+/// An invalid trust bundle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BundleError {
+    /// None, or too many.
+    #[error("a trust bundle must have 1 to {MAX_ROOTS} roots")]
+    Count,
+    /// One of the roots is invalid.
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The roots belong to different clusters.
+    #[error("all roots of a trust bundle must belong to the same cluster")]
+    Clusters,
+}
+
+impl Bundle {
+    /// Parses the roots of one cluster.
+    ///
+    /// # Errors
+    /// Fails if there are no roots or too many, if one is invalid, or if they belong to different clusters.
+    pub fn from_ders(ders: Vec<Vec<u8>>) -> Result<Self, BundleError> {
+        if ders.is_empty() || ders.len() > MAX_ROOTS {
+            return Err(BundleError::Count);
+        }
+        let roots = ders.iter().map(|der| Root::from_der(der));
+        let roots: Arc<[Root]> = roots.collect::<Result<_, _>>()?;
+        if roots.iter().any(|root| root.cluster != roots[0].cluster) {
+            return Err(BundleError::Clusters);
+        }
+        Ok(Self {
+            verifiers: Verifiers::of(roots.iter())?,
+            roots,
+            former: None,
+        })
+    }
+
+    /// Sets the previous root, which managers still accept from each other. A manager that was offline during
+    /// the rotation must count toward the quorum before it can re-enroll.
+    ///
+    /// # Errors
+    /// Fails if `der` is not a root of this cluster.
+    pub fn with_previous_root(self, der: Option<&[u8]>) -> Result<Self, BundleError> {
+        let Some(der) = der else {
+            return Ok(Self { former: None, ..self });
+        };
+        let root = Root::from_der(der)?;
+        if root.cluster != self.cluster() {
+            return Err(BundleError::Clusters);
+        }
+        let verifiers = Verifiers::of(self.roots.iter().chain([&root]))?;
+        let former = Some(Arc::new(PreviousRoot { root, verifiers }));
+        Ok(Self { former, ..self })
+    }
+
+    /// Returns the previous root, if one is set.
+    pub fn previous_root(&self) -> Option<&[u8]> {
+        self.former.as_ref().map(|former| former.root.der())
+    }
+
+    /// Returns the roots in DER, as sent on the wire and stored in the key file.
+    pub fn ders(&self) -> Vec<Vec<u8>> {
+        self.roots.iter().map(|root| root.der.to_vec()).collect()
+    }
+
+    /// The roots.
+    pub fn roots(&self) -> &[Root] {
+        &self.roots
+    }
+
+    /// Returns the cluster that the roots belong to.
+    pub fn cluster(&self) -> ClusterId {
+        self.roots[0].cluster
+    }
+
+    /// The ids of the roots' keys.
+    pub fn key_ids(&self) -> Vec<Vec<u8>> {
+        self.roots.iter().map(|root| root.key_id.to_wire()).collect()
+    }
+
+    /// The root that this certificate names as its issuer, if it is one of these.
+    pub fn issuer_of(&self, certificate: &Certificate) -> Option<&Root> {
+        self.roots.iter().find(|root| root.is_issuer_of(certificate))
+    }
+
+    /// Returns whether the DER certificate names one of these roots as its issuer.
+    pub(crate) fn issued(&self, der: &[u8]) -> bool {
+        let x509 = certificate::parse(der);
+        x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
+    }
+
+    /// Checks the certificate of a server: chain, validity, profile, role manager, this cluster.
+    ///
+    /// # Errors
+    /// Fails if any check fails. The error is meant for the handshake and the local log.
+    pub fn verify_manager(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Certificate, VerifyError> {
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        self.verifiers.verify_manager(certificate, &intermediates, now)
+    }
+
+    /// Like [`Bundle::verify_manager`], but accepts a recently expired certificate or the previous root, as
+    /// described at [`Bundle::verify_client`].
+    ///
+    /// # Errors
+    /// See [`Bundle::verify_manager`].
+    pub fn verify_member(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Certificate, VerifyError> {
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
+        verifiers.verify_manager(certificate, &intermediates, at)
+    }
+
+    /// Checks the certificate of a client: chain, validity, profile, this cluster.
+    ///
+    /// A manager's certificate may have expired up to [`bulkhead_proto::limits::REENROLL_GRACE`] ago, or come from the
+    /// [previous root](Bundle::with_previous_root), because managers that were offline must count toward the
+    /// quorum before they can re-enroll. The server must check expiry and root itself, and does so for all
+    /// methods except Raft and enrollment.
+    ///
+    /// # Errors
+    /// Fails if any check fails.
+    pub fn verify_client(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Certificate, VerifyError> {
+        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
+        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
+        verifiers.clients.verify_client_cert(leaf, &intermediates, at)?;
+        Ok(certificate)
+    }
+
+    /// Checks a certificate that a node claims to hold, as of `at_ms`: chain, validity, profile, this
+    /// cluster.
+    ///
+    /// # Errors
+    /// Fails if any check fails.
+    pub fn verify_at(
+        &self,
+        certificate: &[u8],
+        chain: &[Vec<u8>],
+        at_ms: i64,
+    ) -> Result<Certificate, VerifyError> {
+        let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
+        let at = Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
+        self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
+    }
+
+    /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the
+    /// previous root, and if it expired recently it is verified as of its expiry.
+    fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
+        if certificate.subject.role != Role::Manager {
+            return (&self.verifiers, now);
+        }
+        let verifiers = self
+            .former
+            .as_ref()
+            .map_or(&self.verifiers, |previous| &previous.verifiers);
+        let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
+        let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
+        match !late.is_zero() && late <= limits::REENROLL_GRACE {
+            true => (verifiers, UnixTime::since_unix_epoch(end)),
+            false => (verifiers, now),
+        }
+    }
+
+    /// Checks the leaf's profile and cluster, and returns it with the intermediates.
+    fn check_profile<'a>(
+        &self,
+        leaf: &CertificateDer<'_>,
+        presented: &[CertificateDer<'a>],
+    ) -> Result<(Certificate, Vec<CertificateDer<'a>>), VerifyError> {
+        if presented.len() > MAX_INTERMEDIATES + MAX_ROLLOVER_NOTES {
+            return Err(VerifyError::Intermediates);
+        }
+        let intermediates = presented.iter().filter(|der| !is_note(der));
+        let intermediates: Vec<CertificateDer<'a>> = intermediates.cloned().collect();
+        if intermediates.len() > MAX_INTERMEDIATES {
+            return Err(VerifyError::Intermediates);
+        }
+        let certificate = Certificate::from_der(leaf)?;
+        if certificate.subject.cluster != self.cluster() {
+            return Err(VerifyError::ForeignCluster(certificate.subject.cluster));
+        }
+        Ok((certificate, intermediates))
+    }
+}
+
+/// An error from verifying a peer's certificate.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum VerifyError {
+    /// The certificate does not match the profile.
+    #[error(transparent)]
+    Profile(#[from] ProfileError),
+    /// The certificate belongs to another cluster.
+    #[error("the certificate belongs to cluster {0}, not to this one")]
+    ForeignCluster(ClusterId),
+    /// The server is not a manager.
+    #[error("the certificate has the role {0}, but only managers can be servers")]
+    NotManager(Role),
+    /// The server is not the manager that was dialed.
+    #[error("the certificate belongs to manager {got}, but manager {wanted} was expected")]
+    WrongManager {
+        /// The manager that was dialed.
+        wanted: bulkhead_proto::NodeId,
+        /// The manager that responded.
+        got: bulkhead_proto::NodeId,
+    },
+    /// The manager's key is not pinned on this node.
+    #[error(
+        "its key belongs to no manager that this node knows: manager {0} presented an outdated key, or \
+         was removed"
+    )]
+    UnknownManager(bulkhead_proto::NodeId),
+    /// A chain that is too long.
+    #[error("the certificate chain has more than {MAX_INTERMEDIATES} intermediates")]
+    Intermediates,
+    /// Chain or validity verification failed.
+    #[error("certificate chain verification failed")]
+    Chain(#[from] rustls::Error),
+}

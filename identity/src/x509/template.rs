@@ -1,0 +1,235 @@
+//! Certificate templates, and verification of a signed certificate against its template.
+//!
+//! A template fixes the entire content of a certificate. The holder of the root key, a local
+//! [`Authority`](crate::Authority) or an external signer, only decides whether to sign.
+
+use bulkhead_proto::{ClusterId, KeyId, Role};
+use x509_parser::certificate::X509Certificate;
+
+use crate::Subject;
+use crate::x509::authority::{self, IssueError};
+use crate::x509::bundle::{self, Root, RootError};
+use crate::x509::certificate::{self, Certificate, ProfileError, SERIAL_BYTES};
+use crate::x509::csr::PublicKey;
+
+/// The kind of certificate, with its subject and key.
+#[derive(Debug, Clone)]
+pub enum CertificateKind {
+    /// A node's certificate.
+    Leaf {
+        /// The node's identity.
+        subject: Subject,
+        /// Its key.
+        key: PublicKey,
+    },
+    /// A cross-certificate with the name and key of the next root.
+    Cross(Root),
+}
+
+/// The content of a certificate that is to be signed.
+#[derive(Debug, Clone)]
+pub struct CertificateTemplate {
+    serial: [u8; SERIAL_BYTES],
+    not_before_ms: i64,
+    not_after_ms: i64,
+    kind: CertificateKind,
+}
+
+/// A mismatch between a certificate and its template.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TemplateMismatchError {
+    /// The leaf does not match the profile, for example because it is a CA.
+    #[error("it does not match the certificate profile")]
+    Profile(#[from] ProfileError),
+    /// The cross-certificate does not match its profile.
+    #[error("it does not match the profile of a cross-certificate")]
+    Cross(#[source] RootError),
+    /// Another key.
+    #[error("its key is not the requested one")]
+    Key,
+    /// Another cluster.
+    #[error("it is for cluster {0}, not the requested one")]
+    Cluster(ClusterId),
+    /// Another role.
+    #[error("its role is {got}, but {wanted} was requested")]
+    Role {
+        /// The requested role.
+        wanted: Role,
+        /// The certificate's role.
+        got: Role,
+    },
+    /// Another node, or another name than that of the next root.
+    #[error("its subject is not the requested one")]
+    Subject,
+    /// Another serial number: an older certificate, perhaps.
+    #[error("its serial number is not the requested one")]
+    Serial,
+    /// Other times.
+    #[error(
+        "it is valid from {not_before} to {not_after} (seconds since 1970), which is not the requested \
+         period"
+    )]
+    Validity {
+        /// Its start.
+        not_before: i64,
+        /// Its end.
+        not_after: i64,
+    },
+    /// It names another issuer than the root.
+    #[error("its issuer is not the root")]
+    Issuer,
+    /// The root's key did not sign it.
+    #[error("its signature was not made with the root's key")]
+    Signature,
+}
+
+/// X.509 times have a resolution of one second.
+const SECOND_MS: i64 = 1_000;
+
+impl CertificateTemplate {
+    /// Creates a template for a node's certificate with a new serial number. Times are milliseconds since
+    /// 1970, truncated to whole seconds.
+    ///
+    /// # Errors
+    /// Fails if the random number generator fails.
+    pub fn leaf(
+        subject: Subject,
+        key: &PublicKey,
+        not_before_ms: i64,
+        not_after_ms: i64,
+    ) -> Result<Self, IssueError> {
+        let serial = authority::generate_serial()?;
+        let key = key.clone();
+        let kind = CertificateKind::Leaf { subject, key };
+        Ok(Self::with_serial(serial, kind, not_before_ms, not_after_ms))
+    }
+
+    /// Creates a template for the cross-certificate from `root` to `next`, for nodes that trust only `root`
+    /// so far. It is valid from `now_ms` for as long as both roots are.
+    ///
+    /// # Errors
+    /// Fails if the roots belong to different clusters, or the random number generator fails.
+    pub fn cross(root: &Root, next: &Root, now_ms: i64) -> Result<Self, IssueError> {
+        if next.cluster() != root.cluster() {
+            return Err(IssueError::Cluster(root.cluster()));
+        }
+        let end = next.not_after_ms().min(root.not_after_ms());
+        let kind = CertificateKind::Cross(next.clone());
+        Ok(Self::with_serial(
+            authority::generate_serial()?,
+            kind,
+            now_ms,
+            end,
+        ))
+    }
+
+    /// Creates a template with a given serial number, as a signer does for a received request.
+    pub fn with_serial(
+        serial: [u8; SERIAL_BYTES],
+        kind: CertificateKind,
+        not_before_ms: i64,
+        not_after_ms: i64,
+    ) -> Self {
+        Self {
+            serial,
+            not_before_ms: not_before_ms.div_euclid(SECOND_MS) * SECOND_MS,
+            not_after_ms: not_after_ms.div_euclid(SECOND_MS) * SECOND_MS,
+            kind,
+        }
+    }
+
+    /// Returns the kind of certificate.
+    pub fn kind(&self) -> &CertificateKind {
+        &self.kind
+    }
+
+    /// The serial number.
+    pub fn serial(&self) -> [u8; SERIAL_BYTES] {
+        self.serial
+    }
+
+    /// Start of validity, milliseconds since 1970, whole seconds.
+    pub fn not_before_ms(&self) -> i64 {
+        self.not_before_ms
+    }
+
+    /// End of validity, milliseconds since 1970, whole seconds.
+    pub fn not_after_ms(&self) -> i64 {
+        self.not_after_ms
+    }
+
+    /// Checks that the DER certificate matches this template and is signed by `root`.
+    ///
+    /// # Errors
+    /// Returns the first mismatch found.
+    pub fn check(&self, root: &Root, der: &[u8]) -> Result<(), TemplateMismatchError> {
+        let x509 = match &self.kind {
+            CertificateKind::Leaf { subject, key } => {
+                let leaf = Certificate::from_der(der)?;
+                check_subject(*subject, leaf.subject())?;
+                if leaf.key_id() != key.key_id() {
+                    return Err(TemplateMismatchError::Key);
+                }
+                certificate::parse(der)?
+            }
+            CertificateKind::Cross(next) => {
+                let x509 =
+                    certificate::parse(der).map_err(|error| TemplateMismatchError::Cross(error.into()))?;
+                let levels = bundle::check_authority(&x509).map_err(TemplateMismatchError::Cross)?;
+                if levels != Some(bundle::CROSS_PATH_LENGTH.into()) {
+                    return Err(TemplateMismatchError::Cross(RootError::CrossPathLength));
+                }
+                if x509.subject().as_raw() != next.name {
+                    return Err(TemplateMismatchError::Subject);
+                }
+                if KeyId::of_spki(x509.public_key().raw) != next.key_id() {
+                    return Err(TemplateMismatchError::Key);
+                }
+                x509
+            }
+        };
+        self.check_common_fields(root, &x509)
+    }
+
+    /// Checks the fields common to leaves and cross-certificates.
+    fn check_common_fields(
+        &self,
+        root: &Root,
+        x509: &X509Certificate<'_>,
+    ) -> Result<(), TemplateMismatchError> {
+        let (not_before_ms, not_after_ms) = certificate::validity(x509)?;
+        if (not_before_ms, not_after_ms) != (self.not_before_ms, self.not_after_ms) {
+            return Err(TemplateMismatchError::Validity {
+                not_before: not_before_ms / SECOND_MS,
+                not_after: not_after_ms / SECOND_MS,
+            });
+        }
+        if x509.raw_serial() != self.serial {
+            return Err(TemplateMismatchError::Serial);
+        }
+        // Chain verifiers compare names byte by byte.
+        if x509.issuer().as_raw() != root.name {
+            return Err(TemplateMismatchError::Issuer);
+        }
+        let issuer = certificate::parse(root.der())?;
+        x509.verify_signature(Some(issuer.public_key()))
+            .map_err(|_| TemplateMismatchError::Signature)
+    }
+}
+
+fn check_subject(wanted: Subject, got: Subject) -> Result<(), TemplateMismatchError> {
+    if got.cluster != wanted.cluster {
+        return Err(TemplateMismatchError::Cluster(got.cluster));
+    }
+    if got.role != wanted.role {
+        let (wanted, got) = (wanted.role, got.role);
+        return Err(TemplateMismatchError::Role { wanted, got });
+    }
+    match got.node == wanted.node {
+        true => Ok(()),
+        false => Err(TemplateMismatchError::Subject),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,173 @@
+use bulkhead_proto::NodeId;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose, date_time_ymd};
+
+use super::*;
+use crate::testing::{CLUSTER, HOUR_MS, authority, now_ms, subject};
+use crate::x509::csr;
+use crate::{Authority, Key};
+
+const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
+
+fn public(key: &Key) -> PublicKey {
+    csr::public_key(&key.csr().expect("a request")).expect("our own")
+}
+
+fn root(authority: &Authority) -> Root {
+    Root::from_der(authority.root_der()).expect("a root")
+}
+
+/// Returns a root with the given common name.
+fn named(name: &str) -> Authority {
+    let key = Key::generate().expect("a key");
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, CLUSTER.to_string());
+    params.distinguished_name.push(DnType::CommonName, name);
+    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2090, 1, 1));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let der = params.self_signed(&key).expect("signed").der().to_vec();
+    Authority::from_parts(&der, key.pkcs8()).expect("its own key")
+}
+
+/// Returns a modified copy of `order`.
+fn with(order: &CertificateTemplate, change: impl FnOnce(&mut CertificateTemplate)) -> CertificateTemplate {
+    let mut other = order.clone();
+    change(&mut other);
+    other
+}
+
+#[test]
+fn each_template_mismatch_is_reported() {
+    use TemplateMismatchError as D;
+    let signs = named("a root");
+    let (root, key) = (root(&signs), public(&Key::generate().expect("a key")));
+    let now = now_ms();
+    let leaf = |subject: Subject, key: &PublicKey| CertificateKind::Leaf {
+        subject,
+        key: key.clone(),
+    };
+    let wanted = subject(Role::Worker, 1);
+    let order = CertificateTemplate::leaf(wanted, &key, now, now + HOUR_MS).expect("ordered");
+    let sent = |other: &CertificateTemplate| signs.sign(other).expect("signed");
+    assert_eq!(order.check(&root, &sent(&order)), Ok(()));
+
+    let other_key = public(&Key::generate().expect("a key"));
+    let differs = |change: &dyn Fn(&mut CertificateTemplate)| {
+        let der = sent(&with(&order, change));
+        order.check(&root, &der).expect_err("it differs")
+    };
+    assert_eq!(
+        differs(&|template| template.kind = leaf(wanted, &other_key)),
+        D::Key
+    );
+    assert_eq!(
+        differs(&|template| template.kind = leaf(subject(Role::Manager, 1), &key)),
+        D::Role {
+            wanted: Role::Worker,
+            got: Role::Manager
+        }
+    );
+    assert_eq!(
+        differs(&|template| template.kind = leaf(subject(Role::Worker, 2), &key)),
+        D::Subject
+    );
+    assert_eq!(differs(&|template| template.serial[5] ^= 1), D::Serial);
+    type Edit = fn(&mut CertificateTemplate);
+    let times: [(&str, Edit); 4] = [
+        ("expired", |template| {
+            template.not_before_ms -= YEAR_MS;
+            template.not_after_ms -= YEAR_MS;
+        }),
+        ("ten years", |template| template.not_after_ms += 10 * YEAR_MS),
+        ("a second longer", |template| template.not_after_ms += 1_000),
+        ("a second earlier", |template| template.not_before_ms -= 1_000),
+    ];
+    for (what, change) in times {
+        assert!(matches!(differs(&change), D::Validity { .. }), "{what}");
+    }
+    // A CA certificate, whether a root or a cross-certificate.
+    for der in [
+        signs.root_der().to_vec(),
+        signs
+            .cross_sign(&self::root(&named("another")), now)
+            .expect("a cross-certificate"),
+    ] {
+        assert!(matches!(order.check(&root, &der), Err(D::Profile(_))));
+    }
+    // Another root, with another name, or with the same.
+    let by = |authority: &Authority| authority.sign(&order).expect("signed");
+    assert_eq!(order.check(&root, &by(&named("another"))), Err(D::Issuer));
+    assert_eq!(order.check(&root, &by(&named("a root"))), Err(D::Signature));
+    let mut torn = sent(&order);
+    *torn.last_mut().expect("bytes") ^= 1;
+    assert!(matches!(
+        order.check(&root, &torn),
+        Err(D::Signature | D::Profile(_))
+    ));
+    for nothing in [Vec::new(), b"no certificate".to_vec(), vec![0x30; 1 << 16]] {
+        assert!(matches!(order.check(&root, &nothing), Err(D::Profile(_))));
+    }
+}
+
+#[test]
+fn cross_certificate_must_match_name_key_and_path_length() {
+    use TemplateMismatchError as D;
+    let (signs, next) = (authority(), authority());
+    let (root, next_root) = (root(&signs), self::root(&next));
+    let now = now_ms();
+    let order = CertificateTemplate::cross(&root, &next_root, now).expect("ordered");
+    let der = signs.sign(&order).expect("signed");
+    assert_eq!(order.check(&root, &der), Ok(()));
+    let other = with(&order, |template| {
+        template.kind = CertificateKind::Cross(self::root(&authority()))
+    });
+    let other = signs.sign(&other).expect("signed");
+    assert_eq!(order.check(&root, &other), Err(D::Subject));
+    let longer = with(&order, |template| template.not_after_ms -= HOUR_MS);
+    let longer = signs.sign(&longer).expect("signed");
+    assert!(matches!(order.check(&root, &longer), Err(D::Validity { .. })));
+    // A root's path length is one more than a cross-certificate's.
+    assert_eq!(
+        order.check(&root, next.root_der()),
+        Err(D::Cross(RootError::CrossPathLength))
+    );
+    let key = public(&Key::generate().expect("a key"));
+    let leaf = signs.issue(&subject(Role::Manager, 1), &key, now, now + HOUR_MS);
+    let leaf = leaf.expect("signed");
+    assert!(matches!(order.check(&root, &leaf), Err(D::Cross(_))));
+    // The same name with another key.
+    let (one, two) = (self::root(&named("next")), self::root(&named("next")));
+    let order = CertificateTemplate::cross(&root, &one, now).expect("ordered");
+    let other = with(&order, |template| template.kind = CertificateKind::Cross(two));
+    let der = signs.sign(&other).expect("signed");
+    assert_eq!(order.check(&root, &der), Err(D::Key));
+}
+
+#[test]
+fn certificate_of_other_cluster_is_rejected() {
+    let elsewhere = ClusterId::from_bytes([8; 16]);
+    let other = Authority::generate(elsewhere, now_ms() - HOUR_MS).expect("a root");
+    let key = public(&Key::generate().expect("a key"));
+    let order = |cluster| {
+        let subject = Subject {
+            cluster,
+            node: NodeId::from_bytes([1; 16]),
+            role: Role::Worker,
+        };
+        CertificateTemplate::leaf(subject, &key, now_ms(), now_ms() + HOUR_MS).expect("ordered")
+    };
+    let der = other.sign(&order(elsewhere)).expect("signed");
+    let own = authority();
+    assert_eq!(
+        order(CLUSTER).check(&root(&own), &der),
+        Err(TemplateMismatchError::Cluster(elsewhere))
+    );
+    assert!(
+        own.sign(&order(elsewhere)).is_err(),
+        "it signs for its own cluster alone"
+    );
+    assert!(CertificateTemplate::cross(&root(&own), &root(&other), now_ms()).is_err());
+}

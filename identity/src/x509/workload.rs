@@ -1,0 +1,516 @@
+//! Workload identity: the SPIFFE certificate (X.509-SVID) that a task presents to other tasks, valid for an
+//! hour.
+//!
+//! It names a service and one of its tasks. Its issuer is not a cluster root, so no manager RPC accepts it,
+//! and node certificates are not accepted here. The proxy on the task's node holds the key; the task never
+//! sees it. Ingress traffic from a published port has an identity too: that of the worker where it entered.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use bulkhead_proto::{ClusterId, NodeId, TaskId};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::Key;
+use crate::platform::environment::{Clock as _, SystemClock};
+use crate::tls::{finish_client, finish_server, provider, verifying_servers};
+use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
+
+/// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
+const ALPN: &[u8] = b"bulkhead-call";
+/// Maximum number of issuers that are trusted at once: one per key ring epoch.
+pub const MAX_ISSUERS: usize = 16;
+
+/// The SPIFFE identity of a client or server in the mesh.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Workload {
+    /// The trust domain.
+    pub cluster: ClusterId,
+    /// The identity within the trust domain.
+    pub path: WorkloadPath,
+}
+
+/// The path of a workload's SPIFFE id.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WorkloadPath {
+    /// `spiffe://<cluster>/service/<service>/task/<task>`
+    Task {
+        /// The service's name.
+        service: String,
+        /// The task's id.
+        task: TaskId,
+    },
+    /// `spiffe://<cluster>/service/<service>`: an application that holds its own key, from the Workload API.
+    /// Proxies do not accept this identity, so a leaked key gives no access to the mesh.
+    Application {
+        /// The service's name.
+        service: String,
+    },
+    /// `spiffe://<cluster>/ingress/<node>`: external clients of a published port on this worker. It is only
+    /// ever a client.
+    Ingress(NodeId),
+}
+
+/// An error from parsing or verifying a workload identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum WorkloadError {
+    /// The URI is not a workload's SPIFFE id.
+    #[error(
+        "invalid workload identity: expected spiffe://<cluster>/service/<name>/task/<id>, /service/<name> \
+         or /ingress/<node>"
+    )]
+    Uri,
+    /// Not X.509, too long, or without exactly one name, a URI (X509-SVID §2).
+    #[error("a task's certificate must have exactly one subject alternative name, which must be a URI")]
+    Certificate,
+    /// No issuer of this cluster signed the certificate, or it has expired.
+    #[error("the certificate is not signed by an issuer of this cluster, or it has expired")]
+    Untrusted,
+    /// The list of issuers is invalid.
+    #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]
+    Issuers,
+}
+
+impl fmt::Display for Workload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = self.cluster;
+        match &self.path {
+            WorkloadPath::Task { service, task } => {
+                write!(f, "spiffe://{cluster}/service/{service}/task/{task}")
+            }
+            WorkloadPath::Application { service } => write!(f, "spiffe://{cluster}/service/{service}"),
+            WorkloadPath::Ingress(node) => write!(f, "spiffe://{cluster}/ingress/{node}"),
+        }
+    }
+}
+
+impl FromStr for Workload {
+    type Err = WorkloadError;
+
+    fn from_str(text: &str) -> Result<Self, WorkloadError> {
+        // Accept only the canonical form, so that each task has exactly one name.
+        let read = parse(text).filter(|read| read.to_string() == text);
+        read.ok_or(WorkloadError::Uri)
+    }
+}
+
+fn parse(text: &str) -> Option<Workload> {
+    let (cluster, path) = text.strip_prefix("spiffe://")?.split_once('/')?;
+    let workload_path = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
+        ["service", "", ..] => return None,
+        ["service", service, "task", task] => WorkloadPath::Task {
+            service: service.to_owned(),
+            task: task.parse().ok()?,
+        },
+        ["service", service] => WorkloadPath::Application {
+            service: service.to_owned(),
+        },
+        ["ingress", node] => WorkloadPath::Ingress(node.parse().ok()?),
+        _ => return None,
+    };
+    let cluster = cluster.parse().ok()?;
+    Some(Workload {
+        cluster,
+        path: workload_path,
+    })
+}
+
+impl Workload {
+    /// Returns the identity in a certificate. [`Issuers`] verifies the signature.
+    ///
+    /// # Errors
+    /// Fails if the certificate has no valid workload identity.
+    pub fn from_certificate(der: &[u8]) -> Result<Self, WorkloadError> {
+        if der.len() > MAX_CERTIFICATE_BYTES {
+            return Err(WorkloadError::Certificate);
+        }
+        let (rest, x509) = X509Certificate::from_der(der).map_err(|_| WorkloadError::Certificate)?;
+        // A duplicate extension is an error here.
+        let names = x509.subject_alternative_name().ok().flatten();
+        match (rest, names.map(|extension| &extension.value.general_names[..])) {
+            ([], Some([GeneralName::URI(only)])) => only.parse(),
+            _ => Err(WorkloadError::Certificate),
+        }
+    }
+
+    /// Returns the task id, if this is a task's identity.
+    fn task(&self) -> Option<TaskId> {
+        match &self.path {
+            WorkloadPath::Task { task, .. } => Some(*task),
+            WorkloadPath::Application { .. } | WorkloadPath::Ingress(_) => None,
+        }
+    }
+}
+
+/// Returns a certificate's remaining validity by this machine's clock, or `None` if it does not parse.
+pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
+    let (_, x509) = X509Certificate::from_der(der).ok()?;
+    let end = u64::try_from(x509.validity().not_after.timestamp()).ok()?;
+    let now = Duration::from_millis(SystemClock::start().wall_millis());
+    Some(Duration::from_secs(end).saturating_sub(now))
+}
+
+/// The key and certificate of a task or of a node's ingress.
+#[derive(Debug, Clone)]
+pub struct Svid {
+    /// The identity.
+    pub workload: Workload,
+    /// DER.
+    pub certificate: Vec<u8>,
+    /// Its key.
+    pub key: Key,
+}
+
+impl Svid {
+    fn certified(&self) -> Arc<CertifiedKey> {
+        let certificate = CertificateDer::from(self.certificate.clone());
+        Arc::new(CertifiedKey::new(vec![certificate], Arc::new(self.key.clone())))
+    }
+}
+
+/// The trusted issuers of a cluster's workload certificates.
+#[derive(Debug, Clone)]
+pub struct Issuers(Arc<dyn ClientCertVerifier>);
+
+impl Issuers {
+    /// Parses the issuers' DER certificates.
+    ///
+    /// # Errors
+    /// [`WorkloadError::Issuers`].
+    pub fn from_ders<'a>(ders: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, WorkloadError> {
+        let mut store = RootCertStore::empty();
+        for der in ders {
+            let added = store.add(CertificateDer::from(der.to_vec()));
+            added.map_err(|_| WorkloadError::Issuers)?;
+        }
+        if store.len() > MAX_ISSUERS {
+            return Err(WorkloadError::Issuers);
+        }
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider()).build();
+        clients.map(Self).map_err(|_| WorkloadError::Issuers)
+    }
+
+    /// Verifies a certificate and returns its identity. Tasks are both clients and servers, so one check
+    /// serves both sides.
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Workload, WorkloadError> {
+        let verified = self.0.verify_client_cert(leaf, intermediates, now);
+        verified.map_err(|_| WorkloadError::Untrusted)?;
+        Workload::from_certificate(leaf)
+    }
+}
+
+/// Returns the TLS configuration with which `client` connects to exactly the task `upstream`.
+pub fn client_config(client: &Svid, issuers: &Issuers, upstream: TaskId) -> Arc<ClientConfig> {
+    let issuers = issuers.clone();
+    let cluster = client.workload.cluster;
+    let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
+        match issuers.verify(leaf, intermediates, now) {
+            Ok(found) if (found.cluster, found.task()) == (cluster, Some(upstream)) => Ok(()),
+            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }));
+    Arc::new(finish_client(builder, Some(client.certified()), ALPN))
+}
+
+/// Returns the SNI name that selects a task.
+pub fn server_name(task: TaskId) -> ServerName<'static> {
+    ServerName::try_from(format!("{task}.task")).expect("26 letters and digits are a DNS label")
+}
+
+/// Returns the TLS server configuration for a node's tasks. Clients must have a certificate from the same
+/// issuers.
+pub fn server_config(tasks: &TaskCertResolver, issuers: &Issuers) -> Arc<ServerConfig> {
+    Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
+}
+
+/// The certificates of a node's tasks that accept connections. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
+
+impl TaskCertResolver {
+    /// Replaces all certificates.
+    pub fn set<'a>(&self, svids: impl Iterator<Item = &'a Svid>) {
+        let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();
+    }
+}
+
+impl ResolvesServerCert for TaskCertResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let task = hello.server_name()?.strip_suffix(".task")?.parse().ok()?;
+        let tasks = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        tasks.get(&task).cloned()
+    }
+}
+
+#[cfg(any(test, feature = "authority"))]
+pub use authority::Issuer;
+
+/// Issuing of workload certificates, which only managers do.
+#[cfg(any(test, feature = "authority"))]
+mod authority {
+    use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
+    use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, PKCS_ED25519, SanType};
+    use ring::hkdf::{HKDF_SHA256, Salt};
+    use rustls_pki_types::PrivatePkcs8KeyDer;
+    use zeroize::Zeroizing;
+
+    use super::*;
+    use crate::IssueError;
+    use crate::platform::environment::millis;
+    use crate::x509::authority::{authority_params, base_params, generate_serial, sign_leaf};
+    use crate::x509::csr::PublicKey;
+
+    /// The PKCS#8 prefix of an Ed25519 key, before its 32 bytes (RFC 8410 §7).
+    const PKCS8_PREFIX: [u8; 16] = [
+        0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+    ];
+    /// Certificates are backdated, because a node's clock may be behind the signing manager's.
+    const BACKDATE_MS: i64 = 60_000;
+
+    /// The CA for workload certificates. It is derived from a secret that all managers have, so each can sign
+    /// on its own, nothing extra is stored, and a new secret yields a new issuer.
+    #[derive(Debug)] // rcgen prints no key
+    pub struct Issuer {
+        cluster: ClusterId,
+        der: Vec<u8>,
+        issuer: rcgen::Issuer<'static, KeyPair>,
+    }
+
+    impl Issuer {
+        /// Derives the issuer for one epoch of a cluster's key ring.
+        ///
+        /// # Errors
+        /// Fails if the certificate cannot be created.
+        pub fn derive(cluster: ClusterId, epoch: u32, secret: &[u8; 32]) -> Result<Self, IssueError> {
+            let mut pkcs8 = Zeroizing::new([0; PKCS8_PREFIX.len() + 32]);
+            pkcs8[..PKCS8_PREFIX.len()].copy_from_slice(&PKCS8_PREFIX);
+            let salt = Salt::new(HKDF_SHA256, b"bulkhead issuer of tasks 1");
+            let info = [cluster.as_bytes().as_slice(), &epoch.to_be_bytes()];
+            let extracted = salt.extract(secret);
+            let expanded = extracted.expand(&info, HKDF_SHA256);
+            let filled = expanded.and_then(|key| key.fill(&mut pkcs8[PKCS8_PREFIX.len()..]));
+            filled.map_err(|_| IssueError::Key)?;
+            let key = PrivatePkcs8KeyDer::from(pkcs8.as_slice());
+            let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?;
+            // The certificate is identical on every manager: its times are fixed, and Ed25519 signatures are
+            // deterministic.
+            let number = [&[1; 12][..], &epoch.to_be_bytes()].concat();
+            let number = number.try_into().expect("16 bytes");
+            let validity = base_params(number, 0, i64::from(u32::MAX) * 1_000)?;
+            let own = authority_params(validity, &cluster.to_string(), &format!("tasks {epoch}"), 0);
+            let der = own.self_signed(&key)?.der().to_vec();
+            let issuer = rcgen::Issuer::from_ca_cert_der(&CertificateDer::from(der.as_slice()), key)?;
+            Ok(Self { cluster, der, issuer })
+        }
+
+        /// Its certificate, DER.
+        pub fn der(&self) -> &[u8] {
+            &self.der
+        }
+
+        /// Issues a certificate for a workload's key, valid for [`WORKLOAD_CERTIFICATE_VALIDITY`] from now.
+        ///
+        /// # Errors
+        /// Fails if the time is out of range or the workload belongs to another cluster.
+        pub fn issue(
+            &self,
+            workload: &Workload,
+            key: &PublicKey,
+            now_ms: i64,
+        ) -> Result<Vec<u8>, IssueError> {
+            if workload.cluster != self.cluster {
+                return Err(IssueError::Cluster(self.cluster));
+            }
+            let from = now_ms.saturating_sub(BACKDATE_MS).max(0);
+            let mut leaf = base_params(
+                generate_serial()?,
+                from,
+                now_ms.saturating_add(millis(WORKLOAD_CERTIFICATE_VALIDITY)),
+            )?;
+            let name = &mut leaf.distinguished_name;
+            name.push(DnType::OrganizationName, workload.cluster.to_string());
+            let id = match &workload.path {
+                WorkloadPath::Task { task, .. } => task.to_string(),
+                WorkloadPath::Application { service } => service.clone(),
+                WorkloadPath::Ingress(node) => node.to_string(),
+            };
+            name.push(DnType::CommonName, id);
+            leaf.subject_alt_names = vec![SanType::URI(workload.to_string().try_into()?)];
+            leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+            sign_leaf(leaf, key, &self.issuer)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::Role;
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::*;
+    use crate::testing::{self, CLUSTER, HOUR_MS, now_ms};
+    use crate::x509::csr::PublicKey;
+
+    fn workload(service: &str, task: u8) -> Workload {
+        let party = WorkloadPath::Task {
+            service: service.into(),
+            task: TaskId::from_bytes([task; 16]),
+        };
+        Workload {
+            cluster: CLUSTER,
+            path: party,
+        }
+    }
+
+    fn svid(issuer: &Issuer, workload: Workload, at_ms: i64) -> Svid {
+        let key = Key::generate().expect("a key");
+        let public = PublicKey::from_spki(&key.public()).expect("P-256");
+        Svid {
+            certificate: issuer.issue(&workload, &public, at_ms).expect("issued"),
+            workload,
+            key,
+        }
+    }
+
+    fn issuer(epoch: u32) -> Issuer {
+        Issuer::derive(CLUSTER, epoch, &[7; 32]).expect("derived")
+    }
+
+    /// Returns the client identity that the server sees, if the handshake succeeds on both sides.
+    async fn handshake(client: &Svid, server: &Svid, expected: u8, trusted: &Issuer) -> Option<Workload> {
+        let issuers = Issuers::from_ders([trusted.der()]).expect("issuers");
+        let expected = TaskId::from_bytes([expected; 16]);
+        let tasks = TaskCertResolver::default();
+        tasks.set([server].into_iter());
+        let acceptor = TlsAcceptor::from(server_config(&tasks, &issuers));
+        let connector = TlsConnector::from(client_config(client, &issuers, expected));
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let (near, far) = tokio::join!(
+            connector.connect(server_name(expected), near),
+            acceptor.accept(far)
+        );
+        let (_near, far) = (near.ok()?, far.ok()?);
+        let presented = far.get_ref().1.peer_certificates()?;
+        Workload::from_certificate(presented.first()?).ok()
+    }
+
+    #[test]
+    fn spiffe_id_round_trips_and_malformed_is_rejected() {
+        let name = workload("shop.web", 2);
+        let text = name.to_string();
+        assert_eq!(text.parse(), Ok(name));
+        let entrance = Workload {
+            cluster: CLUSTER,
+            path: WorkloadPath::Ingress(NodeId::from_bytes([3; 16])),
+        };
+        assert_eq!(entrance.to_string().parse(), Ok(entrance));
+        let program = text.split("/task/").next().expect("a service");
+        assert_eq!(
+            program.parse::<Workload>().map(|parsed| parsed.to_string()),
+            Ok(program.to_owned())
+        );
+        for bad in [
+            text.replace("/task/", "/node/"),
+            text.replace("shop.web", ""),
+            text.replace("shop.web", "a/b"),
+            text.replace("spiffe", "https"),
+            format!("{text}/"),
+            text.to_uppercase(),
+        ] {
+            assert_eq!(bad.parse::<Workload>(), Err(WorkloadError::Uri), "{bad}");
+        }
+    }
+
+    #[test]
+    fn issuer_is_deterministic_per_epoch_and_secret() {
+        assert_eq!(issuer(1).der(), issuer(1).der());
+        assert_ne!(issuer(1).der(), issuer(2).der());
+        let other = Issuer::derive(CLUSTER, 1, &[8; 32]).expect("derived");
+        assert_ne!(issuer(1).der(), other.der());
+    }
+
+    #[tokio::test]
+    async fn tasks_authenticate_each_other() {
+        let (one, now) = (issuer(1), now_ms());
+        let (web, api) = (
+            svid(&one, workload("web", 1), now),
+            svid(&one, workload("api", 2), now),
+        );
+        assert_eq!(handshake(&web, &api, 2, &one).await, Some(web.workload.clone()));
+
+        let another = workload("api", 3);
+        assert_eq!(
+            handshake(&web, &api, 3, &one).await,
+            None,
+            "another task of the service"
+        );
+        let forged = Svid {
+            workload: another.clone(),
+            ..api.clone()
+        };
+        assert_eq!(
+            handshake(&web, &forged, 3, &one).await,
+            None,
+            "a task that shows another's certificate"
+        );
+        let outside = Workload {
+            cluster: CLUSTER,
+            path: WorkloadPath::Ingress(NodeId::from_bytes([2; 16])),
+        };
+        let outside = svid(&one, outside, now);
+        assert_eq!(
+            handshake(&outside, &api, 2, &one).await,
+            Some(outside.workload.clone()),
+            "a published port"
+        );
+        let posing = Svid {
+            workload: api.workload.clone(),
+            ..outside
+        };
+        assert_eq!(
+            handshake(&web, &posing, 2, &one).await,
+            None,
+            "a worker that poses as a task"
+        );
+        let expired = svid(&one, workload("web", 1), now - 2 * HOUR_MS);
+        assert_eq!(
+            handshake(&expired, &api, 2, &one).await,
+            None,
+            "an expired certificate"
+        );
+        let former = svid(&issuer(2), workload("web", 1), now);
+        assert_eq!(handshake(&former, &api, 2, &one).await, None, "another issuer");
+    }
+
+    #[tokio::test]
+    async fn node_and_task_certificates_are_not_interchangeable() {
+        let (one, now) = (issuer(1), now_ms());
+        let api = svid(&one, workload("api", 2), now);
+        let authority = testing::authority();
+        let node = testing::credentials(&authority, Role::Worker, 1);
+        let posing = Svid {
+            workload: workload("web", 1),
+            certificate: node.certificate.der().to_vec(),
+            key: node.key.clone(),
+        };
+        assert_eq!(handshake(&posing, &api, 2, &one).await, None);
+        let bundle = node.bundle.clone();
+        let shown = CertificateDer::from(api.certificate.clone());
+        assert!(bundle.verify_client(&shown, &[], UnixTime::now()).is_err());
+    }
+}

@@ -1,0 +1,509 @@
+//! The control API for operators. Each method reads one snapshot of the state, plans with a pure function,
+//! and commits the changes.
+//!
+//! The authorization layer has already run: the caller is in the request's [`Principal`], and the replica was
+//! fresh.
+
+mod audit;
+mod backup;
+mod change;
+mod check;
+mod cluster;
+mod commit;
+mod configs;
+mod create;
+mod discovery;
+pub(crate) mod exec;
+mod exposure;
+mod grants;
+mod health;
+mod images;
+mod join_tokens;
+mod list;
+mod log_merge;
+mod logs;
+mod networks;
+mod nodes;
+mod object;
+mod operators;
+mod pending_joins;
+mod pull;
+mod rebalance;
+mod registries;
+mod remove;
+mod rotation;
+mod secrets;
+mod services;
+mod stacks;
+mod status;
+mod tasks;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+mod traffic;
+mod values;
+mod volumes;
+mod watch;
+
+use std::sync::Arc;
+
+use bulkhead_identity::platform::environment::blocking;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
+use bulkhead_proto::wire::{self, AuditAction, ChangeResponse, Cluster, Kind, WatchResponse};
+use bulkhead_raft::state::State;
+use futures::FutureExt as _;
+use futures::stream::BoxStream;
+use tonic::{Request, Response, Status, Streaming};
+use zeroize::Zeroizing;
+
+use self::change::{MAX_PLAN_ATTEMPTS, cluster, conflict_error, plan_if_retry, request_id};
+use crate::api::status_error::internal;
+use crate::auth::authz::Principal;
+use crate::ca::{self, Ca};
+use crate::context::Context;
+use crate::dispatcher::execs::Outputs;
+use crate::image_store::Registry;
+use crate::keys::autolock::{self, AutolockError};
+use crate::keys::key_ring;
+use crate::replication::peers::Peers;
+
+pub(crate) use health::health;
+
+/// The control service. Clones share the same state.
+#[derive(Debug, Clone)]
+pub(crate) struct Control {
+    pub(crate) context: Arc<Context>,
+    /// The store of image blobs.
+    pub(crate) registry: Registry,
+    /// Signs certificates.
+    pub(crate) ca: Ca,
+    /// The other managers, for reaching the workers connected to them.
+    pub(crate) peers: Peers,
+}
+
+impl Control {
+    /// Returns the gRPC server.
+    pub(crate) fn into_server(self) -> ControlServer<Self> {
+        ControlServer::new(self)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+    }
+
+    fn state(&self) -> State {
+        self.context.replica.state()
+    }
+
+    fn now(&self) -> i64 {
+        self.context.now_ms()
+    }
+
+    fn renewed_lock(&self, cluster: &Cluster) -> Result<wire::Autolock, AutolockError> {
+        autolock::with_new_key(cluster, &self.context.key_ring, &*self.context.entropy)
+    }
+}
+
+type ControlResult<T> = Result<Response<T>, Status>;
+
+fn split<T>(request: Request<T>) -> Result<(String, T), Status> {
+    let actor = Principal::of(&request)?.actor;
+    Ok((actor, request.into_inner()))
+}
+
+/// Runs expensive work, which visits every node and task, off the threads that serve requests.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let done = blocking(work).await;
+    done.map_err(|error| internal("failed to evaluate all nodes", &error))?
+}
+
+#[tonic::async_trait]
+impl Service for Control {
+    async fn create_object(&self, request: Request<wire::CreateRequest>) -> ControlResult<ChangeResponse> {
+        let (actor, request) = split(request)?;
+        let object = request
+            .object
+            .as_ref()
+            .and_then(|wrapper| wrapper.object.as_ref());
+        let object = object.ok_or_else(|| check::invalid("object", "this field is required"))?;
+        let (kind, id) = (object.kind(), &request.request_id);
+        let decide = |state| async move {
+            plan_if_retry(&state, kind, object.id(), id)?.map_or_else(|| create::create(object), Ok)
+        };
+        self.plan_and_commit(&actor, id, kind, decide)
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_objects(&self, request: Request<wire::ListRequest>) -> ControlResult<wire::ListResponse> {
+        list::list(&self.state(), request.get_ref(), self.now()).map(Response::new)
+    }
+
+    async fn remove_object(&self, request: Request<wire::RemoveRequest>) -> ControlResult<ChangeResponse> {
+        let kind = request.get_ref().kind();
+        let members = self.context.replica.members();
+        let remove = |state: &_, request: &_| remove::remove(state, request, &members, self.now());
+        self.change(request, kind, remove).await
+    }
+
+    async fn get_cluster_status(
+        &self,
+        _: Request<wire::GetClusterStatusRequest>,
+    ) -> ControlResult<wire::ClusterStatus> {
+        Ok(Response::new(status::status(
+            &self.context,
+            &self.state(),
+            Some(self.ca.signers()),
+        )))
+    }
+
+    async fn update_cluster(
+        &self,
+        request: Request<wire::UpdateClusterRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let update = |_: &_, old: &_, request: &_| cluster::update(old, request, || self.renewed_lock(old));
+        self.change_cluster(request, update).await
+    }
+
+    async fn get_unlock_key(
+        &self,
+        request: Request<wire::GetUnlockKeyRequest>,
+    ) -> ControlResult<wire::GetUnlockKeyResponse> {
+        let (actor, request) = split(request)?;
+        let state = self.state();
+        let key = cluster::unlock_key(&state, &self.context.key_ring, request.generation)?;
+        // Audit the access first. If that fails, the key is not returned.
+        let shown = format!("unlock key {} was shown", key.generation);
+        self.record(&actor, AuditAction::Access, shown).await?;
+        tracing::info!(target: "audit", actor, generation = key.generation, "unlock key shown");
+        Ok(Response::new(key))
+    }
+
+    async fn rotate_unlock_key(
+        &self,
+        request: Request<wire::RotateUnlockKeyRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let rotate = |_: &_, old: &_, _: &_| cluster::rotate_unlock_key(old, || self.renewed_lock(old));
+        self.change_cluster(request, rotate).await
+    }
+
+    async fn confirm_unlock_key(
+        &self,
+        request: Request<wire::ConfirmUnlockKeyRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        self.change_cluster(request, |_, old, request| {
+            cluster::confirm_unlock_key(old, request.generation)
+        })
+        .await
+    }
+
+    async fn rotate_key_ring(
+        &self,
+        request: Request<wire::RotateKeyRingRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let ring = &self.context.key_ring;
+        let now = self.now();
+        self.change_cluster(request, |state, old, _| {
+            cluster::rotate_key_ring(old, || {
+                ring.with_next_epoch(old, &key_ring::envelope_recipients(state), now)
+            })
+        })
+        .await
+    }
+
+    async fn rotate_root(&self, request: Request<wire::RotateRootRequest>) -> ControlResult<ChangeResponse> {
+        let (actor, mut request) = split(request)?;
+        let key = Zeroizing::new(std::mem::take(&mut request.root_key));
+        let decide = |state| self.decide_rotation(state, &request, &key).boxed();
+        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Cluster, decide);
+        changed.await.map(Response::new)
+    }
+
+    async fn get_rotation(
+        &self,
+        _: Request<wire::GetRotationRequest>,
+    ) -> ControlResult<wire::RotationStatus> {
+        let status = ca::rotation::status(&self.state(), self.ca.signers(), self.now());
+        Ok(Response::new(status))
+    }
+
+    async fn move_signer(&self, request: Request<wire::MoveSignerRequest>) -> ControlResult<ChangeResponse> {
+        let (actor, request) = split(request)?;
+        let decide = |state| self.decide_signer(state, &request).boxed();
+        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Cluster, decide);
+        changed.await.map(Response::new)
+    }
+
+    async fn cancel_rotation(
+        &self,
+        request: Request<wire::CancelRotationRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let cancel = |state: &_, old: &_, _: &_| cluster::cancel(old, || ca::rotation::most_renewed(state));
+        self.change_cluster(request, cancel).await
+    }
+
+    async fn set_recovery_key(
+        &self,
+        request: Request<wire::SetRecoveryKeyRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let set = |_: &_, old: &_, request: &_| backup::set_key(old, request, self.now());
+        self.change_cluster(request, set).await
+    }
+
+    type CreateBackupStream = BoxStream<'static, Result<wire::BackupChunk, Status>>;
+
+    async fn create_backup(
+        &self,
+        request: Request<wire::CreateBackupRequest>,
+    ) -> ControlResult<Self::CreateBackupStream> {
+        let (actor, _) = split(request)?;
+        backup::create(&self.context, &actor).map(Response::new)
+    }
+
+    async fn update_node(&self, request: Request<wire::UpdateNodeRequest>) -> ControlResult<ChangeResponse> {
+        self.change(request, Kind::Node, nodes::update).await
+    }
+
+    async fn change_node(&self, request: Request<wire::NodeRequest>) -> ControlResult<ChangeResponse> {
+        let (actor, request) = split(request)?;
+        let raft = self.context.replica.members();
+        let decide = |state| nodes::change(state, &request, &raft, &self.ca, self.now()).boxed();
+        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Node, decide);
+        changed.await.map(Response::new)
+    }
+
+    async fn create_join_token(
+        &self,
+        request: Request<wire::CreateJoinTokenRequest>,
+    ) -> ControlResult<wire::CreateJoinTokenResponse> {
+        let (actor, request) = split(request)?;
+        self.create_join_token_with_retry(&actor, request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn revoke_all_join_tokens(
+        &self,
+        request: Request<wire::RevokeAllJoinTokensRequest>,
+    ) -> ControlResult<wire::RevokeAllJoinTokensResponse> {
+        let (actor, request) = split(request)?;
+        let id = request_id(&request.request_id)?;
+        let (plan, ids) = join_tokens::revoke_all(&self.state());
+        let index = self.commit(&actor, id, Kind::JoinToken, plan).await?;
+        let index = index.ok_or_else(|| conflict_error("the list of join tokens"))?;
+        Ok(Response::new(wire::RevokeAllJoinTokensResponse { index, ids }))
+    }
+
+    async fn issue_operator(
+        &self,
+        request: Request<wire::IssueOperatorRequest>,
+    ) -> ControlResult<wire::EnrollResponse> {
+        let (actor, request) = split(request)?;
+        let key = operators::key(&request)?;
+        let decide = |state| operators::issue(state, &request, &key, &self.ca, self.now()).boxed();
+        self.plan_and_commit(&actor, &request.request_id, Kind::Node, decide)
+            .await?;
+        // Recheck freshness right before returning the certificate. The change is committed, so the error
+        // must not claim that nothing happened.
+        if !self.context.fresh.is_fresh() {
+            return Err(crate::auth::authz::lost_contact_error());
+        }
+        operators::certificate_response(&self.state(), &request.node_id, &key).map(Response::new)
+    }
+
+    async fn create_secret(
+        &self,
+        mut request: Request<wire::CreateSecretRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let value = Zeroizing::new(std::mem::take(&mut request.get_mut().value));
+        let make = |state: &_, request: &_| secrets::create(state, request, &value, &self.context.key_ring);
+        self.create(request, Kind::Secret, |request| &request.secret_id, make)
+            .await
+    }
+
+    async fn create_config(
+        &self,
+        request: Request<wire::CreateConfigRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        self.create(
+            request,
+            Kind::Config,
+            |request| &request.config_id,
+            configs::create,
+        )
+        .await
+    }
+
+    async fn create_volume(
+        &self,
+        request: Request<wire::CreateVolumeRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let key = volumes::NewVolumeKey::generate(&*self.context.entropy)?;
+        let make = |state: &_, request: &wire::CreateVolumeRequest| {
+            let cluster = cluster(state)?;
+            volumes::create(state, request, || {
+                key.seal(&request.name, cluster, &self.context.key_ring)
+            })
+        };
+        self.create(request, Kind::Volume, |request| &request.volume_id, make)
+            .await
+    }
+
+    async fn get_exposure(
+        &self,
+        request: Request<wire::GetExposureRequest>,
+    ) -> ControlResult<wire::Exposure> {
+        exposure::exposure(&self.state(), &request.into_inner()).map(Response::new)
+    }
+
+    async fn create_service(
+        &self,
+        request: Request<wire::CreateServiceRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let make = |state: &_, request: &_| services::create(state, request, self.now());
+        self.create(request, Kind::Service, |request| &request.service_id, make)
+            .await
+    }
+
+    async fn update_service(
+        &self,
+        request: Request<wire::UpdateServiceRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let update = |state: &_, request: &_| services::update(state, request, self.now());
+        self.change(request, Kind::Service, update).await
+    }
+
+    async fn rebalance_services(
+        &self,
+        request: Request<wire::RebalanceServicesRequest>,
+    ) -> ControlResult<wire::RebalanceServicesResponse> {
+        let (actor, request) = split(request)?;
+        let id = request_id(&request.request_id)?;
+        let (state, now_ms) = (self.state(), self.now());
+        let (plan, moves) = run_blocking(move || rebalance::plan(&state, &request, now_ms)).await?;
+        let index = self.commit(&actor, id, Kind::Task, plan).await?;
+        let index = index.ok_or_else(|| conflict_error("a task"))?;
+        Ok(Response::new(wire::RebalanceServicesResponse { index, moves }))
+    }
+
+    async fn deploy_stack(
+        &self,
+        request: Request<wire::DeployStackRequest>,
+    ) -> ControlResult<wire::DeployStackResponse> {
+        let (actor, request) = split(request)?;
+        let id = request_id(&request.request_id)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let state = self.state();
+            let stacks::Deployment { plan, changes } = stacks::deploy(&state, &request, self.now())?;
+            let index = match request.dry_run || plan.changes.is_empty() {
+                true => Some(state.index()),
+                false => self.commit(&actor, id, Kind::Service, plan).await?,
+            };
+            if let Some(index) = index {
+                return Ok(Response::new(wire::DeployStackResponse { index, changes }));
+            }
+        }
+        Err(conflict_error(&format!("stack {}", request.stack)))
+    }
+
+    async fn create_grant(
+        &self,
+        request: Request<wire::CreateGrantRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let make = |state: &_, request: &_| grants::create(state, request, self.now());
+        self.create(request, Kind::Grant, grants::id, make).await
+    }
+
+    async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {
+        let (state, request) = (self.state(), request.into_inner());
+        let explained = run_blocking(move || tasks::explain(&state, &request)).await;
+        explained.map(Response::new)
+    }
+
+    async fn get_traffic_stats(
+        &self,
+        request: Request<wire::GetTrafficStatsRequest>,
+    ) -> ControlResult<wire::GetTrafficStatsResponse> {
+        let listed = traffic::list(&self.state(), &request.get_ref().service, self).await;
+        listed.map(Response::new)
+    }
+
+    async fn push_blob(
+        &self,
+        request: Request<Streaming<wire::PushBlobRequest>>,
+    ) -> ControlResult<wire::PushBlobResponse> {
+        self.registry.push(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn create_image(
+        &self,
+        request: Request<wire::CreateImageRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let (actor, request) = split(request)?;
+        self.add_image(&actor, &request).await.map(Response::new)
+    }
+
+    type PullImageStream = BoxStream<'static, Result<wire::PullImageResponse, Status>>;
+
+    async fn pull_image(
+        &self,
+        request: Request<wire::PullImageRequest>,
+    ) -> ControlResult<Self::PullImageStream> {
+        let (actor, request) = split(request)?;
+        pull::pull(self.clone(), actor, request).map(Response::new)
+    }
+
+    type PushImageStream = BoxStream<'static, Result<wire::PullImageResponse, Status>>;
+
+    async fn push_image(
+        &self,
+        request: Request<wire::PushImageRequest>,
+    ) -> ControlResult<Self::PushImageStream> {
+        let (_, request) = split(request)?;
+        pull::push(self.clone(), &request).map(Response::new)
+    }
+
+    async fn set_registry(
+        &self,
+        request: Request<wire::SetRegistryRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let (actor, mut request) = split(request)?;
+        let password = Zeroizing::new(std::mem::take(&mut request.password));
+        let remote = registries::remote_from_request(&request, &password)?;
+        let tried = remote.check().await;
+        tried.map_err(|error| registries::registry_error_status(&request.name, &error))?;
+        let ring = &self.context.key_ring;
+        let set = |state: &State| registries::set(state, &request, &password, cluster(state)?, ring);
+        let decide = |state| std::future::ready(set(&state));
+        let changed = self.plan_and_commit(&actor, &request.request_id, Kind::Registry, decide);
+        changed.await.map(Response::new)
+    }
+
+    type LogsStream = BoxStream<'static, Result<wire::LogsResponse, Status>>;
+
+    async fn logs(&self, request: Request<wire::LogsRequest>) -> ControlResult<Self::LogsStream> {
+        logs::logs(&self.state(), request.get_ref(), self).map(Response::new)
+    }
+
+    type ExecStream = Outputs;
+
+    async fn exec(&self, request: Request<Streaming<wire::ExecInput>>) -> ControlResult<Self::ExecStream> {
+        let (actor, input) = split(request)?;
+        self.run_exec(&actor, input).await.map(Response::new)
+    }
+
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<wire::WatchRequest>) -> ControlResult<Self::WatchStream> {
+        watch::watch(self.context.replica.clone(), &request.into_inner()).map(Response::new)
+    }
+
+    async fn list_audit(
+        &self,
+        request: Request<wire::ListAuditRequest>,
+    ) -> ControlResult<wire::ListAuditResponse> {
+        Ok(Response::new(audit::list(&self.state(), request.get_ref().after)))
+    }
+}

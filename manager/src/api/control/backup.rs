@@ -1,0 +1,130 @@
+//! The recovery key, and the backups that are encrypted to it.
+
+use bulkhead_identity::keys::recovery_key;
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, SetRecoveryKeyRequest};
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use tonic::Status;
+
+use super::{check, cluster};
+use crate::api::status_error::{failed_precondition, internal};
+use crate::context::Context;
+use crate::recovery::backup::{CreateBackupError, create_backup};
+
+/// Returns the cluster with the requested recovery key for future backups.
+pub(super) fn set_key(
+    cluster: &Cluster,
+    request: &SetRecoveryKeyRequest,
+    now_ms: i64,
+) -> Result<Cluster, Status> {
+    if !recovery_key::is_valid_public_key(&request.public_key) {
+        return Err(check::invalid("public_key", "not a valid X25519 public key"));
+    }
+    match &cluster.recovery_key {
+        Some(key) if key.public == request.public_key => return Ok(cluster.clone()),
+        Some(key) if !request.replace => {
+            return Err(failed_precondition(
+                Code::Conflict,
+                format!(
+                    "the cluster already has the recovery key {}",
+                    recovery_key::fingerprint(&key.public)
+                ),
+                "keep using it, or repeat with --replace; earlier backups can only be decrypted with the old key",
+            ));
+        }
+        Some(_) | None => {}
+    }
+    Ok(Cluster {
+        recovery_key: Some(RecoveryKey {
+            public: request.public_key.clone(),
+            since: now_ms,
+        }),
+        ..cluster.clone()
+    })
+}
+
+/// Streams a backup of the latest state.
+pub(super) fn create(
+    context: &Context,
+    actor: &str,
+) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
+    let state = context.replica.state();
+    let cluster = cluster(&state)?;
+    let parts = create_backup(
+        &state,
+        cluster,
+        &context.key_ring,
+        &*context.entropy,
+        context.now_ms(),
+    );
+    let parts = parts.map_err(|error| match error {
+        CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
+            "the cluster has no recovery key, so a backup could not be decrypted",
+            "on a manager's machine, run `bulkhead --socket DIR/manager.sock cluster recovery-key create \
+             -o FILE`; store that file elsewhere",
+        ),
+        error => internal("cannot create a backup", &error),
+    })?;
+    tracing::info!(target: "audit", actor, index = state.index(), "creating a backup");
+    let fresh = context.fresh.clone();
+    // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
+    // chunk is sent.
+    let sent = move |data| match fresh.is_fresh() {
+        true => Ok(BackupChunk { data }),
+        false => Err(crate::auth::authz::stale_replica_error()),
+    };
+    Ok(stream::iter(parts).map(sent).boxed())
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::keys::recovery_key::RecoveryKey as Key;
+    use bulkhead_identity::platform::environment::SystemEntropy;
+
+    use super::super::testing::assert_error;
+    use super::*;
+
+    #[test]
+    fn recovery_key_is_replaced_only_with_replace_flag() {
+        let public = || {
+            let key = Key::generate(&SystemEntropy).expect("random");
+            key.public().to_vec()
+        };
+        let (one, two) = (public(), public());
+        let request = |key: &[u8], replace| SetRecoveryKeyRequest {
+            request_id: vec![1; 16],
+            public_key: key.to_vec(),
+            replace,
+        };
+        let cluster = |key: Option<&[u8]>| Cluster {
+            id: vec![9; 16],
+            recovery_key: key.map(|key| RecoveryKey {
+                public: key.to_vec(),
+                since: 3,
+            }),
+            ..Default::default()
+        };
+        let public = |cluster: Result<Cluster, Status>| {
+            let key = cluster.expect("allowed").recovery_key.expect("a key");
+            (key.public, key.since)
+        };
+        let first = set_key(&cluster(None), &request(&one, false), 5);
+        assert_eq!(public(first), (one.clone(), 5));
+        let again = set_key(&cluster(Some(&one)), &request(&one, false), 5);
+        assert_eq!(public(again), (one.clone(), 3), "it stays as it is");
+        let status = set_key(&cluster(Some(&one)), &request(&two, false), 5).expect_err("another");
+        assert_error(
+            &status,
+            Code::Conflict,
+            &recovery_key::fingerprint(&one),
+            "--replace",
+        );
+        let replaced = set_key(&cluster(Some(&one)), &request(&two, true), 5);
+        assert_eq!(public(replaced), (two, 5));
+        for bad in [vec![0; 32], vec![7; 5]] {
+            let status = set_key(&cluster(None), &request(&bad, false), 5).expect_err("no key");
+            assert_error(&status, Code::BadField, "X25519", "");
+        }
+    }
+}

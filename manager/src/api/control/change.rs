@@ -1,0 +1,171 @@
+//! The plan for a request, and the errors for a rejected commit. A plan is computed from one snapshot of the
+//! state, and is only valid while the objects that it read are unchanged.
+
+use bulkhead_proto::wire::{Change, Cluster, Kind, Meta, ObjectRef, Precondition, Rejection, RejectionCode};
+use bulkhead_proto::{Code, RequestId};
+use bulkhead_raft::state::{Key, State, create, delete, replace, unchanged};
+use tonic::Status;
+
+use super::object::{Stored, id_text};
+use super::remove::{describe_object, in_use, users};
+use crate::api::status_error::error_status;
+
+/// Returns the cluster object of a state that the authorization layer found fresh.
+pub(super) fn cluster(state: &State) -> Result<&Cluster, Status> {
+    state.cluster().ok_or_else(|| {
+        Code::NotMember.to_status(
+            "this manager is not part of a cluster yet",
+            "create one with `bulkhead cluster init`",
+        )
+    })
+}
+
+/// Maximum number of attempts for a conflicting change. Nodes report several times per second, but five
+/// conflicts in a row are contention that an operator should see.
+pub(super) const MAX_PLAN_ATTEMPTS: usize = 5;
+
+/// Returns an empty plan if this request has already created the object with the client-chosen `id`.
+pub(super) fn plan_if_retry(
+    state: &State,
+    kind: Kind,
+    id: &[u8],
+    request: &[u8],
+) -> Result<Option<Plan>, Status> {
+    let meta = meta(state, kind, &new_id(id)?);
+    Ok(meta
+        .filter(|meta| meta.last_request == request)
+        .map(|_| Plan::about(id)))
+}
+
+/// Returns the metadata of the object with this kind and id.
+pub(super) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Meta> {
+    state.get(Key::parse(kind, id)?)?.object.as_ref()?.meta()
+}
+
+/// The changes that a request commits atomically, planned from one snapshot of the state. Empty for a retry
+/// or a no-op.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// The id of the object, for the response.
+    pub(super) id: Vec<u8>,
+    pub(super) preconditions: Vec<Precondition>,
+    pub(super) changes: Vec<Change>,
+}
+
+impl Plan {
+    pub(super) fn about(id: &[u8]) -> Self {
+        Self {
+            id: id.to_vec(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns an empty plan for an object that needs no change.
+    pub(super) fn done(object: &impl Stored) -> Self {
+        Self::about(object.id())
+    }
+
+    /// Plans to replace `old` with `new`, unless `old` changes concurrently. The plan is empty if they are
+    /// equal.
+    pub(super) fn change<T: Stored + PartialEq>(old: &T, new: T) -> Self {
+        match *old == new {
+            true => Self::done(old),
+            false => Self::about(old.id()).unless_changed(old).replace(new),
+        }
+    }
+
+    /// Like [`Plan::change`], with the new object produced by editing a copy of `old`.
+    pub(super) fn edit<T: Stored + PartialEq>(old: &T, edit: impl FnOnce(&mut T)) -> Self {
+        let mut new = old.clone();
+        edit(&mut new);
+        Self::change(old, new)
+    }
+
+    /// Adds the precondition that the object has not changed since it was read.
+    pub(super) fn unless_changed<T: Stored>(mut self, read: &T) -> Self {
+        self.preconditions.push(unchanged(read));
+        self
+    }
+
+    pub(super) fn create<T: Stored>(self, object: T) -> Self {
+        self.with(create(object))
+    }
+
+    pub(super) fn replace<T: Stored>(self, object: T) -> Self {
+        self.with(replace(object))
+    }
+
+    pub(super) fn delete<T: Stored>(self, object: &T) -> Self {
+        self.with(delete(object))
+    }
+
+    pub(super) fn with(mut self, change: impl Into<Change>) -> Self {
+        self.changes.push(change.into());
+        self
+    }
+}
+
+/// Parses a request id.
+pub(super) fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
+    RequestId::try_from(bytes).map_err(|error| malformed(&error.to_string()))
+}
+
+/// Parses the id that a client chose for a new object.
+pub(super) fn new_id(bytes: &[u8]) -> Result<[u8; 16], Status> {
+    let why = || format!("invalid object id: {} bytes (expected 16)", bytes.len());
+    bytes.try_into().map_err(|_| malformed(&why()))
+}
+
+pub(super) fn malformed(what: &str) -> Status {
+    Code::Invalid.to_status(what, "use a client of the same version as the cluster")
+}
+
+/// Converts a commit's rejection to a gRPC status.
+pub(super) fn rejected(state: &State, rejection: &Rejection) -> Status {
+    let object = rejection.object.as_ref();
+    let what = object.map_or_else(|| "the object".to_owned(), |reference| describe(state, reference));
+    match rejection.code() {
+        RejectionCode::Stale => conflict_error(&what),
+        RejectionCode::Referenced => {
+            let users = object.and_then(Key::from_wire).map(|key| users(state, key));
+            in_use(&what, &users.unwrap_or_default())
+        }
+        RejectionCode::NameTaken => Code::NameTaken.to_status(
+            "another object of this kind already has this name",
+            "choose another name, or remove the other object first",
+        ),
+        RejectionCode::Exists => error_status(
+            Code::Conflict,
+            tonic::Code::AlreadyExists,
+            format!("{what} already exists and was created by another request"),
+            "send the request with a new object id",
+        ),
+        RejectionCode::NotFound => {
+            Code::NotFound.to_status(format!("{what} no longer exists"), "list the objects again")
+        }
+        RejectionCode::Dangling => Code::UnknownReference.to_status(
+            format!("the request refers to {what}, which does not exist"),
+            "create the referenced object first",
+        ),
+        RejectionCode::Unspecified
+        | RejectionCode::JoinToken
+        | RejectionCode::Invalid
+        | RejectionCode::Term => {
+            Code::Invalid.to_status(format!("{what}: {}", rejection.detail), "correct the request")
+        }
+    }
+}
+
+/// Returns the error for an object that changed between reading and writing it.
+pub(super) fn conflict_error(what: &str) -> Status {
+    Code::Conflict.to_status(
+        format!("{what} was modified concurrently"),
+        "inspect it again, and repeat the change if it still applies",
+    )
+}
+
+fn describe(state: &State, object: &ObjectRef) -> String {
+    let found = Key::from_wire(object).and_then(|key| state.get(key));
+    let found = found.and_then(|stored| stored.object.as_ref());
+    found.map_or_else(|| format!("object {}", id_text(&object.id)), describe_object)
+}

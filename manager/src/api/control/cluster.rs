@@ -1,0 +1,584 @@
+//! Changes to the cluster object: settings, autolock, and root rotation.
+
+use std::time::Duration;
+
+use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::wire::{
+    Autolock, Cluster, ExternalSigner, GetUnlockKeyResponse, KeyRingEpoch, RotateRootRequest,
+    UpdateClusterRequest,
+};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::{Plan, cluster};
+use super::check;
+use crate::api::status_error::{failed_precondition, format_error_chain, internal};
+use crate::ca::CaError;
+use crate::ca::import::{self, ImportRootError};
+use crate::ca::rotation::{self, CancelRotationError, NextRoot, RotationOptions};
+use crate::ca::{external_signer, signing_error_status};
+use crate::keys::autolock::{self, AutolockError};
+use crate::keys::key_ring::{KeyRing, KeyRingError};
+
+/// Returns whether this request was recently applied to the cluster object, whatever has changed it since.
+pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
+    cluster.requests.iter().any(|id| id == request)
+}
+
+/// Plans to replace the cluster object with the result of `new`, unless the request is a retry.
+pub(super) fn change(
+    state: &State,
+    request: &[u8],
+    new: impl FnOnce(&Cluster) -> Result<Cluster, Status>,
+) -> Result<Plan, Status> {
+    let old = cluster(state)?;
+    match is_retry(old, request) {
+        true => Ok(Plan::done(old)),
+        false => Ok(Plan::change(old, new(old)?)),
+    }
+}
+
+/// Updates the settings. `renewed` returns the autolock state with a new key.
+pub(super) fn update(
+    cluster: &Cluster,
+    request: &UpdateClusterRequest,
+    renewed: impl Fn() -> Result<Autolock, AutolockError>,
+) -> Result<Cluster, Status> {
+    let mut new = cluster.clone();
+    if let validity @ 1.. = request.node_certificate_validity_ms {
+        if !limits::CERTIFICATE_VALIDITY_RANGE.contains(&Duration::from_millis(validity)) {
+            let why = "the validity of node certificates must be 5 minutes to 365 days";
+            return Err(check::invalid("node_certificate_validity_ms", why));
+        }
+        new.settings.get_or_insert_default().node_certificate_validity_ms = validity;
+    }
+    if let rotation @ 1.. = request.key_rotation_ms {
+        if !limits::KEY_ROTATION_INTERVAL_RANGE.contains(&Duration::from_millis(rotation)) {
+            let why = "the key ring rotation interval must be 1 hour to 10 years";
+            return Err(check::invalid("key_rotation_ms", why));
+        }
+        new.settings.get_or_insert_default().key_rotation_ms = rotation;
+    }
+    let current = Timeouts::of(Some(cluster));
+    let timeouts = current.updated(request.election_timeout_ms, request.node_timeout_ms);
+    let timeouts = timeouts.map_err(|error| check::invalid("timeout", &error.to_string()))?;
+    if timeouts != current {
+        timeouts.store(new.settings.get_or_insert_default());
+    }
+    match request.autolock {
+        Some(true) if autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0 => {
+            new.autolock = Some(renewed().map_err(|error| autolock_error(&error))?);
+        }
+        Some(false) => new.autolock = autolock::disable(cluster).or(new.autolock),
+        Some(true) | None => {}
+    }
+    Ok(new)
+}
+
+/// Generates the next unlock key. `renewed` returns the autolock state with that key.
+pub(super) fn rotate_unlock_key(
+    cluster: &Cluster,
+    renewed: impl Fn() -> Result<Autolock, AutolockError>,
+) -> Result<Cluster, Status> {
+    if autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0 {
+        return Err(autolock_error(&AutolockError::Off));
+    }
+    Ok(Cluster {
+        autolock: Some(renewed().map_err(|error| autolock_error(&error))?),
+        ..cluster.clone()
+    })
+}
+
+/// Activates the newest unlock key, after an operator has confirmed having it.
+pub(super) fn confirm_unlock_key(cluster: &Cluster, generation: u32) -> Result<Cluster, Status> {
+    if autolock::generation(cluster) == generation {
+        return Ok(cluster.clone());
+    }
+    let lock = autolock::confirm(cluster, generation).ok_or_else(|| {
+        failed_precondition(
+            Code::Conflict,
+            format!("unlock key {generation} is not the newest"),
+            "show the newest with `bulkhead cluster unlock-key show`",
+        )
+    })?;
+    Ok(Cluster {
+        autolock: Some(lock),
+        // Re-encrypt the stores, so that data written under the previous key, or without one, is useless to
+        // an attacker.
+        reseal: cluster.reseal + 1,
+        ..cluster.clone()
+    })
+}
+
+/// Starts a key ring epoch. `begun` returns the ring with the new epoch. The leader then re-encrypts
+/// everything and removes the old epochs.
+pub(super) fn rotate_key_ring(
+    cluster: &Cluster,
+    begun: impl Fn() -> Result<Vec<KeyRingEpoch>, KeyRingError>,
+) -> Result<Cluster, Status> {
+    if cluster.key_ring.len() > 1 {
+        return Err(failed_precondition(
+            Code::Conflict,
+            "a key ring rotation is already in progress",
+            "`bulkhead cluster status` shows its progress; start the next one after it finishes",
+        ));
+    }
+    Ok(Cluster {
+        key_ring: begun().map_err(|error| internal("cannot start a new key ring epoch", &error))?,
+        ..cluster.clone()
+    })
+}
+
+/// Returns an unlock key for an operator. Generation 0 selects the newest key, whether or not it is active.
+pub(super) fn unlock_key(
+    state: &State,
+    ring: &KeyRing,
+    generation: u32,
+) -> Result<GetUnlockKeyResponse, Status> {
+    let cluster = cluster(state)?;
+    let requested = match generation {
+        0 => autolock::generation(cluster).max(autolock::pending(cluster)),
+        requested => requested,
+    };
+    if requested == 0 {
+        return Err(autolock_error(&AutolockError::Off));
+    }
+    let key = autolock::key(cluster, ring, requested)
+        .map_err(|error| internal("cannot decrypt the unlock key", &error))?;
+    let key = key.ok_or_else(|| {
+        Code::NotFound.to_status(
+            format!("unlock key {requested} is no longer stored: no manager of the cluster needs it"),
+            "a manager that is locked with this key has been removed: empty its data directory and rejoin it",
+        )
+    })?;
+    Ok(GetUnlockKeyResponse {
+        index: state.index(),
+        generation: requested,
+        unlock_key: key.to_text().to_string(),
+    })
+}
+
+fn autolock_error(error: &AutolockError) -> Status {
+    let (code, hint) = match error {
+        AutolockError::Off => (
+            Code::Invalid,
+            "turn it on first: `bulkhead cluster update --autolock on`",
+        ),
+        AutolockError::Behind(_) => (
+            Code::Unsafe,
+            "start the manager that `bulkhead cluster status` shows with that key, or remove it",
+        ),
+        AutolockError::KeyRing(error) => return internal("cannot use the key ring", error),
+    };
+    failed_precondition(code, error.to_string(), hint)
+}
+
+/// Checks that a root rotation may start, and returns its options. `behind` names a manager that missed the
+/// last rotation. After another one, the other managers could not authenticate it for Raft, and it may be
+/// needed for the quorum.
+pub(super) fn validate_rotation(
+    cluster: &Cluster,
+    request: &RotateRootRequest,
+    behind: Option<&str>,
+) -> Result<RotationOptions, Status> {
+    let deadline = match request.deadline_ms {
+        0 => limits::ROTATION_DEADLINE,
+        millis => Duration::from_millis(millis),
+    };
+    if !limits::ROTATION_DEADLINE_RANGE.contains(&deadline) {
+        return Err(check::invalid(
+            "deadline_ms",
+            "the rotation deadline must be 10 seconds to 30 days",
+        ));
+    }
+    if cluster.rotation.is_some() {
+        return Err(failed_precondition(
+            Code::Conflict,
+            "a root rotation is already in progress",
+            "`bulkhead cluster ca status` shows its progress; start the next one after it finishes, or \
+             cancel this one with `bulkhead cluster ca cancel` while the old root still signs",
+        ));
+    }
+    if let (Some(manager), false) = (behind, request.compromised) {
+        return Err(Code::Unsafe.to_status(
+            format!(
+                "manager {manager} has no certificate from the current root yet, and could not rejoin \
+                 after another rotation"
+            ),
+            "start it and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
+        ));
+    }
+    Ok(RotationOptions {
+        deadline,
+        compromised: request.compromised,
+    })
+}
+
+/// Returns the new root of a rotation: a generated one, an imported one with its key, or one with an external
+/// signer.
+pub(super) fn next_root(
+    cluster: &Cluster,
+    request: &RotateRootRequest,
+    key: &[u8],
+    now_ms: i64,
+) -> Result<NextRoot, Status> {
+    let rejected = |error: ImportRootError| {
+        Code::BadRoot.to_status(
+            format!("the supplied root is rejected: {}", format_error_chain(&error)),
+            error.hint(),
+        )
+    };
+    if request.compromised && !request.root.is_empty() {
+        import::check_not_predecessor(cluster, &request.root).map_err(rejected)?;
+    }
+    let Some(signer) = &request.external_signer else {
+        if request.root.is_empty() && key.is_empty() {
+            return NextRoot::generate(cluster, now_ms).map_err(|error| root_creation_error(&error));
+        }
+        let given = import::import_root(cluster, &request.root, key, now_ms).map_err(rejected)?;
+        return Ok(NextRoot::Local(Box::new(given)));
+    };
+    if !key.is_empty() {
+        return Err(check::invalid(
+            "root_key",
+            "must not be set with an external signer: the key stays with the signer",
+        ));
+    }
+    import::validate_root(cluster, &request.root, now_ms).map_err(rejected)?;
+    check_signer(signer)?;
+    Ok(NextRoot::External {
+        root: request.root.clone(),
+        signer: signer.clone(),
+    })
+}
+
+fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
+    external_signer::check(signer)
+        .map_err(|error| Code::BadField.to_status(format_error_chain(&error), error.hint()))
+}
+
+/// Returns the error for a failure to generate or cross-certify the new root.
+pub(super) fn root_creation_error(error: &CaError) -> Status {
+    signing_error_status("cannot create a root", error)
+}
+
+/// Returns the error for a failure to cross-certify the new root, with a specific hint if the current root's
+/// signer failed.
+pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status {
+    match (error, &cluster.external_signer) {
+        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFails.to_status(
+            format!(
+                "the current root's signer failed to cross-certify the new root: {}",
+                format_error_chain(&**source)
+            ),
+            "allow it to sign a cross-certificate (docs/reference/external-signer.md); if it is \
+             permanently lost, rotate with --compromised: nodes that are down at that time must rejoin",
+        ),
+        _ => root_creation_error(error),
+    }
+}
+
+/// Validates a new address for an existing external signer, and returns it.
+pub(super) fn validate_signer_update(
+    cluster: &Cluster,
+    signer: Option<&ExternalSigner>,
+) -> Result<ExternalSigner, Status> {
+    let signer = signer.cloned().unwrap_or_default();
+    check_signer(&signer)?;
+    if external_signer::external_signers(cluster).is_empty() {
+        return Err(failed_precondition(
+            Code::Conflict,
+            "this cluster has no external signer",
+            "`bulkhead cluster ca rotate --ca-cert FILE --external-signer URL --external-signer-ca FILE` rotates to one",
+        ));
+    }
+    Ok(signer)
+}
+
+/// Returns the cluster with `signer` for `root`, which is the current root or a rotation's new root.
+pub(super) fn with_signer(cluster: &Cluster, root: &[u8], signer: ExternalSigner) -> Cluster {
+    let mut new = cluster.clone();
+    match &mut new.rotation {
+        Some(rotation) if rotation.root == root => rotation.external_signer = Some(signer),
+        _ => new.external_signer = Some(signer),
+    }
+    new
+}
+
+/// Cancels a root rotation while the old root still signs.
+pub(super) fn cancel(cluster: &Cluster, most_renewed: impl FnOnce() -> bool) -> Result<Cluster, Status> {
+    rotation::cancel_rotation(cluster, most_renewed).map_err(|error| {
+        let (message, hint) = match error {
+            CancelRotationError::NoRotation => (
+                "no root rotation is in progress",
+                "there is nothing to cancel; `bulkhead cluster ca status` shows the root",
+            ),
+            CancelRotationError::Issuing => (
+                "the new root is already signing: nodes with a certificate from it would be cut off",
+                "let it finish (see `bulkhead cluster ca status`), then rotate again to replace the new root",
+            ),
+        };
+        failed_precondition(Code::Conflict, message, hint)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::Authority;
+    use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::{Rotation, RotationPhase};
+
+    use super::super::testing::{apply_plan, assert_error, plan, state};
+    use super::*;
+
+    /// In 2026.
+    const NOW: i64 = 1_780_000_000_000;
+
+    fn cluster() -> Cluster {
+        Cluster {
+            id: vec![9; 16],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn retry_is_noop_after_later_cluster_changes() {
+        let mut state = state([]);
+        let raise = |old: &Cluster| {
+            Ok(Cluster {
+                reseal: old.reseal + 1,
+                ..old.clone()
+            })
+        };
+        for request in [1, 2] {
+            let plan = plan(change(&state, &[request; 16], raise).expect("planned"));
+            apply_plan(&mut state, &[request; 16], plan);
+        }
+        assert!(change(&state, &[1; 16], raise).is_ok_and(|plan| plan.changes.is_empty()));
+        let same = change(&state, &[3; 16], |old| Ok(old.clone()));
+        assert!(same.is_ok_and(|plan| plan.changes.is_empty()));
+    }
+
+    #[test]
+    fn certificate_validity_is_bounded() {
+        let update = |validity: Duration| {
+            let request = UpdateClusterRequest {
+                node_certificate_validity_ms: u64::try_from(validity.as_millis()).expect("small"),
+                ..Default::default()
+            };
+            super::update(&cluster(), &request, || Err(AutolockError::Off))
+        };
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        for validity in [minutes(4), minutes(366 * 24 * 60)] {
+            let status = update(validity).expect_err("out of bounds");
+            assert_error(&status, Code::BadField, "5 minutes to 365 days", "");
+        }
+        let set = update(minutes(5)).expect("within them").settings;
+        assert_eq!(set.expect("set").node_certificate_validity_ms, 300_000);
+        assert_eq!(update(Duration::ZERO).expect("nothing asked for"), cluster());
+    }
+
+    #[test]
+    fn autolock_toggles_and_key_rotates_only_while_enabled() {
+        let locked = |generation| Autolock {
+            on: true,
+            generation,
+            confirmed: generation,
+            ..Default::default()
+        };
+        let with = |autolock| Cluster {
+            autolock: Some(autolock),
+            ..cluster()
+        };
+        let set = |cluster: &Cluster, autolock, renewed: fn() -> Result<Autolock, AutolockError>| {
+            let request = UpdateClusterRequest {
+                autolock,
+                ..Default::default()
+            };
+            update(cluster, &request, renewed).expect("allowed")
+        };
+        let on = set(&cluster(), Some(true), || {
+            Ok(Autolock {
+                on: true,
+                generation: 1,
+                confirmed: 1,
+                ..Default::default()
+            })
+        });
+        assert_eq!(on, with(locked(1)));
+        for nothing in [Some(true), None] {
+            assert_eq!(set(&on, nothing, || panic!("no new key")), on);
+        }
+        let off = set(&on, Some(false), || panic!("no new key"));
+        assert!(!off.autolock.expect("a lock").on);
+        assert_eq!(set(&cluster(), Some(false), || panic!("no new key")), cluster());
+
+        let status = rotate_unlock_key(&cluster(), || Ok(locked(1))).expect_err("it is off");
+        assert_error(&status, Code::Invalid, "autolock is off", "--autolock on");
+        let next = rotate_unlock_key(&on, || Ok(locked(2)));
+        assert_eq!(next.expect("it is on"), with(locked(2)));
+        let seen_by_none = with(Autolock {
+            generation: 2,
+            ..locked(1)
+        });
+        let confirmed = confirm_unlock_key(&seen_by_none, 2).expect("the newest");
+        assert_eq!(confirmed.autolock, Some(locked(2)));
+        assert_eq!(confirm_unlock_key(&on, 1).expect("it is so"), on);
+        let status = confirm_unlock_key(&seen_by_none, 3).expect_err("there is none");
+        assert_error(&status, Code::Conflict, "unlock key 3", "unlock-key show");
+        let behind = rotate_unlock_key(&on, || Err(AutolockError::Behind(1))).expect_err("behind");
+        assert_error(&behind, Code::Unsafe, "unlock key 1", "cluster status");
+    }
+
+    #[test]
+    fn rotation_requires_valid_deadline_and_no_other_rotation() {
+        let request = |deadline_ms| RotateRootRequest {
+            deadline_ms,
+            ..Default::default()
+        };
+        let status = validate_rotation(&cluster(), &request(9_999), None).expect_err("too short");
+        assert_error(&status, Code::BadField, "10 seconds", "");
+        let usual = validate_rotation(&cluster(), &request(0), None).expect("allowed");
+        assert_eq!(usual.deadline, limits::ROTATION_DEADLINE);
+        let under_way = Cluster {
+            rotation: Some(Rotation::default()),
+            ..cluster()
+        };
+        let status = validate_rotation(&under_way, &request(0), None).expect_err("the second");
+        assert_error(&status, Code::Conflict, "in progress", "cluster ca status");
+        let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("it would be lost");
+        assert_error(&status, Code::Unsafe, "manager m2", "node rm --force");
+        let compromised = RotateRootRequest {
+            compromised: true,
+            ..request(0)
+        };
+        let order = validate_rotation(&cluster(), &compromised, Some("m2"));
+        assert!(order.expect("allowed").compromised);
+        assert_error(&root_creation_error(&CaError::NoRoot), Code::Internal, "", "");
+    }
+
+    fn rooted() -> (Cluster, Authority) {
+        let authority = Authority::generate(ClusterId::from_bytes([9; 16]), NOW).expect("a root");
+        let cluster = Cluster {
+            root_certificate: authority.root_der().to_vec(),
+            ..cluster()
+        };
+        (cluster, authority)
+    }
+
+    #[test]
+    fn invalid_imported_root_is_rejected_with_hint() {
+        let (cluster, present) = rooted();
+        let mut request = RotateRootRequest {
+            root: present.root_der().to_vec(),
+            ..Default::default()
+        };
+        let status = next_root(&cluster, &request, present.key_pkcs8(), NOW).expect_err("the same again");
+        assert_error(
+            &status,
+            Code::BadRoot,
+            "already the cluster's root",
+            "supply a different root",
+        );
+        request.external_signer = Some(signer("https://signer.example:8443"));
+        let status = next_root(&cluster, &request, &[], NOW).expect_err("the same again");
+        assert_error(&status, Code::BadRoot, "already the cluster's root", "");
+    }
+
+    fn signer(url: &str) -> ExternalSigner {
+        ExternalSigner {
+            url: url.to_owned(),
+            ca: rooted().1.root_der().to_vec(),
+        }
+    }
+
+    #[test]
+    fn external_signer_requires_valid_address_and_no_key() {
+        let (cluster, _) = rooted();
+        let outside = rooted().1;
+        let request = |signer| RotateRootRequest {
+            root: outside.root_der().to_vec(),
+            external_signer: Some(signer),
+            ..Default::default()
+        };
+        let good = request(signer("https://signer.example:8443/sign"));
+        let next = next_root(&cluster, &good, &[], NOW).expect("good");
+        assert!(matches!(next, NextRoot::External { .. }) && next.root() == outside.root_der());
+        let status = next_root(&cluster, &good, outside.key_pkcs8(), NOW).expect_err("its key");
+        assert_error(&status, Code::BadField, "stays with the signer", "");
+        for url in ["http://signer.example:8443", "https://a:b@signer.example:1", ""] {
+            let status = next_root(&cluster, &request(signer(url)), &[], NOW).expect_err("no address");
+            assert_error(
+                &status,
+                Code::BadField,
+                "invalid signer address",
+                "https://signer.example",
+            );
+        }
+        let mut no_ca = signer("https://signer.example:8443");
+        no_ca.ca = b"none".to_vec();
+        let status = next_root(&cluster, &request(no_ca), &[], NOW).expect_err("no certificate");
+        assert_error(&status, Code::BadField, "invalid CA certificate", "PEM");
+    }
+
+    #[test]
+    fn cross_signing_failure_suggests_compromised_rotation() {
+        let (mut cluster, _) = rooted();
+        let error = CaError::Signer {
+            url: String::new(),
+            source: Box::new(external_signer::SignerError::Timeout),
+        };
+        let status = cross_signing_error(&cluster, &error);
+        assert_error(&status, Code::SignerFails, "did not respond", "start the signer");
+        cluster.external_signer = Some(signer("https://signer.example:8443"));
+        assert_error(
+            &cross_signing_error(&cluster, &error),
+            Code::SignerFails,
+            "did not respond",
+            "--compromised",
+        );
+    }
+
+    #[test]
+    fn signer_address_can_change_only_if_signer_exists() {
+        let here = signer("https://signer.example:8443");
+        let status = validate_signer_update(&cluster(), Some(&here)).expect_err("there is none");
+        assert_error(&status, Code::Conflict, "no external signer", "ca rotate");
+        let outside = Cluster {
+            external_signer: Some(here.clone()),
+            ..rooted().0
+        };
+        let status = validate_signer_update(&outside, Some(&signer("ftp://a:1"))).expect_err("no address");
+        assert_error(&status, Code::BadField, "https://", "");
+        let there = signer("https://other.example:8443");
+        let moved = validate_signer_update(&outside, Some(&there)).expect("it moves");
+        let new = with_signer(&outside, &outside.root_certificate, moved);
+        assert_eq!(new.external_signer, Some(there));
+    }
+
+    #[test]
+    fn rotation_can_be_cancelled_only_while_old_root_signs() {
+        let status = cancel(&cluster(), || false).expect_err("none is under way");
+        assert_error(&status, Code::Conflict, "no root rotation", "nothing to cancel");
+        let under_way = |phase: RotationPhase, exposed| Cluster {
+            rotation: Some(Rotation {
+                phase: phase.into(),
+                exposed,
+                ..Default::default()
+            }),
+            ..cluster()
+        };
+        for exposed in [false, true] {
+            let want = Cluster {
+                reseal: 1,
+                root_exposed: exposed,
+                ..cluster()
+            };
+            let back = cancel(&under_way(RotationPhase::Bundle, exposed), || true);
+            assert_eq!(back.expect("the old root signs"), want);
+        }
+        let status = cancel(&under_way(RotationPhase::Issue, false), || false).expect_err("too late");
+        assert_error(&status, Code::Conflict, "already signing", "let it finish");
+    }
+}

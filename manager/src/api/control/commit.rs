@@ -1,0 +1,168 @@
+//! Commits the plan of a request, and plans again when another change was committed first.
+
+use std::future::ready;
+
+use bulkhead_identity::platform::environment::random;
+use bulkhead_proto::RequestId;
+use bulkhead_proto::wire::{
+    self, AuditAction, AuditNote, ChangeResponse, Cluster, Kind, RejectionCode, change::Change,
+};
+use bulkhead_raft::state::State;
+use tonic::{Request, Response, Status};
+
+use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, meta, plan_if_retry, rejected, request_id};
+use super::object::id_text;
+use super::{Control, ControlResult, cluster, split};
+use crate::api::status_error::{internal, propose_error_status};
+use crate::controllers::orchestrator::Step;
+
+/// A request that changes the state.
+pub(super) trait WriteRequest {
+    /// Returns the request id, which is the same in each retry.
+    fn request_id(&self) -> &[u8];
+}
+
+macro_rules! writes {
+    ($($request:ident),*) => {$(
+        impl WriteRequest for wire::$request {
+            fn request_id(&self) -> &[u8] { &self.request_id }
+        }
+    )*};
+}
+
+writes! {
+    RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
+    CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
+    UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
+    CancelRotationRequest, SetRecoveryKeyRequest
+}
+
+impl Control {
+    /// Handles a request by committing the plan that `decide` computes from it and the latest state.
+    pub(super) async fn change<R: WriteRequest>(
+        &self,
+        request: Request<R>,
+        kind: Kind,
+        decide: impl Fn(&State, &R) -> Result<Plan, Status>,
+    ) -> ControlResult<ChangeResponse> {
+        let (actor, request) = split(request)?;
+        let decide = |state| ready(decide(&state, &request));
+        let changed = self
+            .plan_and_commit(&actor, request.request_id(), kind, decide)
+            .await;
+        changed.map(Response::new)
+    }
+
+    /// Like `change`, for a request that creates an object with a client-chosen `id`. A retry finds that
+    /// object and changes nothing.
+    pub(super) async fn create<R: WriteRequest>(
+        &self,
+        request: Request<R>,
+        kind: Kind,
+        id: impl Fn(&R) -> &[u8],
+        make: impl Fn(&State, &R) -> Result<Plan, Status>,
+    ) -> ControlResult<ChangeResponse> {
+        let decide = |state: &State, request: &R| {
+            let retry = plan_if_retry(state, kind, id(request), request.request_id())?;
+            retry.map_or_else(|| make(state, request), Ok)
+        };
+        self.change(request, kind, decide).await
+    }
+
+    /// Like `change`, for a request that replaces the cluster object.
+    pub(super) async fn change_cluster<R: WriteRequest>(
+        &self,
+        request: Request<R>,
+        new: impl Fn(&State, &Cluster, &R) -> Result<Cluster, Status>,
+    ) -> ControlResult<ChangeResponse> {
+        let decide = |state: &State, request: &R| {
+            cluster::change(state, request.request_id(), |old| new(state, old, request))
+        };
+        self.change(request, Kind::Cluster, decide).await
+    }
+
+    /// Plans and commits, retrying on conflicts. Planning is async because it may call an external signer.
+    pub(super) async fn plan_and_commit<F: Future<Output = Result<Plan, Status>>>(
+        &self,
+        actor: &str,
+        request: &[u8],
+        kind: Kind,
+        decide: impl Fn(State) -> F,
+    ) -> Result<ChangeResponse, Status> {
+        let request = request_id(request)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let state = self.state();
+            let plan = decide(state.clone()).await?;
+            let id = plan.id.clone();
+            let (index, state) = match plan.changes.is_empty() {
+                true => (Some(state.index()), state),
+                false => (self.commit(actor, request, kind, plan).await?, self.state()),
+            };
+            if let Some(index) = index {
+                let version = meta(&state, kind, &id).map_or(index, |meta| meta.version);
+                return Ok(ChangeResponse { index, id, version });
+            }
+        }
+        Err(conflict_error("the object"))
+    }
+
+    /// Commits a plan and returns its index, or the state's index if the plan is empty. Returns `None` on a
+    /// conflict.
+    pub(super) async fn commit(
+        &self,
+        actor: &str,
+        request: RequestId,
+        kind: Kind,
+        plan: Plan,
+    ) -> Result<Option<u64>, Status> {
+        if plan.changes.is_empty() {
+            return Ok(Some(self.state().index()));
+        }
+        let step = Step {
+            preconditions: plan.preconditions,
+            changes: plan.changes,
+        };
+        let outcome = self
+            .context
+            .proposer
+            .propose_for_client(actor, request, step)
+            .await;
+        let outcome = outcome.map_err(|error| propose_error_status(&error))?;
+        match &outcome.rejection {
+            Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
+            Some(rejection) => Err(rejected(&self.state(), rejection)),
+            None => {
+                let kind = kind.as_str_name();
+                let object = id_text(&plan.id);
+                tracing::info!(target: "audit", actor, kind, object, index = outcome.index, "changed by an operator");
+                Ok(Some(outcome.index))
+            }
+        }
+    }
+
+    /// Commits an audit note. Call it before performing the action.
+    pub(super) async fn record(
+        &self,
+        actor: &str,
+        action: AuditAction,
+        detail: String,
+    ) -> Result<(), Status> {
+        let plan = Plan::default().with(Change::Note(AuditNote {
+            action: action.into(),
+            actor: actor.to_owned(),
+            detail,
+            count: 1,
+            ..Default::default()
+        }));
+        self.commit(actor, self.own_request()?, Kind::Cluster, plan)
+            .await?;
+        Ok(())
+    }
+
+    /// Generates a request id for a change that has no client request.
+    pub(super) fn own_request(&self) -> Result<RequestId, Status> {
+        let bytes =
+            random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;
+        Ok(RequestId::from_bytes(bytes))
+    }
+}

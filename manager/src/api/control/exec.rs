@@ -1,0 +1,308 @@
+//! Runs an operator's command in a task, or copies the files of a volume. The audit log records who runs
+//! what, and where, before it starts.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::copy_files::Way;
+use bulkhead_proto::wire::exec_input::Message;
+use bulkhead_proto::wire::peer_client::PeerClient;
+use bulkhead_proto::wire::{
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState, Volume,
+};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use futures::stream::iter;
+use futures::{FutureExt as _, StreamExt as _};
+use prost::Message as _;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use super::Control;
+use super::check;
+use super::object::{Stored as _, find, id_text, node_name};
+use super::volumes;
+use crate::dispatcher::execs::{ExecTarget, Outputs, guarded_input, with_guard, worker_unreachable};
+use crate::queries;
+
+/// Time limit for the client's first message, which specifies the command.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a command name in the audit log.
+const NAME_CHARS: usize = 120;
+
+/// Reads and validates the first message of an exec stream, which has the target and the command.
+pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
+    let missing_start = || check::invalid("start", "the first message must specify the command");
+    let Ok(Ok(Some(first))) = timeout(START_TIMEOUT, input.message()).await else {
+        return Err(missing_start());
+    };
+    let Some(Message::Start(mut start)) = first.message else {
+        return Err(missing_start());
+    };
+    let command = start.command.take().ok_or_else(missing_start)?;
+    if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
+        return Err(check::invalid("command", "specify the command to run"));
+    }
+    if command.encoded_len() > limits::MAX_EXEC_COMMAND_BYTES {
+        let most = limits::MAX_EXEC_COMMAND_BYTES >> 10;
+        return Err(check::over_limit(
+            "command",
+            &format!("the command is too large (the limit is {most} KiB)"),
+        ));
+    }
+    let named = |entry: &String| entry.find('=').is_some_and(|at| at > 0);
+    if !command.environment.iter().all(named) {
+        return Err(check::invalid("environment", "use the format NAME=value"));
+    }
+    Ok((start, command))
+}
+
+/// Resolves the requested task or volume in the current state.
+pub(crate) fn target<'a>(
+    state: &'a State,
+    requested: &ExecStart,
+    command: &ExecCommand,
+) -> Result<ExecTarget<'a>, Status> {
+    let name = &requested.volume;
+    if name.is_empty() {
+        return task(state, &requested.task).map(ExecTarget::Task);
+    }
+    let volume = find::<Volume>(state, name)?;
+    if volume.node_id.is_empty() {
+        let why = format!("volume {name} is not on any node yet and has no content");
+        return Err(Code::NotRunning.to_status(
+            why,
+            "remove it and create it again with --node, or start a service that uses it",
+        ));
+    }
+    if volume.removing {
+        return Err(Code::NotRunning.to_status(
+            format!("volume {name} is being removed"),
+            "its name can be reused once the removal has finished",
+        ));
+    }
+    let copy = command.copy.as_ref();
+    let fills = copy.is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))));
+    if let (Some(task), true) = (volumes::live_tasks(state, volume).next(), fills) {
+        let service = queries::newest_spec_of(state, task).map(|spec| &*spec.name);
+        let why = format!("a task of {} uses volume {name}", service.unwrap_or_default());
+        return Err(Code::InUse.to_status(why, "stop it first: `bulkhead service scale NAME=0`"));
+    }
+    Ok(ExecTarget::Volume(volume))
+}
+
+/// Finds a running task by its id, by `NAME.SLOT`, or as the first task of a service.
+fn task<'a>(state: &'a State, selector: &str) -> Result<&'a Task, Status> {
+    let slot = selector
+        .rsplit_once('.')
+        .and_then(|(service, slot)| Some((service, slot.parse::<u32>().ok()?)));
+    let (service, slot) = slot.map_or((selector, None), |(service, slot)| (service, Some(slot)));
+    let service = match find::<Service>(state, service) {
+        Ok(service) => service,
+        // Not a service, so try it as a task id.
+        Err(unknown) => {
+            let task = find::<Task>(state, selector).map_err(|_| unknown)?;
+            return if is_running(task) {
+                Ok(task)
+            } else {
+                Err(not_running_error(selector))
+            };
+        }
+    };
+    let tasks = state.users_of::<Task>(service);
+    let running = tasks.filter(|task| is_running(task) && slot.is_none_or(|slot| task.slot == slot));
+    running
+        .min_by_key(|task| task.slot)
+        .ok_or_else(|| not_running_error(selector))
+}
+
+/// Returns whether a task has a running process. This includes a task that is not healthy yet, which
+/// operators may want to debug.
+fn is_running(task: &Task) -> bool {
+    let state = task.state();
+    let begun = task.status.as_ref().is_some_and(|status| status.pid != 0);
+    task.desired() <= DesiredState::Running
+        && (state == TaskState::Running || state == TaskState::Starting && begun)
+}
+
+fn not_running_error(selector: &str) -> Status {
+    Code::NotRunning.to_status(
+        format!("no task of '{selector}' is running"),
+        "`bulkhead task ls --all` shows each task's state, and why it is pending",
+    )
+}
+
+/// Returns the audit detail for an exec. It omits the arguments, which may contain passwords.
+fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) -> String {
+    let way = command.copy.as_ref().and_then(|copy| copy.way.as_ref());
+    let what = match way {
+        None => command.command.first().cloned().unwrap_or_default(),
+        Some(Way::Out(path)) => format!("reading {path}"),
+        Some(Way::In(path)) => format!("writing {path}"),
+        Some(Way::All(_)) => "writing everything".to_owned(),
+    };
+    let location = match target {
+        ExecTarget::Task(task) => {
+            let service = queries::newest_spec_of(state, task).map(|spec| &*spec.name);
+            format!("task {}.{}", service.unwrap_or_default(), task.slot)
+        }
+        ExecTarget::Volume(volume) => format!("volume {}", volume.name),
+    };
+    let node = node_name(state, target.node_id());
+    format!("{what:.NAME_CHARS$} in {location} on node {node}")
+}
+
+/// The manager that has a worker's session.
+enum SessionOwner {
+    Local,
+    Remote(PeerClient<Channel>),
+}
+
+impl Control {
+    /// Runs an operator's command on a worker, through the manager that has the worker's session.
+    pub(super) async fn run_exec(
+        &self,
+        actor: &str,
+        mut input: Streaming<ExecInput>,
+    ) -> Result<Outputs, Status> {
+        let (requested, command) = start(&mut input).await?;
+        let state = self.state();
+        let target = target(&state, &requested, &command)?;
+        let serving = || self.session_owner(&state, target).ok_or_else(worker_unreachable);
+        serving()?; // do not audit a command that cannot run
+        self.record(actor, AuditAction::Exec, audit_detail(&state, target, &command))
+            .await?;
+        let SessionOwner::Remote(mut manager) = serving()? else {
+            let opener = (&state, &self.context.key_ring);
+            return self.context.sessions.exec(opener, target, command, input).await;
+        };
+        let mut start = ExecStart {
+            command: Some(command),
+            ..Default::default()
+        };
+        match target {
+            ExecTarget::Task(task) => start.task = id_text(&task.id),
+            ExecTarget::Volume(volume) => start.volume = id_text(&volume.id),
+        }
+        let message = Some(Message::Start(start));
+        let (input, input_guard) = guarded_input(input);
+        let all = iter([ExecInput { message }]).chain(input).boxed();
+        let response = manager.relay_exec(all).boxed().await?;
+        Ok(with_guard(response.into_inner(), input_guard))
+    }
+
+    fn session_owner(&self, state: &State, target: ExecTarget<'_>) -> Option<SessionOwner> {
+        let node = state.by_id::<Node>(target.node_id())?;
+        if self.context.sessions.has(node.id().try_into().ok()?) {
+            return Some(SessionOwner::Local);
+        }
+        let member = node.session.as_ref()?.member_id;
+        let other = Some(member).filter(|id| *id != self.context.replica.member())?;
+        self.peers.client(other).map(SessionOwner::Remote)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{CopyFiles, Role, TaskStatus};
+
+    use super::super::testing::{assert_error, image, node, service, state, task, volume};
+    use super::*;
+
+    fn world() -> State {
+        let running = |id: u8, slot: u32, observed: TaskState| {
+            task(id, 9, |task| {
+                task.slot = slot;
+                task.status = Some(TaskStatus {
+                    state: observed.into(),
+                    ..Default::default()
+                });
+            })
+        };
+        state([
+            image(1, "web:1"),
+            service(9, "shop", 3, |spec| spec.image_id = vec![1; 16]),
+            running(20, 1, TaskState::Failed),
+            running(21, 2, TaskState::Running),
+            running(22, 3, TaskState::Running),
+        ])
+    }
+
+    #[test]
+    fn task_is_selected_by_service_slot_or_id() {
+        let state = world();
+        let id = id_text(&[22; 16]);
+        for (selector, expected) in [
+            ("shop", 21),
+            ("shop.2", 21),
+            ("shop.3", 22),
+            (&id, 22),
+            (&id[..12], 22),
+        ] {
+            assert_eq!(
+                super::task(&state, selector).expect(selector).id,
+                [expected; 16],
+                "{selector}"
+            );
+        }
+        for (selector, code) in [
+            ("shop.1", Code::NotRunning),
+            (&id_text(&[20; 16]), Code::NotRunning),
+            ("shop.9", Code::NotRunning),
+            ("nope", Code::NotFound),
+            ("nope.1", Code::NotFound),
+            ("", Code::Invalid),
+        ] {
+            assert_error(&super::task(&state, selector).expect_err(selector), code, "", "");
+        }
+    }
+
+    #[test]
+    fn volume_is_writable_only_while_unused() {
+        let state = state([
+            node(4, "here", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+            volume(20, "free", 4),
+            volume(21, "soon", 4),
+            // This task is starting, and may run before the copy finishes.
+            task(30, 9, |task| {
+                task.node_id = vec![4; 16];
+                task.volumes = vec![vec![21; 16]];
+            }),
+        ]);
+        let ask = |name: &str, way| {
+            let command = ExecCommand {
+                copy: Some(CopyFiles { way: Some(way) }),
+                ..Default::default()
+            };
+            let requested = ExecStart {
+                volume: name.into(),
+                ..Default::default()
+            };
+            target(&state, &requested, &command).map(|found| found.node_id().to_vec())
+        };
+        assert_eq!(ask("free", Way::All(true)).expect("free"), [4; 16]);
+        assert_eq!(ask("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
+        assert_error(
+            &ask("soon", Way::All(true)).expect_err("in use"),
+            Code::InUse,
+            "shop",
+            "stop it",
+        );
+    }
+
+    #[test]
+    fn audit_detail_has_command_but_no_arguments() {
+        let command = ExecCommand {
+            command: vec!["mysql".into(), "-psecret".into()],
+            ..Default::default()
+        };
+        let state = world();
+        let task = super::task(&state, "shop").expect("it runs");
+        assert_eq!(
+            audit_detail(&state, ExecTarget::Task(task), &command),
+            "mysql in task shop.2 on node "
+        );
+    }
+}

@@ -1,0 +1,170 @@
+//! Grants: each lets a stack or a service use a host path, a device or the host network, and records who
+//! allowed it, why and until when.
+
+use bulkhead_proto::grant::{HostAccess, command, covers, missing};
+use bulkhead_proto::text::is_printable;
+use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Role, Service, ServiceSpec};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::Plan;
+use super::check;
+use super::object::{current_spec, find_if_named};
+use crate::api::validate::is_host_path;
+
+/// Returns the grant id that the client chose.
+pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
+    request.grant.as_ref().map_or(&[], |grant| &grant.id)
+}
+
+/// Plans a new grant. As with every object, the caller becomes its owner.
+pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
+    let requested = request.grant.clone().unwrap_or_default();
+    let is_network = requested.host_network && requested.host_path.is_empty() && !requested.read_only;
+    if !is_network && (requested.host_network || !is_host_path(&requested.host_path)) {
+        let why = "not a normalized absolute path such as /srv/media; a grant is either for one host path or for \
+         the host network";
+        return Err(check::invalid("host path", why));
+    }
+    match (&*requested.stack, &*requested.service) {
+        ("", "") => {
+            return Err(check::invalid(
+                "stack",
+                "a grant must be for a stack or a service",
+            ));
+        }
+        (stack, "") => check::name(stack)?,
+        ("", service) => super::networks::check_name(service)?,
+        _ => {
+            return Err(check::invalid(
+                "stack",
+                "a grant must be for a stack or for a service, not for both",
+            ));
+        }
+    }
+    if requested.reason.chars().count() > limits::MAX_REASON_CHARS || !is_printable(&requested.reason) {
+        let why = format!(
+            "must be one line of at most {} characters",
+            limits::MAX_REASON_CHARS
+        );
+        return Err(check::invalid("reason", &why));
+    }
+    let node = find_if_named::<Node>(state, &request.node)?;
+    if node.is_some_and(|node| node.role() != Role::Worker) {
+        return Err(check::invalid("node", "tasks run on workers only"));
+    }
+    let ttl = i64::try_from(request.ttl_ms).unwrap_or(i64::MAX);
+    let grant = Grant {
+        node_id: node.map_or_else(Vec::new, |node| node.id.clone()),
+        expires_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
+        ..requested
+    };
+    Ok(Plan::about(&grant.id).create(grant.clone()))
+}
+
+/// Returns the services that use a grant.
+pub(super) fn services<'a>(state: &'a State, grant: &'a Grant) -> impl Iterator<Item = &'a Service> {
+    let uses = |spec: &ServiceSpec| HostAccess::of(spec).any(|resource| covers(grant, spec, resource));
+    state
+        .services()
+        .filter(move |service| current_spec(service).is_some_and(uses))
+}
+
+/// Checks that a service has grants for all host resources that it requests.
+pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
+    if HostAccess::of(spec).next().is_none() {
+        return Ok(());
+    }
+    let grants: Vec<&Grant> = state.all().collect();
+    let Some(missing) = missing(&grants, spec) else {
+        return Ok(());
+    };
+    Err(Code::Denied.to_status(
+        format!("{} is not granted {missing}", spec.name),
+        format!(
+            "remove it from the service, or grant it: `{}`",
+            command(spec, missing)
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::BindMount;
+
+    use super::super::list::to_list_item;
+    use super::super::object::Stored as _;
+    use super::super::testing::{apply_plan, assert_error, node, plan, service, state};
+    use super::*;
+
+    fn request(edit: impl FnOnce(&mut CreateGrantRequest, &mut Grant)) -> CreateGrantRequest {
+        let mut grant = Grant {
+            id: vec![3; 16],
+            host_path: "/srv/media".into(),
+            read_only: true,
+            service: "web".into(),
+            ..Default::default()
+        };
+        let mut request = CreateGrantRequest {
+            request_id: vec![5; 16],
+            ttl_ms: 1_000,
+            ..Default::default()
+        };
+        edit(&mut request, &mut grant);
+        CreateGrantRequest {
+            grant: Some(grant),
+            ..request
+        }
+    }
+
+    #[test]
+    fn host_access_requires_grant() {
+        let directory = BindMount {
+            source: "/srv/media/films".into(),
+            path: "/films".into(),
+            read_only: true,
+        };
+        let web = service(9, "web", 1, |spec| spec.bind_mounts = vec![directory]);
+        let mut state = state([web, node(1, "nas", Role::Worker)]);
+        let spec = current_spec(state.services().next().expect("web"))
+            .expect("a spec")
+            .clone();
+        let status = check(&state, &spec).expect_err("there is no grant");
+        let command = "`bulkhead grant create bind-mount /srv/media/films --service web --read-only`";
+        assert_error(&status, Code::Denied, "host path /srv/media/films", command);
+
+        let request = request(|request, _| request.node = "nas".into());
+        let planned = plan(create(&state, &request, 7).expect("planned"));
+        apply_plan(&mut state, &request.request_id, planned);
+        check(&state, &spec).expect("granted");
+        let grant = state.all::<Grant>().next().expect("made");
+        assert_eq!((grant.expires_at, &grant.node_id[..]), (1_007, &[1; 16][..]));
+        let shown = to_list_item(&state, &grant.clone().into_any(), 0);
+        assert_eq!(
+            (&*shown.node_name, &shown.services[..]),
+            ("nas", &["web".to_owned()][..])
+        );
+    }
+
+    #[test]
+    fn invalid_grants_are_rejected() {
+        let state = state([node(1, "m1", Role::Manager)]);
+        let assert_rejected = |edit: fn(&mut CreateGrantRequest, &mut Grant), message: &str| {
+            let status = create(&state, &request(edit), 7).expect_err(message);
+            assert_error(&status, Code::BadField, message, "");
+        };
+        assert_rejected(
+            |_, grant| grant.host_path = "srv".into(),
+            "not a normalized absolute path",
+        );
+        assert_rejected(
+            |_, grant| grant.host_path = "/srv/../etc".into(),
+            "not a normalized absolute path",
+        );
+        assert_rejected(|_, grant| grant.service.clear(), "for a stack or a service");
+        assert_rejected(|_, grant| grant.stack = "media".into(), "not for both");
+        assert_rejected(|_, grant| grant.reason = "a\nb".into(), "one line");
+        assert_rejected(|request, _| request.node = "m1".into(), "workers only");
+    }
+}

@@ -1,0 +1,52 @@
+//! The gRPC health service: a manager serves while its replica is fresh.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::server::{HealthReporter, health_reporter};
+
+use crate::replication::freshness::FreshnessMonitor;
+use crate::ticker::Ticker;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(150);
+
+/// The gRPC services of a manager. The empty name stands for the whole server.
+const SERVICES: [&str; 6] = [
+    "",
+    "bulkhead.v1.Control",
+    "bulkhead.v1.Dispatcher",
+    "bulkhead.v1.Enrollment",
+    "bulkhead.v1.Peer",
+    "bulkhead.v1.Raft",
+];
+
+/// Returns the health service, and a future that keeps its status up to date until `stop` is cancelled.
+pub(crate) fn health(
+    fresh: FreshnessMonitor,
+    stop: CancellationToken,
+) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
+    let (reporter, service) = health_reporter();
+    let follow = async move {
+        let mut ticker = Ticker::new(CHECK_INTERVAL, &stop);
+        let mut reported = None;
+        while ticker.next().await {
+            let status = match fresh.is_fresh() {
+                true => ServingStatus::Serving,
+                false => ServingStatus::NotServing,
+            };
+            if reported.replace(status) != Some(status) {
+                set_status(&reporter, status).await;
+            }
+        }
+        set_status(&reporter, ServingStatus::NotServing).await;
+    };
+    (service, follow)
+}
+
+async fn set_status(reporter: &HealthReporter, status: ServingStatus) {
+    for service in SERVICES {
+        reporter.set_service_status(service, status).await;
+    }
+}

@@ -1,0 +1,176 @@
+//! Images. A name is bound to its content once, because a mutable tag could make two replicas of a service
+//! differ.
+
+use bulkhead_proto::Code;
+use bulkhead_proto::selector::{self, NameError};
+use bulkhead_proto::wire::{ChangeResponse, CreateImageRequest, Image};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::{Plan, conflict_error, new_id};
+use super::object::{Stored, untagged};
+use super::{Control, check};
+use crate::api::status_error::error_status;
+use crate::image_store::{self, ImageError};
+
+/// Returns an empty plan if the requested image already exists under this id or name, or `None` if the name
+/// is free.
+pub(super) fn find_existing(state: &State, request: &CreateImageRequest) -> Result<Option<Plan>, Status> {
+    let id = new_id(&request.image_id)?;
+    let name = check::image_name(&request.name)?;
+    if let Some(created) = state
+        .by_id::<Image>(&id)
+        .filter(|image| image.was_last_changed_by(&request.request_id))
+    {
+        return Ok(Some(Plan::done(created)));
+    }
+    let Some(taken) = state.named::<Image>(&name) else {
+        return match selector::is_id(untagged(Image::KIND, &name)) {
+            true => Err(check::bad_name(&NameError::Id(name))),
+            false => Ok(None),
+        };
+    };
+    if taken.manifest_digest == request.manifest_digest {
+        return Ok(Some(Plan::done(taken)));
+    }
+    let digest = image_store::parse_digest(&taken.manifest_digest)?;
+    Err(error_status(
+        Code::NameTaken,
+        tonic::Code::AlreadyExists,
+        format!("image '{name}' already exists with different content ({digest})"),
+        format!(
+            "use another tag for the new content, or remove the old image with `bulkhead image rm {name}`"
+        ),
+    ))
+}
+
+/// Converts an image error to a gRPC status for the client.
+pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageError) -> Status {
+    let why = format!("image {image}: {error}");
+    let (code, hint) = match error {
+        ImageError::Blob(error) => return error.into(),
+        ImageError::TooLarge { .. } => return check::over_limit("image", &why),
+        ImageError::Size { .. } => (Code::DamagedBlob, "rebuild the image and push it again"),
+        ImageError::Malformed { .. } | ImageError::Unsupported(_) => (
+            Code::UnsupportedImage,
+            "convert it to an OCI image for linux with `skopeo copy … oci:DIR:NAME`",
+        ),
+    };
+    error_status(code, tonic::Code::InvalidArgument, why, hint)
+}
+
+impl Control {
+    /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.
+    pub(super) async fn add_image(
+        &self,
+        actor: &str,
+        request: &CreateImageRequest,
+    ) -> Result<ChangeResponse, Status> {
+        let manifest = image_store::parse_digest(&request.manifest_digest)?;
+        // Check for a name conflict before replicating anything.
+        let described = match find_existing(&self.state(), request)? {
+            Some(_) => None,
+            None => {
+                let described = self.registry.describe(manifest, request.manifest_size).await;
+                let mut image = described.map_err(|error| image_error_status(manifest, error))?;
+                let blobs = Vec::from_iter(image_store::blobs(&image).into_keys());
+                self.registry.replicate(&blobs).await?;
+                image.id = new_id(&request.image_id)?.to_vec();
+                image.name = check::image_name(&request.name)?;
+                Some(image)
+            }
+        };
+        let decide = |state: &State| match (find_existing(state, request)?, &described) {
+            (Some(existing), _) => Ok(existing),
+            (None, Some(image)) => Ok(Plan::about(&image.id).create(image.clone())),
+            (None, None) => Err(conflict_error("the image")),
+        };
+        let decide = |state| std::future::ready(decide(&state));
+        self.plan_and_commit(actor, &request.request_id, Image::KIND, decide)
+            .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Kind, RemoveRequest};
+    use bulkhead_raft::Members;
+
+    use super::super::object::find;
+    use super::super::remove::remove;
+    use super::super::testing::{apply_plan, assert_error as is_refused, image, service, state};
+    use super::*;
+
+    fn request(name: &str, digest: u8) -> CreateImageRequest {
+        CreateImageRequest {
+            request_id: vec![5; 16],
+            image_id: vec![9; 16],
+            name: name.into(),
+            manifest_digest: vec![digest; 32],
+            manifest_size: 3,
+        }
+    }
+
+    #[test]
+    fn image_name_is_immutable() {
+        let state = state([image(1, "web:1")]);
+        assert!(
+            find_existing(&state, &request("web:2", 1))
+                .expect("free")
+                .is_none()
+        );
+        assert!(
+            find_existing(&state, &request("web", 1)).expect("free").is_none(),
+            "latest is another tag"
+        );
+        let same = find_existing(&state, &request("web:1", 1)).expect("the same again");
+        assert!(matches!(same, Some(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty()));
+        let status = find_existing(&state, &request("web:1", 2)).expect_err("other content");
+        is_refused(&status, Code::NameTaken, "different content", "image rm web:1");
+    }
+
+    #[test]
+    fn image_is_found_without_latest_tag() {
+        let state = state([image(1, "web:latest"), image(2, "db:1")]);
+        for (selector, id) in [("web", 1), ("web:latest", 1), ("db:1", 2)] {
+            assert_eq!(find::<Image>(&state, selector).expect(selector).id, [id; 16]);
+        }
+        assert!(find::<Image>(&state, "db").is_err());
+    }
+
+    #[test]
+    fn image_name_cannot_shadow_an_id() {
+        let id = bulkhead_proto::ImageId::from_bytes([2; 16]);
+        let called = |name: String| state([image(1, &format!("{name}:latest")), image(2, "db:1")]);
+        let found = find::<Image>(&called(id.to_string()), &id.to_string()).map(|found| found.name.clone());
+        assert_eq!(found.expect("an id"), "db:1");
+        let status = find::<Image>(&called(id.short()), &id.short()).map(|_| ());
+        is_refused(&status.expect_err("either"), Code::Ambiguous, "db:1", "whole id");
+        let status = find_existing(&state([]), &request(&id.to_string(), 1)).expect_err("no name");
+        is_refused(&status, Code::BadField, "the format of an id", "add a '-'");
+        assert!(find_existing(&state([]), &request(&format!("{id}:1"), 1)).is_ok());
+    }
+
+    #[test]
+    fn removing_image_in_use_fails_and_names_users() {
+        let mut state = state([
+            image(1, "web:1"),
+            service(2, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+        ]);
+        let mut request = RemoveRequest {
+            kind: Kind::Image.into(),
+            selector: "web:1".into(),
+            ..Default::default()
+        };
+        let status = remove(&state, &request, &Members::default(), 0).expect_err("in use");
+        is_refused(&status, Code::InUse, "service shop", "");
+        let other = image(3, "old:1");
+        apply_plan(
+            &mut state,
+            &[1; 16],
+            Plan::default().create(Image::of(&other).expect("an image").clone()),
+        );
+        request.selector = "old:1".into();
+        assert!(remove(&state, &request, &Members::default(), 0).is_ok());
+    }
+}

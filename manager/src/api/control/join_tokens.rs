@@ -1,0 +1,251 @@
+//! Join tokens. A token is returned only once, when it is created. The state stores only the hash of its
+//! secret.
+
+use bulkhead_identity::enrollment::join_token::{
+    JOIN_TOKEN_SECRET_BYTES, JoinHints, JoinToken as JoinTokenText, JoinTokenSecret,
+};
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::wire::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinToken, Kind, Node, Role};
+use bulkhead_proto::{ClusterId, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+use zeroize::Zeroizing;
+
+use super::change::{MAX_PLAN_ATTEMPTS, Plan, conflict_error, new_id, request_id};
+use super::object::{Stored, find_if_named};
+use super::{Control, check, cluster};
+use crate::api::status_error::internal;
+use crate::ca;
+
+/// Plans the creation of a join token with the given secret.
+///
+/// If the same actor already created the token, this is a retry. The first response was lost, so no client
+/// knows the old secret, and it is replaced.
+pub(super) fn create(
+    state: &State,
+    request: &CreateJoinTokenRequest,
+    secret: &JoinTokenSecret,
+    actor: &str,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    let id = new_id(&request.join_token_id)?;
+    let own = |token: &&JoinToken| token.meta().is_some_and(|meta| meta.last_actor == actor);
+    if let Some(existing) = state.by_id::<JoinToken>(&id).filter(own) {
+        let mut updated = existing.clone();
+        updated.secret_hash = secret.hash().to_vec();
+        return Ok(Plan::about(&id).unless_changed(existing).replace(updated));
+    }
+    let role = Role::try_from(request.role).unwrap_or_default();
+    if role == Role::Unspecified {
+        return Err(check::invalid(
+            "role",
+            "the role must be manager, standby, worker or operator",
+        ));
+    }
+    let longest = millis(limits::JOIN_TOKEN_VALIDITY_MAX);
+    let ttl = match request.ttl_ms {
+        0 => millis(limits::JOIN_TOKEN_VALIDITY),
+        requested => i64::try_from(requested).unwrap_or(i64::MAX),
+    };
+    if ttl > longest {
+        let days = limits::JOIN_TOKEN_VALIDITY_MAX.as_secs() / 86_400;
+        return Err(check::over_limit(
+            "ttl",
+            &format!("a join token can be valid for at most {days} days"),
+        ));
+    }
+    let uses = match request.uses {
+        0 => limits::JOIN_TOKEN_USES,
+        requested => requested,
+    };
+    if uses > limits::JOIN_TOKEN_USES_MAX {
+        let most = limits::JOIN_TOKEN_USES_MAX;
+        return Err(check::over_limit(
+            "uses",
+            &format!("a join token can admit at most {most} nodes"),
+        ));
+    }
+    check::labels(&request.labels)?;
+    if !request.for_node.is_empty() {
+        check::name(&request.for_node)?;
+        if uses != 1 {
+            return Err(check::invalid(
+                "uses",
+                "a join token for a named node must have exactly one use",
+            ));
+        }
+    }
+    if role == Role::Operator && (request.approve || !request.for_node.is_empty()) {
+        return Err(check::invalid(
+            "role",
+            "approval and --for-node do not apply to operators; use `bulkhead operator issue` to issue an \
+             operator certificate",
+        ));
+    }
+    let machine = find_if_named::<Node>(state, &request.add_to_node)?;
+    if machine.is_some_and(|node| !node.accepts_companion(role) || uses != 1 || !request.for_node.is_empty())
+    {
+        let why = "the node must lack this role and not be quarantined, and the token must have one use and no other name";
+        return Err(check::invalid("add_to_node", why));
+    }
+    Ok(Plan::about(&id).create(JoinToken {
+        companion_id: machine.map(|node| node.id.clone()).unwrap_or_default(),
+        id: id.to_vec(),
+        role: role.into(),
+        secret_hash: secret.hash().to_vec(),
+        expires_at: now_ms.saturating_add(ttl),
+        uses_left: uses,
+        labels: request.labels.clone(),
+        for_node: machine.map_or(&request.for_node, |node| &node.name).clone(),
+        approve: request.approve,
+        ..Default::default()
+    }))
+}
+
+/// Returns a plan that revokes all join tokens (up to the transaction's change limit), and their ids.
+pub(super) fn revoke_all(state: &State) -> (Plan, Vec<Vec<u8>>) {
+    let all = || state.join_tokens().take(limits::MAX_CHANGES);
+    (
+        all().fold(Plan::default(), Plan::delete),
+        all().map(|token| token.id.clone()).collect(),
+    )
+}
+
+/// Returns the cluster id, the role and the managers' addresses for the text of a join token.
+fn hints(state: &State, token: &JoinToken) -> Result<JoinHints, Status> {
+    let id = ClusterId::try_from(&*cluster(state)?.id);
+    let id = id.map_err(|error| internal("has a malformed cluster id", &error))?;
+    let role = bulkhead_proto::Role::from_wire(token.role());
+    let role = role.ok_or_else(|| check::invalid("role", "the join token has no role"))?;
+    let managers = ca::manager_addresses(state).into_iter();
+    Ok(JoinHints::new(id, role, managers.map(|manager| manager.address)))
+}
+
+impl Control {
+    pub(super) async fn create_join_token_with_retry(
+        &self,
+        actor: &str,
+        request: CreateJoinTokenRequest,
+    ) -> Result<CreateJoinTokenResponse, Status> {
+        let client_request_id = request_id(&request.request_id)?;
+        for attempt in 0..MAX_PLAN_ATTEMPTS {
+            let mut bytes = Zeroizing::new([0; JOIN_TOKEN_SECRET_BYTES]);
+            let filled = self.context.entropy.fill(bytes.as_mut());
+            filled.map_err(|error| internal("cannot get random bytes", &error))?;
+            let secret = JoinTokenSecret::new(bytes);
+            let plan = create(&self.state(), &request, &secret, actor, self.now())?;
+            // Replacing the secret of an existing token is a separate change, so it needs its own request id.
+            let own = if attempt == 0 {
+                client_request_id
+            } else {
+                self.own_request()?
+            };
+            let Some(index) = self.commit(actor, own, Kind::JoinToken, plan).await? else {
+                continue;
+            };
+            let state = self.state();
+            let created = state.by_id::<JoinToken>(&request.join_token_id);
+            // A retry may have been deduplicated against its earlier commit, whose secret is lost. If so, try
+            // again.
+            if let Some(created) = created.filter(|token| secret.matches(&token.secret_hash)) {
+                let join_token = JoinTokenText::new(ca::trust::join_token_root(cluster(&state)?), secret)
+                    .with_hints(hints(&state, created)?);
+                return Ok(CreateJoinTokenResponse {
+                    index,
+                    id: request.join_token_id,
+                    join_token: join_token.to_text().to_string(),
+                    expires_at: created.expires_at,
+                    managers: ca::manager_addresses(&state),
+                });
+            }
+        }
+        Err(conflict_error("the join token"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::Code;
+    use zeroize::Zeroizing;
+
+    use super::super::testing::{apply_plan, assert_error, state};
+    use super::*;
+
+    fn secret(byte: u8) -> JoinTokenSecret {
+        JoinTokenSecret::new(Zeroizing::new([byte; 16]))
+    }
+
+    fn request() -> CreateJoinTokenRequest {
+        CreateJoinTokenRequest {
+            request_id: vec![5; 16],
+            join_token_id: vec![1; 16],
+            role: Role::Worker.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn join_token_has_defaults_and_stores_secret_hash() {
+        let mut state = state([]);
+        let plan = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
+        apply_plan(&mut state, &request().request_id, plan);
+        let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
+        assert_eq!((join_token.expires_at, join_token.uses_left), (3_601_000, 1));
+        assert!(secret(1).matches(&join_token.secret_hash));
+    }
+
+    #[test]
+    fn retry_replaces_secret_without_creating_second_token() {
+        let mut state = state([]);
+        let first = create(&state, &request(), &secret(1), "", 1_000).expect("planned");
+        apply_plan(&mut state, &request().request_id, first);
+        let again = create(&state, &request(), &secret(2), "", 2_000).expect("planned");
+        apply_plan(&mut state, &[7; 16], again);
+        assert_eq!(state.join_tokens().count(), 1);
+        let join_token = state.by_id::<JoinToken>(&[1; 16]).expect("there");
+        assert!(secret(2).matches(&join_token.secret_hash));
+        assert_eq!(
+            join_token.expires_at, 3_601_000,
+            "a retry does not extend the expiry"
+        );
+        let other = create(&state, &request(), &secret(3), "operator/x", 3_000).expect("planned");
+        let creates = |plan: &Plan| format!("{:?}", plan.changes).contains("Create(");
+        assert!(
+            creates(&other),
+            "another actor cannot replace the secret; apply rejects the duplicate id"
+        );
+    }
+
+    #[test]
+    fn invalid_join_token_request_is_rejected() {
+        let state = state([]);
+        let check = |edit: fn(&mut CreateJoinTokenRequest), code, message: &str| {
+            let mut invalid = request();
+            edit(&mut invalid);
+            let status = create(&state, &invalid, &secret(1), "", 0).expect_err(message);
+            assert_error(&status, code, message, "");
+        };
+        check(|request| request.role = 0, Code::BadField, "role");
+        check(|request| request.role = 77, Code::BadField, "role");
+        check(
+            |request| request.ttl_ms = 31 * 86_400_000,
+            Code::OverLimit,
+            "at most 30 days",
+        );
+        check(
+            |request| request.ttl_ms = u64::MAX,
+            Code::OverLimit,
+            "at most 30 days",
+        );
+        check(
+            |request| request.uses = limits::JOIN_TOKEN_USES_MAX + 1,
+            Code::OverLimit,
+            "at most 1000",
+        );
+        check(
+            |request| request.join_token_id = vec![1],
+            Code::Invalid,
+            "expected 16",
+        );
+    }
+}

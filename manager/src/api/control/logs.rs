@@ -1,0 +1,377 @@
+//! Streams the logs of tasks from their workers, through the manager that each worker is connected to.
+//!
+//! Unreachable logs are reported in the response and do not delay the others.
+
+use std::time::Duration;
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{
+    LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, RelayLogsRequest, Service, Task,
+};
+use bulkhead_raft::state::State;
+use futures::StreamExt as _;
+use futures::stream::{BoxStream, unfold};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::log_merge::merged;
+use super::object::{Stored as _, find, id_text};
+use super::{Control, check};
+use crate::dispatcher::assignments::may_still_run;
+use crate::image_store::Peers as _;
+use crate::queries;
+use crate::replication::peers;
+
+/// Maximum number of tasks whose logs one request collects. The newest tasks take precedence.
+const MAX_TASKS_PER_REQUEST: usize = 256;
+/// Time limit for another manager to report whether it has the worker's session.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Idle time after which a worker's stream is abandoned, unless the log is being followed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a followed log is requested again after its stream broke.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// Error message for a worker that cannot be reached.
+pub(super) const WORKER_UNREACHABLE: &str = "no manager with a session to its worker is reachable";
+
+/// A worker's response stream.
+type LogStream = BoxStream<'static, Result<LogUp, Status>>;
+
+/// Access to the workers. Tests substitute a fake.
+pub(super) trait Workers: Clone + Send + Sync + 'static {
+    /// Sends a request to a node, through whichever manager has its session, and returns the response stream.
+    fn open(&self, node: NodeId, request: &LogRequest) -> impl Future<Output = Option<LogStream>> + Send;
+    /// Returns whether a task may still produce output.
+    fn may_write(&self, task: &[u8]) -> bool;
+}
+
+impl Workers for Control {
+    async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
+        if let Some(parts) = self.context.sessions.logs(node, request.clone()) {
+            return Some(parts.map(Ok).boxed());
+        }
+        for (_, channel) in self.peers.others() {
+            let mut peer = peers::client(channel);
+            let request = Some(request.clone());
+            if let Ok(Ok(parts)) = timeout(RELAY_TIMEOUT, peer.relay_logs(RelayLogsRequest { request })).await
+            {
+                return Some(parts.into_inner().boxed());
+            }
+        }
+        None
+    }
+
+    fn may_write(&self, task: &[u8]) -> bool {
+        self.state().by_id(task).is_some_and(may_still_run)
+    }
+}
+
+/// A log request for a task, and the node to send it to.
+#[derive(Debug)]
+pub(super) struct LogQuery {
+    pub(super) node: NodeId,
+    pub(super) node_name: String,
+    pub(super) request: LogRequest,
+}
+
+impl LogQuery {
+    /// Returns the query for a task, or `None` if the task has no node.
+    pub(super) fn for_task(state: &State, task: &Task, mut request: LogRequest) -> Option<Self> {
+        let node = state.by_id::<Node>(&task.node_id)?;
+        request.task_id.clone_from(&task.id);
+        Some(Self {
+            node: node.id().try_into().ok()?,
+            node_name: node.name.clone(),
+            request,
+        })
+    }
+}
+
+/// Returns a query for each task that a request selects.
+fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, Status> {
+    let mut tasks: Vec<&Task> = match (&*request.service, &*request.task, &*request.stack) {
+        (service, "", "") if !service.is_empty() => {
+            state.users_of(find::<Service>(state, service)?).collect()
+        }
+        ("", task, "") if !task.is_empty() => vec![find(state, task)?],
+        ("", "", stack) if !stack.is_empty() => {
+            let is_its =
+                |task: &&Task| queries::newest_spec_of(state, task).is_some_and(|spec| spec.stack == stack);
+            state.tasks().filter(is_its).collect()
+        }
+        _ => {
+            return Err(check::invalid(
+                "service, task, stack",
+                "specify exactly one of them",
+            ));
+        }
+    };
+    tasks.sort_by_key(|task| std::cmp::Reverse(task.meta().map_or(0, |meta| meta.created_index)));
+    let request = LogRequest {
+        follow: request.follow,
+        tail: request.tail,
+        since: request.since,
+        ..Default::default()
+    };
+    let placed = tasks
+        .iter()
+        .filter_map(|task| LogQuery::for_task(state, task, request.clone()));
+    Ok(placed.take(MAX_TASKS_PER_REQUEST).collect())
+}
+
+/// Streams the logs of the selected tasks, merged by time.
+pub(super) fn logs(
+    state: &State,
+    request: &LogsRequest,
+    workers: &impl Workers,
+) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
+    let each = select_tasks(state, request)?.into_iter().map(|question| {
+        let log = TaskLog {
+            workers: workers.clone(),
+            query: question,
+            parts: None,
+            attempts: 0,
+        };
+        unfold(log, |mut log| async move { Some((log.next().await?, log)) }).boxed()
+    });
+    Ok(merged(each.collect(), request.follow).map(Ok).boxed())
+}
+
+/// One task's log. A followed log lasts as long as its task may produce output. When the worker starts a new
+/// session, with this manager or another, the log resumes after the last line received.
+struct TaskLog<W> {
+    workers: W,
+    query: LogQuery,
+    /// `None` before the request is sent and after the stream has ended.
+    parts: Option<LogStream>,
+    attempts: u64,
+}
+
+impl<W: Workers> TaskLog<W> {
+    /// Returns the next lines or the reason why they are unavailable, or `None` at the end.
+    async fn next(&mut self) -> Option<LogsResponse> {
+        loop {
+            if self.parts.is_none() && !self.connect().await {
+                return None;
+            }
+            match self.read().await {
+                Ok(None) => {}
+                Ok(Some(part)) => {
+                    let why = Some(part.error).filter(|error| !error.is_empty());
+                    return Some(self.build_response(part.lines, why));
+                }
+                // An unavailable log is reported only on the first attempt.
+                Err(broken) if self.attempts == 1 => {
+                    return Some(self.build_response(Vec::new(), Some(broken)));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Opens or reopens the stream from the worker. Returns `false` if the log has ended.
+    async fn connect(&mut self) -> bool {
+        let LogQuery { node, request, .. } = &mut self.query;
+        if self.attempts > 0 {
+            if !request.follow {
+                return false;
+            }
+            sleep(RETRY_DELAY).await;
+            if !self.workers.may_write(&request.task_id) {
+                return false;
+            }
+            request.tail = None;
+        }
+        self.attempts += 1;
+        self.parts = self.workers.open(*node, request).await;
+        true
+    }
+
+    /// Returns the worker's next message, or the reason why its stream broke.
+    async fn read(&mut self) -> Result<Option<LogUp>, String> {
+        let mut parts = self.parts.take().ok_or(WORKER_UNREACHABLE)?;
+        let next = match self.query.request.follow {
+            true => Ok(parts.next().await),
+            false => timeout(IDLE_TIMEOUT, parts.next()).await,
+        };
+        let next = next.map_err(|_| "its worker stopped responding")?.transpose();
+        let part = next.map_err(|status| status.message().to_owned())?;
+        if part.as_ref().is_some_and(|part| part.error.is_empty()) {
+            self.parts = Some(parts);
+        }
+        Ok(part)
+    }
+
+    /// Builds a response from `lines` and an optional error, and advances the position from which a retry
+    /// resumes.
+    fn build_response(&mut self, lines: Vec<LogLine>, why: Option<String>) -> LogsResponse {
+        let LogQuery {
+            node_name, request, ..
+        } = &mut self.query;
+        let after = lines.iter().map(|line| line.at.saturating_add(1));
+        request.since = after.fold(request.since, i64::max);
+        let describe = |why: String| {
+            format!(
+                "task {:.12} on node {node_name}: {why}",
+                id_text(&request.task_id)
+            )
+        };
+        let missing = why.map(describe).into_iter().collect();
+        LogsResponse { lines, missing }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use bulkhead_proto::Code;
+    use bulkhead_proto::wire::Role;
+
+    use super::super::testing::{assert_error, image, node, service, state, task};
+    use super::*;
+
+    #[derive(Clone)]
+    struct FakeWorkers;
+
+    impl Workers for FakeWorkers {
+        fn may_write(&self, _: &[u8]) -> bool {
+            true
+        }
+
+        async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
+            let line = LogLine {
+                task_id: request.task_id.clone(),
+                text: b"hello".to_vec(),
+                ..Default::default()
+            };
+            let part = LogUp {
+                lines: vec![line],
+                ..Default::default()
+            };
+            let last = LogUp {
+                error: "the log is corrupt".into(),
+                ..Default::default()
+            };
+            (node.as_bytes() == &[4; 16]).then(|| futures::stream::iter([Ok(part), Ok(last)]).boxed())
+        }
+    }
+
+    fn world() -> State {
+        let on = |id: u8, node: u8| task(id, 9, |task| task.node_id = vec![node; 16]);
+        state([
+            node(4, "here", Role::Worker),
+            node(5, "gone", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),
+            on(20, 4),
+            on(21, 5),
+            task(22, 9, |_| {}),
+        ])
+    }
+
+    fn request(service: &str) -> LogsRequest {
+        LogsRequest {
+            service: service.into(),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn unreachable_logs_are_reported_and_others_delivered() {
+        let parts = logs(&world(), &request("shop"), &FakeWorkers).expect("a stream");
+        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+        let lines: Vec<_> = parts.iter().flat_map(|part| &part.lines).collect();
+        assert_eq!((lines.len(), &lines[0].text[..]), (1, &b"hello"[..]));
+        let mut missing: Vec<&String> = parts.iter().flat_map(|part| &part.missing).collect();
+        missing.sort();
+        assert_eq!(missing.len(), 2, "{missing:?}");
+        assert!(
+            missing
+                .iter()
+                .any(|reason| reason.contains("node gone: no manager")),
+            "{missing:?}"
+        );
+        assert!(
+            missing
+                .iter()
+                .any(|reason| reason.contains("node here: the log is corrupt")),
+            "{missing:?}"
+        );
+    }
+
+    /// A worker that starts a new session after each line. It records its requests in order.
+    #[derive(Clone, Default)]
+    struct ReconnectingWorker(Arc<Mutex<Vec<LogRequest>>>);
+    impl Workers for ReconnectingWorker {
+        fn may_write(&self, _: &[u8]) -> bool {
+            self.0.lock().expect("no panic").len() < 3
+        }
+
+        async fn open(&self, _: NodeId, request: &LogRequest) -> Option<LogStream> {
+            let mut requests = self.0.lock().expect("no panic");
+            let at = 10 * i64::try_from(requests.len()).expect("few") + 10;
+            let line = LogLine {
+                task_id: request.task_id.clone(),
+                at,
+                ..Default::default()
+            };
+            requests.push(request.clone());
+            let part = LogUp {
+                lines: vec![line],
+                ..Default::default()
+            };
+            Some(futures::stream::iter([Ok(part)]).boxed())
+        }
+    }
+
+    #[tokio::test]
+    async fn followed_log_resumes_in_next_session_until_task_stops() {
+        let restless = ReconnectingWorker::default();
+        let one = LogsRequest {
+            task: id_text(&[20; 16]),
+            follow: true,
+            tail: Some(2),
+            ..Default::default()
+        };
+        let parts = logs(&world(), &one, &restless).expect("a stream");
+        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+        let lines: Vec<i64> = parts
+            .iter()
+            .flat_map(|part| &part.lines)
+            .map(|line| line.at)
+            .collect();
+        assert_eq!(lines, [10, 20, 30]);
+        let requests = restless.0.lock().expect("no panic");
+        let requests: Vec<_> = requests
+            .iter()
+            .map(|request| (request.tail, request.since))
+            .collect();
+        assert_eq!(requests, [(Some(2), 0), (None, 11), (None, 21)]);
+    }
+
+    #[test]
+    fn logs_require_exactly_one_selector() {
+        let check = |service: &str, task: &str, code| {
+            let logs_request = LogsRequest {
+                task: task.into(),
+                ..request(service)
+            };
+            assert_error(
+                &select_tasks(&world(), &logs_request).expect_err("refused"),
+                code,
+                "",
+                "",
+            );
+        };
+        check("", "", Code::BadField);
+        check("shop", "x", Code::BadField);
+        check("nope", "", Code::NotFound);
+        assert_eq!(
+            select_tasks(&world(), &request("shop"))
+                .expect("two placed")
+                .len(),
+            2
+        );
+    }
+}

@@ -1,0 +1,668 @@
+//! Nodes: availability, labels, removal.
+
+use bulkhead_proto::wire::{
+    Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Task, UpdateNodeRequest,
+    Volume,
+};
+use bulkhead_proto::{Code, NodeId};
+use bulkhead_raft::Members;
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::Plan;
+use super::object::{Stored, companion, find, label};
+use super::{check, pending_joins};
+use crate::api::status_error::failed_precondition;
+use crate::ca::Ca;
+use crate::controllers::orchestrator::removal;
+use crate::replication::membership;
+
+/// Returns the worker's record of a machine, or its only record.
+fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
+    companion(state, node)
+        .filter(|other| other.holds_name())
+        .unwrap_or(node)
+}
+
+/// Returns the manager's or standby's record of a machine, or its only record.
+fn manager_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
+    companion(state, node)
+        .filter(|other| !other.holds_name())
+        .unwrap_or(node)
+}
+
+/// Plans an update of a node's availability, labels or clone alarm.
+pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan, Status> {
+    let node = match find::<Node>(state, &request.selector)? {
+        node if request.clear_alarm => manager_record(state, node),
+        node => worker_record(state, node),
+    };
+    let changes_labels = !request.label_add.is_empty() || !request.label_rm.is_empty();
+    if changes_labels && !node.holds_name() {
+        return Err(check::invalid(
+            "clear_alarm",
+            "clear the alarm and change the labels in separate commands",
+        ));
+    }
+    if node.was_last_changed_by(&request.request_id) {
+        return Ok(Plan::done(node));
+    }
+    let availability = Availability::try_from(request.availability)
+        .map_err(|_| check::invalid("availability", "must be active, pause or drain"))?;
+    if availability != Availability::Unspecified && node.role() == Role::Manager {
+        return Err(Code::Invalid.to_status(
+            format!("node {} has no worker, and managers run no tasks", label(node)),
+            "specify a worker; `bulkhead node ls` shows the roles",
+        ));
+    }
+    let rejoin_hint = || {
+        let name = &node.name;
+        format!(
+            "run `bulkhead node rm {name}`, and rejoin the machine with a new join token once it is trusted"
+        )
+    };
+    if availability != Availability::Unspecified && node.quarantined_at != 0 {
+        return Err(quarantined_error(node, &rejoin_hint()));
+    }
+    if request.clear_alarm && node.role() != Role::Manager {
+        let why = format!(
+            "node {} is not a manager: only a manager's alarm can be cleared, and any other node whose \
+             key was copied stays in quarantine",
+            label(node)
+        );
+        return Err(failed_precondition(Code::Invalid, why, rejoin_hint()));
+    }
+    check::labels(&request.label_add)?;
+    let mut new = node.clone();
+    if request.clear_alarm {
+        new.clone_seen = None;
+    }
+    if availability != Availability::Unspecified {
+        new.set_availability(availability);
+    }
+    new.labels
+        .retain(|existing| !request.label_rm.contains(&existing.key));
+    for added in &request.label_add {
+        match new.labels.iter_mut().find(|existing| existing.key == added.key) {
+            Some(found) => found.value.clone_from(&added.value),
+            None => new.labels.push(added.clone()),
+        }
+    }
+    // Validate only when adding, so that labels accepted by an older version do not block other changes.
+    if !request.label_add.is_empty() {
+        check::labels(&new.labels)?;
+    }
+    Ok(Plan::change(node, new))
+}
+
+/// Plans an operator's action on a node.
+pub(super) async fn change(
+    state: State,
+    request: &NodeRequest,
+    raft: &Members,
+    ca: &Ca,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    match request.change() {
+        NodeChange::Quarantine => quarantine(&state, request, raft, now_ms),
+        NodeChange::Approve => pending_joins::approve(&state, request, ca, now_ms).await,
+        NodeChange::Reject => pending_joins::reject(&state, request),
+        NodeChange::Promote => promote(&state, request),
+        NodeChange::Demote => demote(&state, request),
+        NodeChange::Unspecified => Err(check::invalid(
+            "change",
+            "this manager's version does not support this node action",
+        )),
+    }
+}
+
+/// Plans a standby's promotion, which takes effect when the standby learns of it. Cancels a demotion that has
+/// not started yet.
+pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+    let node = manager_record(state, find(state, &request.selector)?);
+    let wanted = match node.role() {
+        Role::Standby => Role::Manager,
+        Role::Manager if node.wanted_role() != Role::Standby => return Ok(Plan::done(node)),
+        Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
+        Role::Manager => Role::Unspecified,
+        Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
+    };
+    if node.quarantined_at != 0 {
+        return Err(quarantined_error(node, "promote another standby"));
+    }
+    Ok(request_role(node, wanted, false))
+}
+
+/// Plans a manager's demotion to a standby. Cancels a promotion that has not happened yet.
+pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+    let node = manager_record(state, find(state, &request.selector)?);
+    match node.role() {
+        Role::Standby => return Ok(request_role(node, Role::Unspecified, false)),
+        Role::Manager if node.wanted_role() == Role::Standby => return Ok(Plan::done(node)),
+        Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
+        Role::Manager => {}
+        Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
+    }
+    if node.status() == NodeStatus::Down {
+        return Err(failed_precondition(
+            Code::NotReady,
+            format!(
+                "manager {} is not responding, so it cannot become a standby",
+                label(node)
+            ),
+            format!(
+                "start it first; if it is permanently lost, run `bulkhead node rm --force {}` on the leader",
+                node.name
+            ),
+        ));
+    }
+    membership::may_leave(state, node.member_id).map_err(|error| {
+        Code::Unsafe.to_status(
+            format!("manager {} is still needed: {error}", label(node)),
+            "promote a standby first with `bulkhead node promote NAME`, or restart the other managers",
+        )
+    })?;
+    Ok(request_role(node, Role::Standby, request.clean))
+}
+
+fn quarantined_error(node: &Node, hint: &str) -> Status {
+    let why = format!(
+        "node {} is in quarantine: its keys are revoked permanently",
+        label(node)
+    );
+    failed_precondition(Code::Invalid, why, hint)
+}
+
+fn request_role(node: &Node, wanted: Role, clean: bool) -> Plan {
+    if node.wanted_role() == wanted {
+        return Plan::done(node);
+    }
+    Plan::edit(node, |record| {
+        (record.wanted_role, record.skip_key_rotation) = (wanted.into(), clean)
+    })
+}
+
+fn leaving_error(node: &Node) -> Status {
+    failed_precondition(
+        Code::Conflict,
+        format!("manager {} is currently leaving the quorum", label(node)),
+        "wait until `bulkhead node ls` shows it as a standby, or no longer lists it",
+    )
+}
+
+fn not_a_manager_error(node: &Node) -> Status {
+    failed_precondition(
+        Code::Invalid,
+        format!("node {} is a worker and runs no manager daemon", label(node)),
+        format!(
+            "run `bulkhead node promote --ssh USER@HOST {0}`; without ssh, run `bulkhead cluster \
+             join-token create --role manager --add-to-node {0}`, and then `sudo bulkhead join TOKEN` on \
+             that machine",
+            node.name
+        ),
+    )
+}
+
+/// Removes all records of a machine in one transaction, or none if one of them is still needed.
+pub(super) fn remove(
+    state: &State,
+    node: &Node,
+    request: &RemoveRequest,
+    raft: &Members,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    each_record(state, node, &request.selector, |record| {
+        remove_record(state, record, request, raft, now_ms)
+    })
+}
+
+/// Combines the plans for the one or two records of a machine.
+///
+/// The id of a worker selects only that record, so that its key can be revoked while the manager keeps running.
+fn each_record(
+    state: &State,
+    node: &Node,
+    selector: &str,
+    plan: impl Fn(&Node) -> Result<Plan, Status>,
+) -> Result<Plan, Status> {
+    let mut combined = plan(node)?;
+    let is_worker_only = node.role() == Role::Worker && selector != node.name;
+    let other = companion(state, node).filter(|_| !is_worker_only);
+    if let Some(other) = other.map(&plan).transpose()? {
+        combined.preconditions.extend(other.preconditions);
+        combined.changes.extend(other.changes);
+    }
+    Ok(combined)
+}
+
+/// Removes a worker, a manager that has left Raft, or one that is permanently lost. Its keys are never
+/// accepted again.
+fn remove_record(
+    state: &State,
+    node: &Node,
+    request: &RemoveRequest,
+    raft: &Members,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    check_not_needed_for_quorum(node, request.force, raft)?;
+    let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
+    let is_drained = node.availability() == Availability::Drain && tasks == 0;
+    let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
+    if node.role() == Role::Worker && is_connected && !is_drained && !request.force {
+        return Err(Code::InUse.to_status(
+            format!("node {} is ready and has {tasks} tasks", label(node)),
+            format!(
+                "`bulkhead node drain {}` first, or repeat with --force",
+                node.name
+            ),
+        ));
+    }
+    let volumes: Vec<String> = state.users_of::<Volume>(node).map(label).collect();
+    if !volumes.is_empty() && !request.force {
+        return Err(Code::InUse.to_status(
+            format!(
+                "node {} has the only copy of volume {}",
+                label(node),
+                volumes.join(", ")
+            ),
+            "remove unneeded volumes with `bulkhead volume rm`, or repeat with --force to discard their data",
+        ));
+    }
+    let plan = plan_removal(state, node, now_ms)?;
+    let is_clean = request.clean && node.role() == Role::Manager;
+    let Some(cluster) = state.cluster().filter(|_| is_clean) else {
+        return Ok(plan);
+    };
+    // Without its envelopes, the manager no longer counts as having had access to the key ring, so no keys
+    // are rotated.
+    let mut new = cluster.clone();
+    for epoch in &mut new.key_ring {
+        epoch.envelopes.retain(|envelope| envelope.node_id != node.id);
+    }
+    Ok(plan.unless_changed(cluster).replace(new))
+}
+
+/// Quarantines an untrusted worker, or a manager that has left Raft or is lost. Its keys are revoked and its
+/// tasks are marked as lost. Its record is kept to show what it had access to.
+pub(super) fn quarantine(
+    state: &State,
+    request: &NodeRequest,
+    raft: &Members,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    let node = find::<Node>(state, &request.selector)?;
+    each_record(state, node, &request.selector, |record| {
+        if record.quarantined_at != 0 {
+            return Ok(Plan::done(record));
+        }
+        check_not_needed_for_quorum(record, request.force, raft)?;
+        let mut plan = Plan::about(&record.id).unless_changed(record);
+        plan.changes = removal::quarantine(state, id(record)?, record, now_ms);
+        Ok(plan)
+    })
+}
+
+/// Rejects removing a Raft member, unless `force` is set and the remaining voters have a quorum.
+fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Result<(), Status> {
+    let is_member = node.role() == Role::Manager && raft.nodes.contains_key(&node.member_id);
+    if is_member && force && raft.leader == Some(node.member_id) {
+        return Err(Code::Unsafe.to_status(
+            format!("manager {} is the leader", label(node)),
+            format!(
+                "`bulkhead node demote {}` makes it transfer leadership first; if that fails, stop its \
+                 host and try again",
+                node.name
+            ),
+        ));
+    }
+    if is_member && !(force && can_be_spared(node.member_id, raft)) {
+        return Err(Code::Unsafe.to_status(
+            format!("manager {} is a member of the cluster's quorum", label(node)),
+            "run `bulkhead cluster leave` on its host; if the host is permanently lost or untrusted, \
+             repeat with --force on the leader",
+        ));
+    }
+    Ok(())
+}
+
+fn id(node: &Node) -> Result<NodeId, Status> {
+    NodeId::try_from(node.id())
+        .map_err(|error| crate::api::status_error::internal("holds a malformed node", &error))
+}
+
+/// Returns whether the other voters have a quorum without this member. Only the leader knows which members
+/// are alive, so this is always false elsewhere.
+fn can_be_spared(member: u64, raft: &Members) -> bool {
+    let others = || raft.voters.iter().filter(|id| **id != member);
+    others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
+}
+
+/// Plans the removal of a node and everything that belongs to it. For an operator, this revokes the
+/// certificates.
+pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<Plan, Status> {
+    let mut plan = Plan::about(&node.id).unless_changed(node);
+    plan.changes = removal::remove_node(state, id(node)?, now_ms);
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{CloneSeen, Label, NodeKey, SupersededKey};
+
+    use super::super::remove::remove;
+    use super::super::testing::{apply_plan, assert_error, node, plan, state};
+    use super::*;
+
+    fn with_key(mut object: bulkhead_proto::wire::Object) -> bulkhead_proto::wire::Object {
+        if let Some(bulkhead_proto::wire::object::Object::Node(node)) = &mut object.object {
+            node.set_status(NodeStatus::Ready);
+            node.keys.push(NodeKey {
+                key_id: vec![9; 32],
+                ..Default::default()
+            });
+        }
+        object
+    }
+
+    fn update_of(selector: &str) -> UpdateNodeRequest {
+        UpdateNodeRequest {
+            request_id: vec![5; 16],
+            selector: selector.into(),
+            ..Default::default()
+        }
+    }
+
+    fn request_for(selector: &str) -> NodeRequest {
+        NodeRequest {
+            request_id: vec![5; 16],
+            selector: selector.into(),
+            ..Default::default()
+        }
+    }
+
+    fn removal_of(selector: &str, force: bool) -> RemoveRequest {
+        RemoveRequest {
+            request_id: vec![5; 16],
+            kind: Node::KIND.into(),
+            selector: selector.into(),
+            force,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn update_changes_labels_and_availability_and_retry_is_noop() {
+        let mut state = state([node(1, "one", Role::Worker)]);
+        let label = |key: &str, value: &str| Label {
+            key: key.into(),
+            value: value.into(),
+        };
+        let mut request = update_of("one");
+        request.set_availability(Availability::Drain);
+        request.label_add = vec![label("zone", "eu"), label("disk", "ssd")];
+        let decided = plan(update(&state, &request).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        let changed = find::<Node>(&state, "one").expect("there").clone();
+        assert_eq!(
+            (changed.availability(), changed.labels.len()),
+            (Availability::Drain, 2)
+        );
+        assert!(
+            update(&state, &request).is_ok_and(|retry| retry.changes.is_empty()),
+            "a retry"
+        );
+
+        let mut second = update_of("one");
+        second.request_id = vec![6; 16];
+        second.label_rm = vec!["disk".into()];
+        second.label_add = vec![label("zone", "us")];
+        let decided = plan(update(&state, &second).expect("planned"));
+        apply_plan(&mut state, &second.request_id, decided);
+        let changed = find::<Node>(&state, "one").expect("there");
+        assert_eq!(changed.labels, [label("zone", "us")]);
+        assert_eq!(changed.availability(), Availability::Drain);
+    }
+
+    fn cluster_of(managers: &[(u8, NodeStatus)]) -> State {
+        let nodes = managers.iter().map(|(id, status)| {
+            let mut object = node(*id, &format!("m{id}"), Role::Manager);
+            if let Some(bulkhead_proto::wire::object::Object::Node(node)) = &mut object.object {
+                node.set_status(*status);
+            }
+            object
+        });
+        let mut state = state(nodes);
+        let voters = state.nodes().map(|manager| manager.member_id).collect();
+        let cluster = state.cluster().expect("there").clone();
+        let wanted = bulkhead_proto::wire::Cluster {
+            desired_voters: voters,
+            ..cluster.clone()
+        };
+        apply_plan(&mut state, &[77; 16], Plan::about(&cluster.id).replace(wanted));
+        state
+    }
+
+    #[test]
+    fn demotion_that_loses_quorum_is_rejected_with_counts() {
+        let demoted = |managers: &[(u8, NodeStatus)], name: &str| {
+            let state = cluster_of(managers);
+            demote(&state, &request_for(name)).map(|decided| plan(decided).changes.len())
+        };
+        let (up, down) = (NodeStatus::Ready, NodeStatus::Down);
+        assert!(demoted(&[(1, up), (2, up), (3, up)], "m3").is_ok());
+        assert!(demoted(&[(1, up), (2, up)], "m2").is_ok());
+        let refusal = |managers: &[(u8, NodeStatus)], name: &str| demoted(managers, name).expect_err(name);
+        assert_error(
+            &refusal(&[(1, up), (2, up), (3, down)], "m1"),
+            Code::Unsafe,
+            "only 1 of the 2 remaining managers are reachable; a quorum needs 2",
+            "promote a standby first",
+        );
+        assert_error(
+            &refusal(&[(1, up)], "m1"),
+            Code::Unsafe,
+            "it is the last manager",
+            "promote",
+        );
+        assert_error(
+            &refusal(&[(1, up), (2, up), (3, down)], "m3"),
+            Code::NotReady,
+            "is not responding",
+            "node rm --force m3",
+        );
+    }
+
+    #[test]
+    fn role_change_can_be_requested_and_cancelled() {
+        let mut state = cluster_of(&[(1, NodeStatus::Ready), (2, NodeStatus::Ready)]);
+        let step = |state: &mut State, id: u8, decided: Result<Plan, Status>| {
+            apply_plan(state, &[id; 16], plan(decided.expect("planned")));
+            find::<Node>(state, "m2").expect("there").wanted_role()
+        };
+        let request = request_for("m2");
+        let decided = demote(&state, &request);
+        assert_eq!(step(&mut state, 8, decided), Role::Standby);
+        assert!(
+            demote(&state, &request).is_ok_and(|repeated| repeated.changes.is_empty()),
+            "again"
+        );
+        let decided = promote(&state, &request);
+        assert_eq!(step(&mut state, 9, decided), Role::Unspecified);
+        assert!(
+            promote(&state, &request).is_ok_and(|repeated| repeated.changes.is_empty()),
+            "it is already a manager"
+        );
+        let workers = super::super::testing::state([node(5, "w", Role::Worker)]);
+        for decided in [
+            promote(&workers, &request_for("w")),
+            demote(&workers, &request_for("w")),
+        ] {
+            assert_error(
+                &decided.expect_err("a worker"),
+                Code::Invalid,
+                "is a worker",
+                "--ssh",
+            );
+        }
+    }
+
+    #[test]
+    fn invalid_node_updates_are_rejected() {
+        let state = state([node(1, "boss", Role::Manager)]);
+        let mut request = update_of("boss");
+        request.set_availability(Availability::Drain);
+        let status = update(&state, &request).expect_err("a manager");
+        assert_error(
+            &status,
+            Code::Invalid,
+            "managers run no tasks",
+            "specify a worker",
+        );
+        let mut request = update_of("boss");
+        request.label_add = vec![Label {
+            key: "a b".into(),
+            value: String::new(),
+        }];
+        assert_error(
+            &update(&state, &request).expect_err("a key"),
+            Code::BadField,
+            "labels",
+            "",
+        );
+    }
+
+    #[test]
+    fn removing_active_worker_requires_force() {
+        let mut state = state([with_key(node(1, "one", Role::Worker))]);
+        let status = remove(&state, &removal_of("one", false), &Members::default(), 7).expect_err("ready");
+        assert_error(&status, Code::InUse, "node one", "bulkhead node drain one");
+        let request = removal_of("one", true);
+        let decided = plan(remove(&state, &request, &Members::default(), 7).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        assert!(find::<Node>(&state, "one").is_err());
+    }
+
+    fn with_clone(object: bulkhead_proto::wire::Object, key: u8) -> bulkhead_proto::wire::Object {
+        let mut object = with_key(object);
+        if let Some(bulkhead_proto::wire::object::Object::Node(node)) = &mut object.object {
+            node.superseded.push(SupersededKey {
+                key_id: vec![key; 32],
+                ..Default::default()
+            });
+            node.clone_seen = Some(CloneSeen::default());
+        }
+        object
+    }
+
+    #[test]
+    fn clone_alarm_can_be_cleared_only_for_manager() {
+        let mut state = state([
+            with_clone(node(1, "one", Role::Worker), 7),
+            with_clone(node(2, "boss", Role::Manager), 8),
+        ]);
+        let clear = |selector: &str| UpdateNodeRequest {
+            clear_alarm: true,
+            ..update_of(selector)
+        };
+        let status = update(&state, &clear("one")).expect_err("a worker");
+        assert_error(&status, Code::Invalid, "not a manager", "node rm one");
+        let decided = plan(update(&state, &clear("boss")).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let cleared = find::<Node>(&state, "boss").expect("there");
+        assert_eq!(cleared.clone_seen, None);
+        assert_eq!(
+            cleared.superseded.len(),
+            1,
+            "another clone would be reported again"
+        );
+    }
+
+    #[test]
+    fn quarantine_revokes_keys_and_is_permanent() {
+        let mut state = state([
+            with_key(node(1, "one", Role::Worker)),
+            with_key(node(2, "boss", Role::Manager)),
+        ]);
+        let request = request_for("one");
+        let decided = plan(quarantine(&state, &request, &Members::default(), 7).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        let kept = find::<Node>(&state, "one").expect("it stays").clone();
+        assert_eq!((kept.quarantined_at, kept.keys.len()), (7, 0));
+        assert_eq!(kept.availability(), Availability::Drain);
+        let again = quarantine(&state, &request, &Members::default(), 8).expect("done");
+        assert!(again.changes.is_empty());
+        let mut back = update_of("one");
+        back.request_id = vec![8; 16];
+        back.set_availability(Availability::Active);
+        let status = update(&state, &back).expect_err("quarantine is permanent");
+        assert_error(&status, Code::Invalid, "in quarantine", "node rm one");
+        let member = find::<Node>(&state, "boss").expect("there").member_id;
+        let at = bulkhead_raft::Member {
+            node: NodeId::from_bytes([2; 16]),
+            address: String::new(),
+        };
+        let raft = Members {
+            nodes: [(member, at)].into(),
+            ..Default::default()
+        };
+        let status = quarantine(&state, &request_for("boss"), &raft, 7).expect_err("a member");
+        assert_error(&status, Code::Unsafe, "quorum", "cluster leave");
+        // `rm` removes the record.
+        let gone = plan(remove(&state, &removal_of("one", true), &Members::default(), 9).expect("planned"));
+        apply_plan(&mut state, &[6; 16], gone);
+        assert!(find::<Node>(&state, "one").is_err());
+    }
+
+    #[test]
+    fn node_removal_protects_quorum_and_skips_operators() {
+        let state = state([
+            with_key(node(1, "boss", Role::Manager)),
+            node(2, "ops", Role::Operator),
+        ]);
+        let member = bulkhead_raft::Member {
+            node: NodeId::from_bytes([1; 16]),
+            address: String::new(),
+        };
+        let boss = find::<Node>(&state, "boss").expect("there").member_id;
+        // (alive, force, may go)
+        for (alive, force, may_go) in [
+            (vec![91, 92], true, true),
+            (vec![91, 92], false, false),
+            (vec![boss, 91, 92], true, true),
+            (vec![boss, 91], true, false),
+            (vec![91], true, false),
+            (vec![], true, false),
+        ] {
+            let raft = Members {
+                voters: [boss, 91, 92].into(),
+                nodes: [(boss, member.clone())].into(),
+                alive: alive.iter().copied().collect(),
+                ..Default::default()
+            };
+            match remove(&state, &removal_of("boss", force), &raft, 7) {
+                Ok(_) => assert!(may_go, "{alive:?} {force}"),
+                Err(status) => {
+                    assert!(!may_go, "{alive:?} {force}");
+                    assert_error(&status, Code::Unsafe, "quorum", "cluster leave");
+                }
+            }
+        }
+        let leads = Members {
+            leader: Some(boss),
+            voters: [boss, 91, 92].into(),
+            nodes: [(boss, member)].into(),
+            alive: [boss, 91, 92].into(),
+            ..Default::default()
+        };
+        let status = remove(&state, &removal_of("boss", true), &leads, 7).expect_err("it leads");
+        assert_error(&status, Code::Unsafe, "is the leader", "node demote boss");
+        assert!(remove(&state, &removal_of("boss", true), &Members::default(), 7).is_ok());
+        assert!(remove(&state, &removal_of("ops", true), &Members::default(), 7).is_err());
+        let revocation = |selector: &str| RemoveRequest {
+            operators: true,
+            ..removal_of(selector, true)
+        };
+        assert!(remove(&state, &revocation("boss"), &Members::default(), 7).is_err());
+        assert!(remove(&state, &revocation("ops"), &Members::default(), 7).is_ok());
+    }
+}

@@ -1,0 +1,92 @@
+//! Operator certificates, which one operator issues to another.
+
+use std::time::Duration;
+
+use bulkhead_identity::x509::csr::{self, PublicKey};
+use bulkhead_proto::wire::{EnrollResponse, IssueOperatorRequest, Kind, Node};
+use bulkhead_proto::{Code, NodeId, Role, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::{Plan, cluster, new_id, plan_if_retry};
+use super::check;
+use crate::ca::{self, Ca, Validity, bootstrap};
+
+/// Returns the public key of the certificate signing request.
+pub(super) fn key(request: &IssueOperatorRequest) -> Result<PublicKey, Status> {
+    csr::public_key(&request.csr).map_err(|error| {
+        Code::BadCertificateRequest.to_status(
+            format!("invalid certificate request: {error}"),
+            "send a PKCS#10 request with a P-256 key and nothing else",
+        )
+    })
+}
+
+/// Signs a certificate for a new operator and plans its record.
+pub(super) async fn issue(
+    state: State,
+    request: &IssueOperatorRequest,
+    key: &PublicKey,
+    ca: &Ca,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    if let Some(done) = plan_if_retry(&state, Kind::Node, &request.node_id, &request.request_id)? {
+        return Ok(done);
+    }
+    let cluster = cluster(&state)?;
+    let id = new_id(&request.node_id)?;
+    check::name(&request.name)?;
+    let longest = limits::NODE_CERTIFICATE_VALIDITY;
+    let validity = match request.validity_ms {
+        0 => limits::OPERATOR_CERTIFICATE_VALIDITY,
+        millis => Duration::from_millis(millis),
+    };
+    if validity > longest {
+        let days = longest.as_secs() / 86_400;
+        return Err(check::over_limit(
+            "validity",
+            &format!("a certificate can be valid for at most {days} days"),
+        ));
+    }
+    let node = NodeId::from_bytes(id);
+    let validity = Validity::from_now(now_ms, validity);
+    let signed = ca.issue(cluster, node, Role::Operator, key, validity).await;
+    let signed = signed.map_err(|error| ca::signing_error_status("cannot sign certificates", &error))?;
+    let record = bootstrap::record(node, Role::Operator, request.name.clone(), signed, now_ms);
+    // Ensures that no certificate is committed after its root was retired.
+    Ok(Plan::about(&id).unless_changed(cluster).create(record))
+}
+
+/// Builds the response from the committed certificate, which is the only valid one.
+pub(super) fn certificate_response(
+    state: &State,
+    id: &[u8],
+    key: &PublicKey,
+) -> Result<EnrollResponse, Status> {
+    let cluster = state.cluster();
+    let node = state.by_id::<Node>(id);
+    let signed = node.and_then(|node| {
+        node.keys
+            .iter()
+            .find(|listed| listed.key_id == key.key_id().as_bytes())
+    });
+    let (Some(cluster), Some(node), Some(signed)) = (cluster, node, signed) else {
+        return Err(Code::Conflict.to_status(
+            "the operator with this id has another key, or this manager does not know it yet",
+            "send the request again; if the error persists, issue a certificate under a new id",
+        ));
+    };
+    Ok(EnrollResponse {
+        certificate: signed.certificate.clone(),
+        roots: ca::roots(cluster),
+        chain: ca::trust::chain(cluster),
+        cluster_id: cluster.id.clone(),
+        node_id: node.id.clone(),
+        role: node.role,
+        managers: ca::manager_addresses(state),
+        epoch: cluster.epoch,
+        index: state.index(),
+        name: node.name.clone(),
+        ..Default::default()
+    })
+}

@@ -1,0 +1,163 @@
+//! Approves or rejects pending joins, which result from join tokens that require approval.
+
+use bulkhead_identity::x509::csr;
+use bulkhead_proto::Code;
+use bulkhead_proto::selector::{Selector, is_id_prefix};
+use bulkhead_proto::wire::{
+    DecidePendingJoin, JoinToken, Node, NodeRequest, PendingJoin, change::Change as Step,
+};
+use bulkhead_raft::state::State;
+use data_encoding::HEXLOWER;
+use tonic::Status;
+
+use super::change::{Plan, cluster};
+use super::object::{ambiguous, labelled, machines};
+use crate::api::status_error::{failed_precondition, internal};
+use crate::ca::{Ca, Validity, admission, signing_error_status};
+
+/// Approves a pending join: issues a certificate and plans the creation of the node.
+pub(super) async fn approve(
+    state: &State,
+    request: &NodeRequest,
+    ca: &Ca,
+    now_ms: i64,
+) -> Result<Plan, Status> {
+    let cluster = cluster(state)?;
+    let (join_token, pending) = match find(state, &request.selector)? {
+        JoinMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinMatch::Node(node) => return Ok(Plan::done(node)),
+    };
+    let new = admission::approve(state, join_token, pending, now_ms);
+    let new = new.map_err(|error| failed_precondition(error.code(), error.to_string(), error.hint()))?;
+    let key =
+        csr::public_key(&pending.csr).map_err(|error| internal("holds a bad certificate request", &error))?;
+    let validity = Validity::of_role(new.role, cluster, now_ms);
+    let signed = ca
+        .issue(cluster, new.node, new.role, &key, validity)
+        .await
+        .map_err(|error| signing_error_status("cannot sign certificates", &error))?;
+    // Require an unchanged cluster, so that a certificate is never committed after its root was removed.
+    let mut plan = Plan::about(&pending.node_id)
+        .unless_changed(join_token)
+        .unless_changed(cluster);
+    plan.changes = new.changes(signed, now_ms);
+    Ok(plan)
+}
+
+/// Rejects a pending join. The key can never join with this token again.
+pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
+    let (join_token, pending) = match find(state, &request.selector)? {
+        JoinMatch::Pending(join_token, pending) => (join_token, pending),
+        JoinMatch::Node(node) => {
+            return Err(failed_precondition(
+                Code::Invalid,
+                format!("{} has already joined the cluster", node.name),
+                format!("`bulkhead node rm {}` removes it", node.name),
+            ));
+        }
+    };
+    let judgement = Step::DecidePendingJoin(DecidePendingJoin {
+        join_token_id: join_token.id.clone(),
+        key_id: pending.key_id.clone(),
+        admit: false,
+    });
+    Ok(Plan::about(&pending.node_id).with(judgement))
+}
+
+#[derive(Clone, Copy)]
+enum JoinMatch<'a> {
+    Pending(&'a JoinToken, &'a PendingJoin),
+    /// An already approved node.
+    Node(&'a Node),
+}
+
+/// Finds a pending join by name, id or key fingerprint prefix. Existing nodes match too, so that repeating an
+/// approval cannot admit a different machine with the same name.
+fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
+    let parsed = Selector::parse(selector);
+    let is_match = |pending: &PendingJoin| {
+        parsed.matches(&pending.node_id, Some(&pending.name))
+            || is_id_prefix(selector, &HEXLOWER.encode(&pending.key_id))
+    };
+    let mut found = Vec::new();
+    for join_token in state.join_tokens() {
+        let waiting = join_token.waiting.iter().filter(|pending| is_match(pending));
+        found.extend(waiting.map(|pending| JoinMatch::Pending(join_token, pending)));
+    }
+    let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
+    found.extend(nodes.map(JoinMatch::Node));
+    match found[..] {
+        [found] => Ok(found),
+        [] => Err(Code::NotFound.to_status(
+            format!("no pending join matches '{selector}'"),
+            "`bulkhead node ls --filter state=waiting` lists pending joins",
+        )),
+        [..] => {
+            let each = found.iter().map(|found| match found {
+                JoinMatch::Pending(_, pending) => labelled(&pending.node_id, Some(&pending.name)),
+                JoinMatch::Node(node) => labelled(&node.id, Some(&node.name)),
+            });
+            Err(ambiguous("node", selector, each))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Role, object::Object as Any};
+
+    use super::super::object::id_text;
+    use super::super::testing::{assert_error, node, state};
+    use super::*;
+
+    /// Returns a state with two pending joins, named `db` and `name`.
+    fn state_with_pending(name: &str) -> State {
+        let waits = |n: u8, name: &str| PendingJoin {
+            key_id: vec![n; 32],
+            node_id: vec![n; 16],
+            name: name.into(),
+            ..Default::default()
+        };
+        let join_token = Any::JoinToken(Box::new(JoinToken {
+            id: vec![3; 16],
+            waiting: vec![waits(0xA5, "db"), waits(0xC3, name)],
+            ..Default::default()
+        }));
+        let join_token = bulkhead_proto::wire::Object {
+            object: Some(join_token),
+        };
+        state([join_token, node(7, "web", Role::Worker)])
+    }
+
+    fn find_id(state: &State, selector: &str) -> Result<Vec<u8>, Status> {
+        find(state, selector).map(|found| match found {
+            JoinMatch::Pending(_, pending) => pending.node_id.clone(),
+            JoinMatch::Node(node) => node.id.clone(),
+        })
+    }
+
+    #[test]
+    fn pending_join_is_found_by_name_id_or_key_unless_ambiguous() {
+        let id = id_text(&[0xA5; 16]);
+        let key = HEXLOWER.encode(&[0xA5; 32]);
+        for selector in ["db", &id, &id[..12], &key, &key[..12]] {
+            assert_eq!(
+                find_id(&state_with_pending("x"), selector).expect(selector),
+                [0xA5; 16],
+                "{selector}"
+            );
+        }
+        assert_eq!(find_id(&state_with_pending("x"), "web").expect("a node"), [7; 16]);
+        assert_eq!(
+            find_id(&state_with_pending(&id), &id).expect("the id"),
+            [0xA5; 16]
+        );
+        for name in ["db", &id[..12], &key[..12]] {
+            let status = find_id(&state_with_pending(name), name).expect_err("either");
+            assert_error(&status, Code::Ambiguous, "matches 2 nodes: db (", "whole id");
+        }
+        let status =
+            find_id(&state_with_pending("web"), "web").expect_err("a node already joined under that name");
+        assert_error(&status, Code::Ambiguous, "matches 2 nodes: web (", "whole id");
+    }
+}

@@ -1,0 +1,119 @@
+//! `PullImage` and `PushImage`: this manager copies an image from or to an external registry, and reports its
+//! progress.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::{
+    ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse, PushImageRequest,
+};
+use futures::stream::{BoxStream, StreamExt as _, try_unfold};
+use tokio::time::interval;
+use tonic::Status;
+
+use super::change::request_id;
+use super::object::find;
+use super::{Control, check, cluster, images, registries};
+use crate::image_store;
+use crate::image_store::registry_client::{ImageTransfer, Reference, RemoteError, TransferProgress};
+
+/// Interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A stream of progress reports that ends with the image's id. Dropping it cancels the transfer.
+type ProgressStream = BoxStream<'static, Result<PullImageResponse, Status>>;
+
+/// Pulls an image from its registry and stores it.
+pub(super) fn pull(
+    control: Control,
+    actor: String,
+    request: PullImageRequest,
+) -> Result<ProgressStream, Status> {
+    request_id(&request.request_id)?;
+    let exchange = exchange(&control, &request.reference)?;
+    let name = match request.name.is_empty() {
+        true => check::image_name(&request.reference)?,
+        false => check::image_name(&request.name)?,
+    };
+    Ok(stream_progress(exchange.progress.clone(), async move {
+        let taken = exchange.import().await;
+        let (manifest, size) = taken.map_err(|error| transfer_error(&exchange, &name, error))?;
+        let create_request = CreateImageRequest {
+            request_id: request.request_id,
+            image_id: request.image_id,
+            name,
+            manifest_digest: manifest.as_bytes().to_vec(),
+            manifest_size: size,
+        };
+        control.add_image(&actor, &create_request).await
+    }))
+}
+
+/// Pushes a stored image to a registry.
+pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<ProgressStream, Status> {
+    let image = find::<Image>(&control.state(), &request.image)?.clone();
+    let exchange = match request.reference.is_empty() {
+        true => exchange(&control, &image.name)?,
+        false => exchange(&control, &request.reference)?,
+    };
+    let manifest = image_store::parse_digest(&image.manifest_digest)?;
+    Ok(stream_progress(exchange.progress.clone(), async move {
+        let given = exchange.export(&image, manifest).await;
+        given.map_err(|error| transfer_error(&exchange, &image.name, error))?;
+        Ok(ChangeResponse {
+            id: image.id,
+            ..ChangeResponse::default()
+        })
+    }))
+}
+
+/// Prepares a transfer with the registry of `reference`, using the cluster's credentials for it.
+fn exchange(control: &Control, reference: &str) -> Result<ImageTransfer, Status> {
+    let reference = reference.parse::<Reference>();
+    let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
+    let state = control.state();
+    Ok(ImageTransfer {
+        local: control.registry.clone(),
+        remote: registries::remote(
+            &state,
+            &reference.registry,
+            cluster(&state)?,
+            &control.context.key_ring,
+        )?,
+        reference,
+        progress: TransferProgress::default(),
+    })
+}
+
+fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteError) -> Status {
+    match error {
+        RemoteError::Image(error) => images::image_error_status(name, error),
+        error => registries::registry_error_status(&exchange.reference.registry, &error),
+    }
+}
+
+/// Runs a transfer, and reports whenever its blobs make progress.
+fn stream_progress(
+    seen: TransferProgress,
+    job: impl Future<Output = Result<ChangeResponse, Status>> + Send + 'static,
+) -> ProgressStream {
+    let running = Some((Box::pin(job), interval(PROGRESS_INTERVAL), seen, Vec::new()));
+    let reports = try_unfold(running, |running| async move {
+        let Some((mut job, mut ticks, seen, shown)) = running else {
+            return Ok(None);
+        };
+        loop {
+            // Both branches are cancel-safe: the job resumes where it was.
+            let done = tokio::select! {
+                biased;
+                done = &mut job => Some(done?),
+                _ = ticks.tick() => None,
+            };
+            let blobs = seen.snapshot();
+            if done.is_some() || blobs != shown {
+                let running = done.is_none().then(|| (job, ticks, seen, blobs.clone()));
+                return Ok(Some((PullImageResponse { blobs, done }, running)));
+            }
+        }
+    });
+    reports.boxed()
+}

@@ -1,0 +1,59 @@
+//! Moves tasks to less loaded nodes at an operator's request.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::wire::{self, RebalanceServicesRequest, Service, Task};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::Plan;
+use super::object::{Stored, current_spec, find, node_name};
+use crate::controllers::orchestrator::update::parallelism;
+use crate::controllers::scheduler::{SchedulerCache, rebalance};
+
+/// Maximum number of tasks that one request moves, so that their records fit into one transaction.
+const MAX_MOVES: usize = 64;
+
+/// Plans the moves. Each service evicts at most as many tasks as its update parallelism allows; the client
+/// repeats the request once their replacements are running.
+pub(super) fn plan(
+    state: &State,
+    request: &RebalanceServicesRequest,
+    now_ms: i64,
+) -> Result<(Plan, Vec<wire::Move>), Status> {
+    let services: Vec<&Service> = match &*request.service {
+        "" => state.services().collect(),
+        name => vec![find::<Service>(state, name)?],
+    };
+    let board = SchedulerCache::of(state.clone());
+    let moves = rebalance::plan(&board, services.into_iter(), now_ms);
+    let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let (mut plan, mut shown) = (Plan::default(), Vec::new());
+    for planned_move in &moves {
+        let Some(service) = state.by_id::<Service>(&planned_move.task.service_id) else {
+            continue;
+        };
+        let policy = current_spec(service)
+            .and_then(|spec| spec.update)
+            .unwrap_or_default();
+        let left = left.entry(&service.id).or_insert(parallelism(&policy));
+        if !request.dry_run {
+            if *left == 0 || plan.changes.len() >= MAX_MOVES {
+                continue;
+            }
+            *left -= 1;
+            plan = plan.unless_changed(planned_move.task).replace(Task {
+                eviction_reason: "evicted to rebalance the load across nodes".into(),
+                ..planned_move.task.clone()
+            });
+        }
+        shown.push(wire::Move {
+            task_id: planned_move.task.id.clone(),
+            service_name: service.name().unwrap_or_default().to_owned(),
+            slot: planned_move.task.slot,
+            from: node_name(state, &planned_move.task.node_id),
+            to: planned_move.to.clone(),
+        });
+    }
+    Ok((plan, shown))
+}

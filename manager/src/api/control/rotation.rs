@@ -1,0 +1,66 @@
+//! Starts a root rotation, or changes the address of an external signer. An external signer first has to
+//! prove that it holds the key.
+
+use bulkhead_proto::wire::{MoveSignerRequest, RotateRootRequest};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::Plan;
+use super::{Control, cluster};
+use crate::ca::rotation::NextRoot;
+use crate::ca::{self, CaError};
+
+impl Control {
+    /// Plans a root rotation. Nothing is stored until the new signer has proved that it can sign.
+    pub(super) async fn decide_rotation(
+        &self,
+        state: State,
+        request: &RotateRootRequest,
+        key: &[u8],
+    ) -> Result<Plan, Status> {
+        let old = cluster(&state)?;
+        let ca = &self.ca;
+        let now = self.now();
+        if cluster::is_retry(old, &request.request_id) {
+            return Ok(Plan::done(old));
+        }
+        let behind = ca::rotation::find_lagging_manager(&state).map(|node| node.name.as_str());
+        let options = cluster::validate_rotation(old, request, behind)?;
+        let next = cluster::next_root(old, request, key, now)?;
+        if let NextRoot::External { root, signer } = &next {
+            let proved = ca.probe(root, signer).await;
+            proved.map_err(|error| cluster::root_creation_error(&error))?;
+        }
+        let cross = match options.compromised {
+            true => Vec::new(),
+            false => {
+                let crossed = ca.cross(old, next.root(), now).await;
+                crossed.map_err(|error| cluster::cross_signing_error(old, &error))?
+            }
+        };
+        let rotation = ca::rotation::new_rotation(old, options, &next, cross, ca.ring(), now);
+        let rotation = rotation.map_err(|error| cluster::root_creation_error(&error))?;
+        Ok(Plan::change(old, ca::rotation::with_rotation(old, rotation)))
+    }
+
+    /// Plans a change of a signer's address, after a probe shows which root's key the new address holds.
+    pub(super) async fn decide_signer(
+        &self,
+        state: State,
+        request: &MoveSignerRequest,
+    ) -> Result<Plan, Status> {
+        let old = cluster(&state)?;
+        if cluster::is_retry(old, &request.request_id) {
+            return Ok(Plan::done(old));
+        }
+        let signer = cluster::validate_signer_update(old, request.external_signer.as_ref())?;
+        let mut failed = None;
+        for (_, root, _) in ca::external_signer::external_signers(old) {
+            match self.ca.probe(root, &signer).await {
+                Ok(()) => return Ok(Plan::change(old, cluster::with_signer(old, root, signer))),
+                Err(error) => failed = Some(error),
+            }
+        }
+        Err(cluster::root_creation_error(&failed.unwrap_or(CaError::NoRoot)))
+    }
+}

@@ -1,0 +1,89 @@
+//! Secrets: encrypted before any other component sees them, and never returned.
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{Cluster, CreateSecretRequest, Kind, Label, Secret};
+use bulkhead_raft::state::{Key, State};
+use subtle::ConstantTimeEq as _;
+use tonic::Status;
+
+use super::change::{Plan, cluster, new_id};
+use super::object::{Stored, id_text};
+use super::{check, values};
+use crate::api::status_error::internal;
+use crate::keys::key_ring::KeyRing;
+
+/// Encrypts `value`, and plans a new secret or a new value for an existing one. The value has been taken out
+/// of `request`.
+pub(super) fn create(
+    state: &State,
+    request: &CreateSecretRequest,
+    value: &[u8],
+    ring: &KeyRing,
+) -> Result<Plan, Status> {
+    let cluster = cluster(state)?;
+    let id = new_id(&request.secret_id)?;
+    check::file_name(&request.name)?;
+    check::labels(&request.labels)?;
+    values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
+    let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
+    if let Some(old) = old
+        && has_value(old, value, cluster, ring)?
+    {
+        return Ok(Plan::edit(old, |secret| {
+            secret.labels.clone_from(&request.labels)
+        }));
+    }
+    values::check_combined_size(old.map_or(0, |secret| secret.size as usize), value.len())?;
+    let mut new = encrypted_secret(id, value, cluster, ring)?;
+    (new.name, new.labels) = (request.name.clone(), request.labels.clone());
+    values::store(state, old, new, |secret| &mut secret.successor)
+}
+
+/// Returns whether a secret already has this value.
+fn has_value(secret: &Secret, value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<bool, Status> {
+    let (Some(key), Some(sealed)) = (secret.key(), secret.value.as_ref()) else {
+        return Ok(false);
+    };
+    let known = ring.open(cluster, key, sealed);
+    let known = known.map_err(|error| internal("cannot decrypt secrets", &error))?;
+    Ok(known.ct_eq(value).into())
+}
+
+/// Returns a secret with the encrypted value, and no name or labels yet.
+fn encrypted_secret(id: [u8; 16], value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
+    let sealed = ring
+        .seal(cluster, Key::new(Kind::Secret, id), value)
+        .map_err(|error| internal("cannot encrypt secrets", &error))?;
+    Ok(Secret {
+        id: id.to_vec(),
+        value: Some(sealed),
+        size: u32::try_from(value.len()).unwrap_or(u32::MAX),
+        ..Default::default()
+    })
+}
+
+/// Returns a secret that belongs to another object. It is named after its purpose and labeled with the
+/// owner's name.
+pub(super) fn owned_secret(
+    id: [u8; 16],
+    (purpose, kind, name): (&str, &str, &str),
+    value: &[u8],
+    cluster: &Cluster,
+    ring: &KeyRing,
+) -> Result<Secret, Status> {
+    let mut secret = encrypted_secret(id, value, cluster, ring)?;
+    secret.name = format!("{purpose}-{:.12}", id_text(&id));
+    secret.labels.push(Label {
+        key: kind.to_owned(),
+        value: name.to_owned(),
+    });
+    Ok(secret)
+}
+
+/// Adds the deletion of an object's secret to `plan`, if the secret exists.
+pub(super) fn delete_owned_secret(plan: Plan, state: &State, secret_id: &[u8]) -> Plan {
+    match state.by_id::<Secret>(secret_id) {
+        Some(secret) => plan.delete(secret),
+        None => plan,
+    }
+}

@@ -1,0 +1,562 @@
+//! Creates and updates services. Names of images, secrets and networks in the operator's spec are resolved to ids, and the result becomes a new version.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::port::format_url_host;
+use bulkhead_proto::wire::{
+    Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
+    RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, UpdateServiceRequest,
+};
+use bulkhead_proto::{Code, ServiceId};
+use bulkhead_raft::state::{Key, State};
+use tonic::Status;
+
+use super::change::{Plan, conflict_error, new_id};
+use super::object::{Stored, current_spec, find, label};
+use super::{check, grants, networks};
+use crate::api::status_error::failed_precondition;
+use crate::controllers::orchestrator::cron;
+use crate::controllers::orchestrator::revision::{self, ReviseError};
+use crate::queries::find_port_conflict;
+
+/// Plans a new service.
+pub(super) fn create(state: &State, request: &CreateServiceRequest, now_ms: i64) -> Result<Plan, Status> {
+    let id = new_id(&request.service_id)?;
+    let spec = resolve_one(state, request.spec.as_ref(), None)?;
+    let service = revision::create(ServiceId::from_bytes(id), spec, now_ms);
+    Ok(Plan::about(&id).create(service))
+}
+
+/// Plans an update of a service's spec.
+pub(super) fn update(state: &State, request: &UpdateServiceRequest, now_ms: i64) -> Result<Plan, Status> {
+    let service = find::<Service>(state, &request.selector)?;
+    if service.was_last_changed_by(&request.request_id) {
+        return Ok(Plan::done(service));
+    }
+    if request.version != service.version() {
+        return Err(conflict_error(&format!("service {}", label(service))));
+    }
+    let spec = resolve_one(state, request.spec.as_ref(), current_spec(service))?;
+    let new = revised(state, service, spec, now_ms).map_err(|error| {
+        let name = service.name().unwrap_or_default();
+        let hint = format!("`bulkhead service ps {name}` shows its tasks");
+        failed_precondition(Code::Invalid, error.to_string(), hint)
+    })?;
+    Ok(Plan::change(service, new))
+}
+
+/// Returns the service with a new spec. If it has too many versions, those that no live task uses are pruned
+/// first.
+pub(super) fn revised(
+    state: &State,
+    service: &Service,
+    spec: ServiceSpec,
+    now_ms: i64,
+) -> Result<Service, ReviseError> {
+    match revision::revise(service, spec.clone(), now_ms) {
+        Err(ReviseError::TooManyVersions) => {
+            let mut short = service.clone();
+            revision::prune_versions(&mut short, &in_use(state, service));
+            revision::revise(&short, spec, now_ms)
+        }
+        revised => revised,
+    }
+}
+
+/// Returns the spec versions that live tasks use.
+pub(super) fn in_use(state: &State, service: &Service) -> BTreeSet<u64> {
+    let tasks = state.users_of::<Task>(service);
+    tasks
+        .filter(|task| task.is_live())
+        .map(|task| task.spec_version)
+        .collect()
+}
+
+/// Marks a service for removal. The leader stops its tasks and then deletes it.
+pub(super) fn remove(service: &Service) -> Plan {
+    Plan::change(service, revision::remove(service))
+}
+
+/// Validates and resolves the spec of a single service, outside of a stack deployment.
+fn resolve_one(
+    state: &State,
+    requested: Option<&ServiceSpec>,
+    current: Option<&ServiceSpec>,
+) -> Result<ServiceSpec, Status> {
+    let Some(requested) = requested else {
+        return Err(check::invalid("spec", "this field is required"));
+    };
+    // An existing service keeps its name even if that would no longer be valid.
+    if current.is_none_or(|old| old.name != requested.name) {
+        check::name(&requested.name)?;
+    }
+    if requested.stack != current.map_or("", |old| &old.stack) {
+        return Err(check::invalid(
+            "stack",
+            "a service cannot be moved into or out of a stack",
+        ));
+    }
+    let spec = resolve(state, requested, current, &ResolveContext::default())?;
+    let own = current.map_or(&[][..], |old| &old.ports);
+    let all = || state.services().filter_map(current_spec);
+    let others = || all().filter(|other| other.name != requested.name);
+    check_port_conflicts(others(), &spec, own)?;
+    networks::check_capacity(others(), std::slice::from_ref(&spec))?;
+    Ok(spec)
+}
+
+/// Context for resolving a spec: the networks created in the same transaction, and whether this is a dry run.
+#[derive(Debug, Default)]
+pub(super) struct ResolveContext {
+    pub(super) networks: Vec<Network>,
+    /// In a dry run, missing images and secrets are allowed, because they may be created later.
+    pub(super) dry_run: bool,
+}
+
+/// Returns the spec with its image, secrets and networks pinned to ids. `current` is the service's existing
+/// spec; its image stays pinned if the request does not change it.
+pub(super) fn resolve(
+    state: &State,
+    requested: &ServiceSpec,
+    current: Option<&ServiceSpec>,
+    with: &ResolveContext,
+) -> Result<ServiceSpec, Status> {
+    check::spec(requested)?;
+    let mut spec = requested.clone();
+    if let Some(current) = current.filter(|old| old.global && spec.global) {
+        spec.replicas = current.replicas; // the leader maintains this count
+    }
+    if !spec.files_id.is_empty() && state.by_id::<Image>(&spec.files_id).is_none() {
+        let why = format!("the files of service {} are not in the cluster", spec.name);
+        return Err(check::invalid("files", &why));
+    }
+    for membership in &mut spec.networks {
+        let created = with
+            .networks
+            .iter()
+            .find(|network| network.name == membership.name);
+        let found = created.map_or_else(|| find(state, &membership.name), Ok);
+        let found = found.map_err(|status| missing_reference_error::<Network>(&status))?;
+        membership.network_id.clone_from(&found.id);
+        membership.name.clone_from(&found.name);
+    }
+    let pinned = current.filter(|old| old.image_name == spec.image_name && old.image_id == spec.image_id);
+    let image = match pinned.and_then(|old| state.by_id::<Image>(&old.image_id)) {
+        Some(image) => Some(image),
+        None => find_reference(state, &spec.image_name, with)?,
+    };
+    if let Some(image) = image {
+        spec.image_id.clone_from(&image.id);
+        spec.image_digest.clone_from(&image.manifest_digest);
+    }
+    for secret in &mut spec.secrets {
+        if secret.secret_id.is_empty() {
+            let is_renamed = !secret.source.is_empty();
+            let source = if is_renamed { &secret.source } else { &secret.name };
+            let Some(found) = find_reference::<Secret>(state, source, with)? else {
+                continue;
+            };
+            secret.secret_id.clone_from(&found.id);
+            secret.source.clear();
+            if !is_renamed {
+                // A secret may be selected by id or id prefix, but the task sees it under its name.
+                secret.name.clone_from(&found.name);
+            }
+        }
+        let key = Key::parse(Secret::KIND, &secret.secret_id);
+        if key.is_some_and(|key| state.users::<Registry>(key).next().is_some()) {
+            return Err(Code::Denied.to_status(
+                format!(
+                    "secret {} is a registry login, which tasks cannot use",
+                    secret.name
+                ),
+                "if the application needs the password, store it in a separate secret",
+            ));
+        }
+    }
+    for config in &mut spec.configs {
+        let found = match state.by_id::<Config>(&config.config_id) {
+            Some(config) => Some(config),
+            None => find_reference(state, &config.name, with)?,
+        };
+        if let Some(found) = found {
+            config.config_id.clone_from(&found.id);
+            config.name.clone_from(&found.name);
+            config.template = found.template;
+        }
+    }
+    if let Some(schedule) = &mut spec.schedule {
+        let known = current.and_then(|old| old.schedule.as_ref());
+        let known = known.filter(|old| old.cron == schedule.cron);
+        schedule.since = known.map_or(0, |old| old.since); // a changed schedule starts from now
+    }
+    check::spec(&spec)?;
+    grants::check(state, &spec)?;
+    Ok(spec)
+}
+
+/// Checks for port conflicts. A port that is published on every worker belongs to one service; the scheduler
+/// keeps host-mode ports apart. Ports in `own`, which the service already has, are exempt.
+pub(super) fn check_port_conflicts<'a>(
+    others: impl Iterator<Item = &'a ServiceSpec>,
+    spec: &ServiceSpec,
+    own: &[PublishedPort],
+) -> Result<(), Status> {
+    match find_port_conflict(others, spec, own) {
+        None => Ok(()),
+        Some((other, port)) => Err(Code::InUse.to_status(
+            format!("service {} already publishes port {port}", other.name),
+            "publish another port; two services can share one if both have mode=host, and then run on different workers",
+        )),
+    }
+}
+
+/// Finds an object that a spec refers to. Returns `None` if it is missing in a dry run.
+fn find_reference<'a, T: Stored>(
+    state: &'a State,
+    selector: &str,
+    with: &ResolveContext,
+) -> Result<Option<&'a T>, Status> {
+    match find::<T>(state, selector) {
+        Err(status) if with.dry_run && status.code() == tonic::Code::NotFound => Ok(None),
+        found => found
+            .map(Some)
+            .map_err(|status| missing_reference_error::<T>(&status)),
+    }
+}
+
+/// Converts "not found" for a referenced object into an error that is distinct from a missing service.
+fn missing_reference_error<T: Stored>(status: &Status) -> Status {
+    if status.code() != tonic::Code::NotFound {
+        return status.clone();
+    }
+    let noun = T::ABOUT.noun;
+    let verb = if T::KIND == Image::KIND { "load" } else { "create" };
+    Code::UnknownReference.to_status(
+        format!(
+            "the service refers to an object that does not exist: {}",
+            status.message()
+        ),
+        format!("create the {noun} first with `bulkhead {noun} {verb}`, or correct its name"),
+    )
+}
+
+/// Returns the computed fields of a service's list item: replica counts, URLs and the next run.
+pub(super) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListItem {
+    let tasks: Vec<&Task> = state.users_of(service).collect();
+    let running: Vec<&Task> = tasks.iter().copied().filter(|task| task.is_serving()).collect();
+    let spec = current_spec(service);
+    let done = match spec.is_some_and(runs_to_completion) {
+        true => replicas_done(&tasks),
+        false => 0,
+    };
+    let mut urls = BTreeSet::new();
+    for address in running
+        .iter()
+        .filter_map(|task| address(state.by_id(&task.node_id)?))
+    {
+        for port in spec.iter().flat_map(|spec| &spec.ports) {
+            let scheme = if port.udp { "udp" } else { "http" };
+            let address = port
+                .listen_address()
+                .map_or_else(|| address.clone(), format_url_host);
+            urls.insert(format!("{scheme}://{address}:{}", port.host));
+        }
+    }
+    ListItem {
+        running: u32::try_from(running.len()).unwrap_or(u32::MAX),
+        desired: spec.filter(|_| !service.removing).map_or(0, |spec| spec.replicas),
+        urls: urls.into_iter().collect(),
+        done,
+        next_run: spec.and_then(|spec| next_run(spec, now_ms)).unwrap_or(0),
+        ..Default::default()
+    }
+}
+
+/// Returns whether a service's tasks run to completion.
+fn runs_to_completion(spec: &ServiceSpec) -> bool {
+    let restart = spec.restart.unwrap_or_default().condition();
+    spec.schedule.is_some() || matches!(restart, RestartCondition::None | RestartCondition::OnFailure)
+}
+
+/// Returns the number of replicas whose latest task completed.
+fn replicas_done(tasks: &[&Task]) -> u32 {
+    let mut by_age = tasks.to_vec();
+    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_at));
+    let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
+    let done = newest.values().filter(|state| **state == TaskState::Complete);
+    u32::try_from(done.count()).unwrap_or(u32::MAX)
+}
+
+/// Returns the next run time of a scheduled service.
+fn next_run(spec: &ServiceSpec, now_ms: i64) -> Option<i64> {
+    let times = cron::parse(&spec.schedule.as_ref()?.cron).ok()?;
+    cron::next(&times, now_ms)
+}
+
+/// Returns the host part of the address of a worker's published ports.
+fn address(node: &Node) -> Option<String> {
+    let host = match node.address.parse::<std::net::SocketAddr>() {
+        Ok(address) => address.ip().to_string(),
+        Err(_) => node.address.clone(),
+    };
+    match host.parse::<std::net::IpAddr>() {
+        Ok(ip) if ip.is_ipv6() => Some(format_url_host(ip)),
+        _ if host.is_empty() || node.availability() == Availability::Unspecified => None,
+        _ => Some(host),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{DesiredState, PublishMode, PublishedPort, Role, SecretReference, TaskStatus};
+
+    use bulkhead_raft::state::IntoObject as _;
+
+    use super::super::testing::{apply_plan, assert_error, image, node, plan, secret, service, state, task};
+    use super::*;
+
+    fn spec() -> ServiceSpec {
+        ServiceSpec {
+            name: "shop".into(),
+            replicas: 2,
+            image_name: "web:1".into(),
+            secrets: vec![SecretReference {
+                name: "db".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }
+    }
+
+    fn creation(spec: ServiceSpec) -> CreateServiceRequest {
+        CreateServiceRequest {
+            request_id: vec![5; 16],
+            service_id: vec![9; 16],
+            spec: Some(spec),
+        }
+    }
+
+    fn update_of(state: &State, spec: ServiceSpec, request: u8) -> UpdateServiceRequest {
+        UpdateServiceRequest {
+            request_id: vec![request; 16],
+            selector: "shop".into(),
+            spec: Some(spec),
+            version: find::<Service>(state, "shop").expect("there").version(),
+        }
+    }
+
+    #[test]
+    fn create_pins_image_and_secrets() {
+        let mut state = state([image(1, "web:1"), secret(2, "db")]);
+        let request = creation(spec());
+        let decided = plan(create(&state, &request, 7).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        let created = find::<Service>(&state, "shop").expect("there").clone();
+        let kept = current_spec(&created).expect("a spec");
+        assert_eq!(
+            (&kept.image_id[..], &kept.image_digest[..]),
+            (&[1; 16][..], &[1; 32][..])
+        );
+        assert_eq!(kept.secrets[0].secret_id, [2; 16]);
+    }
+
+    #[test]
+    fn scaling_adds_no_version_but_image_change_does() {
+        let mut state = state([image(1, "web:1"), image(3, "web:2"), secret(2, "db")]);
+        let decided = plan(create(&state, &creation(spec()), 7).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let kept = current_spec(find::<Service>(&state, "shop").expect("there"))
+            .expect("a spec")
+            .clone();
+
+        let mut scaled = kept.clone();
+        scaled.replicas = 5;
+        let request = update_of(&state, scaled, 6);
+        let decided = plan(update(&state, &request, 8).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        assert_eq!(find::<Service>(&state, "shop").expect("there").versions.len(), 1);
+
+        let mut moved = kept.clone();
+        moved.image_name = "web:2".into();
+        let request = update_of(&state, moved, 7);
+        let decided = plan(update(&state, &request, 9).expect("planned"));
+        apply_plan(&mut state, &request.request_id, decided);
+        let now = find::<Service>(&state, "shop").expect("there");
+        assert_eq!(
+            (
+                now.versions.len(),
+                &current_spec(now).expect("a spec").image_id[..]
+            ),
+            (2, &[3; 16][..])
+        );
+
+        let mut stale = update_of(&state, kept, 8);
+        stale.version -= 1;
+        let status = update(&state, &stale, 9).expect_err("overtaken");
+        assert_error(&status, Code::Conflict, "service shop", "inspect it again");
+    }
+
+    #[test]
+    fn versions_of_only_stopped_tasks_are_pruned() {
+        let mut state = state([image(1, "web:1"), secret(2, "db")]);
+        let decided = plan(create(&state, &creation(spec()), 7).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        for number in 1..=20 {
+            let service = find::<Service>(&state, "shop").expect("there");
+            let newest = service.versions.last().expect("a version");
+            let ended = Task {
+                id: vec![100 + number; 16],
+                service_id: service.id.clone(),
+                spec_version: newest.number,
+                status: Some(TaskStatus {
+                    state: TaskState::Shutdown.into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let mut next = newest.spec.clone().expect("a spec");
+            next.environment = vec![format!("V={number}")];
+            let request = update_of(&state, next, number + 5);
+            let decided = update(&state, &request, 8).unwrap_or_else(|why| panic!("{number}: {why}"));
+            apply_plan(&mut state, &request.request_id, plan(decided).create(ended));
+        }
+    }
+
+    #[test]
+    fn missing_or_forbidden_reference_is_rejected() {
+        let state = state([image(1, "web:1"), secret(2, "db")]);
+        let check = |edit: fn(&mut ServiceSpec), code, message: &str, hint: &str| {
+            let mut spec = spec();
+            edit(&mut spec);
+            let status = create(&state, &creation(spec), 7).expect_err(message);
+            assert_error(&status, code, message, hint);
+        };
+        check(
+            |spec| spec.image_name = "web:9".into(),
+            Code::UnknownReference,
+            "no image 'web:9'",
+            "image load",
+        );
+        check(
+            |spec| spec.secrets[0].name = "nope".into(),
+            Code::UnknownReference,
+            "no secret 'nope'",
+            "secret create",
+        );
+        // A registry's password is never sent to a worker, whether it is selected by name or by id.
+        let registry = Registry {
+            id: vec![6; 16],
+            name: "r.example".into(),
+            secret_id: vec![2; 16],
+            ..Default::default()
+        };
+        let login =
+            super::super::testing::state([image(1, "web:1"), secret(2, "db"), registry.into_object()]);
+        let mut by_id = spec();
+        by_id.secrets[0].secret_id = vec![2; 16];
+        for spec in [spec(), by_id] {
+            let status = create(&login, &creation(spec), 7).expect_err("a login");
+            assert_error(&status, Code::Denied, "registry login", "a separate secret");
+        }
+        let request = CreateServiceRequest {
+            spec: None,
+            ..creation(spec())
+        };
+        assert_error(
+            &create(&state, &request, 7).expect_err("none"),
+            Code::BadField,
+            "spec: this field is required",
+            "",
+        );
+    }
+
+    #[test]
+    fn remove_marks_service_and_is_idempotent() {
+        let mut state = state([
+            image(1, "web:1"),
+            service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),
+        ]);
+        let shop = find(&state, "shop").expect("there");
+        let decided = plan(remove(shop));
+        apply_plan(&mut state, &[4; 16], decided);
+        let marked = find::<Service>(&state, "shop").expect("still there");
+        assert!(marked.removing);
+        assert_eq!(summarize(&state, marked, 0).desired, 0);
+        assert!(remove(marked).changes.is_empty());
+    }
+
+    #[test]
+    fn urls_are_those_of_nodes_that_run_a_replica() {
+        let mut here = node(4, "here", Role::Worker);
+        let mut six = node(5, "six", Role::Worker);
+        for (object, address) in [(&mut here, "127.77.0.4:555"), (&mut six, "::1")] {
+            if let Some(bulkhead_proto::wire::object::Object::Node(node)) = &mut object.object {
+                node.address = address.into();
+                node.set_availability(Availability::Active);
+            }
+        }
+        let running = |id: u8, node: u8, run: TaskState| {
+            task(id, 9, |task| {
+                task.node_id = vec![node; 16];
+                task.set_desired(DesiredState::Running);
+                task.status = Some(TaskStatus {
+                    state: run.into(),
+                    ..Default::default()
+                });
+            })
+        };
+        let state = state([
+            here,
+            six,
+            image(1, "web:1"),
+            service(9, "shop", 3, |spec| {
+                spec.image_id = vec![1; 16];
+                spec.ports = vec![PublishedPort {
+                    host: 8080,
+                    target: 80,
+                    ..Default::default()
+                }];
+            }),
+            running(20, 4, TaskState::Running),
+            running(21, 4, TaskState::Running),
+            running(22, 5, TaskState::Running),
+            running(23, 5, TaskState::Starting),
+        ]);
+        let summary = summarize(&state, find::<Service>(&state, "shop").expect("there"), 0);
+        assert_eq!((summary.running, summary.desired), (3, 3));
+        assert_eq!(summary.urls, ["http://127.77.0.4:8080", "http://[::1]:8080"]);
+    }
+
+    #[test]
+    fn cluster_wide_port_belongs_to_one_service() {
+        let port = |mode: PublishMode| PublishedPort {
+            host: 80,
+            target: 80,
+            mode: mode.into(),
+            ..Default::default()
+        };
+        let (all, own) = (PublishMode::Unspecified, PublishMode::Host);
+        for (taken, requested, free) in [
+            (all, all, false),
+            (all, own, false),
+            (own, all, false),
+            (own, own, true),
+        ] {
+            let shop = service(9, "shop", 1, |spec| spec.ports = vec![port(taken)]);
+            let state = state([image(1, "web:1"), shop]);
+            let mut spec = ServiceSpec {
+                ports: vec![port(requested)],
+                ..Default::default()
+            };
+            let others = || state.services().filter_map(current_spec);
+            let own = [port(requested)];
+            assert!(
+                check_port_conflicts(others(), &spec, &own).is_ok(),
+                "the service already has the port"
+            );
+            spec.name = "other".into();
+            assert_eq!(check_port_conflicts(others(), &spec, &[]).is_ok(), free);
+        }
+    }
+}

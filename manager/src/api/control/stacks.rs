@@ -1,0 +1,333 @@
+//! Stack deployment. All services of a stack are changed in one transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{DeployStackRequest, Network, Service, ServiceSpec, StackChange};
+use bulkhead_proto::{Code, ServiceId, limits, selector};
+use bulkhead_raft::state::State;
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use tonic::Status;
+
+use super::change::{Plan, conflict_error};
+use super::check;
+use super::object::{Stored, current_spec};
+use super::services::{self, ResolveContext, check_port_conflicts, in_use, revised};
+use crate::api::status_error::failed_precondition;
+use crate::controllers::orchestrator::revision;
+use crate::controllers::scheduler::{SchedulerCache, explain};
+
+/// Maximum number of services in a stack. All of them must fit in one transaction.
+const MAX_STACK_SERVICES: usize = 256;
+
+/// The changes needed to deploy a stack.
+#[derive(Debug)]
+pub(super) struct Deployment {
+    /// Empty if the stack already matches the request.
+    pub(super) plan: Plan,
+    pub(super) changes: Vec<StackChange>,
+}
+
+/// Compares the current stack with the request and returns the changes to apply.
+pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -> Result<Deployment, Status> {
+    selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
+    if request.services.len() > MAX_STACK_SERVICES {
+        return Err(check::over_limit(
+            "services",
+            &format!("a stack can have at most {MAX_STACK_SERVICES} services"),
+        ));
+    }
+    let of_stack = |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == request.stack);
+    let mut existing: BTreeMap<&str, &Service> = state
+        .services()
+        .filter(of_stack)
+        .filter_map(|service| Some((service.name()?, service)))
+        .collect();
+    // Skip this request's own changes, so that a retry after a lost response does not conflict with itself.
+    let others = existing
+        .values()
+        .filter(|service| !service.was_last_changed_by(&request.request_id));
+    let changed = others.map(|service| service.version()).max();
+    if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
+        return Err(conflict_error(&format!("stack {}", request.stack)));
+    }
+    let with = ResolveContext {
+        networks: missing_networks(state, request)?,
+        dry_run: request.dry_run,
+    };
+    // Expensive to build, so all services share it.
+    let board = request.dry_run.then(|| SchedulerCache::of(state.clone()));
+    let mut changes = Vec::new();
+    let mut written: Vec<(Option<&Service>, Service)> = Vec::new();
+    let mut specs: Vec<ServiceSpec> = Vec::new();
+    let mut names = BTreeSet::new();
+    for requested in &request.services {
+        if requested.stack != request.stack || !names.insert(&requested.name) {
+            let why = format!(
+                "service '{}' does not belong to this stack or is listed twice",
+                requested.name
+            );
+            return Err(check::invalid("services", &why));
+        }
+        let old = existing.remove(&*requested.name);
+        let spec = services::resolve(state, requested, old.and_then(current_spec), &with)?;
+        specs.push(spec.clone());
+        let new = match old {
+            Some(old) => revised(state, old, spec.clone(), now_ms).map_err(|error| {
+                let why = format!("{}: {error}", spec.name);
+                failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
+            })?,
+            None => {
+                let id = ServiceId::from_bytes(derived_id(&request.request_id, &spec.name));
+                revision::create(id, spec.clone(), now_ms)
+            }
+        };
+        if old == Some(&new) {
+            continue;
+        }
+        let number = |service: &Service| service.versions.last().map(|version| version.number);
+        let replaces_tasks = old.is_none_or(|old| number(old) != number(&new));
+        let board = board.as_ref().filter(|_| replaces_tasks);
+        changes.push(StackChange {
+            placement: board.and_then(|board| Some(explain(board, &new.id, &spec, None)?.placement())),
+            before: old.and_then(current_spec).cloned(),
+            after: Some(spec),
+            replaces_tasks,
+            orphaned: false,
+        });
+        written.push((old, new));
+    }
+    for old in existing.into_values().filter(|old| !old.removing) {
+        if request.prune {
+            written.push((Some(old), revision::remove(old)));
+        } else {
+            specs.extend(current_spec(old).cloned());
+        }
+        changes.push(StackChange {
+            before: current_spec(old).cloned(),
+            after: None,
+            orphaned: !request.prune,
+            ..Default::default()
+        });
+    }
+    check_ports(state, &request.stack, &specs)?;
+    let plan = build_plan(state, with.networks, written);
+    Ok(Deployment { plan, changes })
+}
+
+/// Returns a plan that creates `networks` and creates or replaces each service.
+fn build_plan(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>, Service)>) -> Plan {
+    let mut plan = networks.into_iter().fold(Plan::default(), Plan::create);
+    // Trim the version history if the services would not otherwise fit in one transaction.
+    let bytes: usize = services.iter().map(|(_, new)| new.encoded_len()).sum();
+    for (old, mut new) in services {
+        if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
+            let needed = in_use(state, &new);
+            revision::prune_versions(&mut new, &needed);
+        }
+        plan = match old {
+            None => plan.create(new),
+            Some(old) => plan.unless_changed(old).replace(new),
+        };
+    }
+    plan
+}
+
+/// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not
+/// exist yet.
+fn missing_networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
+    let own = format!("{}_", request.stack);
+    let named = request.services.iter().flat_map(|spec| &spec.networks);
+    let names = named
+        .map(|network| &*network.name)
+        .filter(|name| name.starts_with(&own));
+    let missing: BTreeSet<&str> = names
+        .filter(|name| state.named::<Network>(name).is_none())
+        .collect();
+    let make = |name: &str| {
+        super::networks::check_name(name)?;
+        Ok(Network {
+            id: derived_id(&request.request_id, &format!("network {name}")).to_vec(),
+            name: name.to_owned(),
+            stack: request.stack.clone(),
+            ..Default::default()
+        })
+    };
+    missing.into_iter().map(make).collect()
+}
+
+/// Checks that no two services publish the same port, including the new services.
+fn check_ports(state: &State, stack: &str, specs: &[ServiceSpec]) -> Result<(), Status> {
+    let others = || {
+        state
+            .services()
+            .filter_map(current_spec)
+            .filter(|spec| spec.stack != stack)
+    };
+    for (number, spec) in specs.iter().enumerate() {
+        check_port_conflicts(others().chain(&specs[..number]), spec, &[])?;
+    }
+    super::networks::check_capacity(others(), specs)
+}
+
+/// Derives an id from the request id, so that a retry yields the same id.
+fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
+    let digest = Sha256::new()
+        .chain_update(b"bulkhead stack 1\0")
+        .chain_update(request)
+        .chain_update(what)
+        .finalize();
+    *digest
+        .first_chunk()
+        .expect("a SHA-256 digest has at least 16 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{NetworkMember, PublishedPort};
+
+    use super::super::object::find;
+    use super::super::testing::{apply_plan, assert_error, image, service, state};
+    use super::*;
+
+    fn spec(name: &str, networks: &[&str]) -> ServiceSpec {
+        let network = |name: &&str| NetworkMember {
+            name: (*name).into(),
+            ..Default::default()
+        };
+        ServiceSpec {
+            name: format!("shop_{name}"),
+            stack: "shop".into(),
+            replicas: 1,
+            image_name: "web:1".into(),
+            networks: networks.iter().map(network).collect(),
+            ..Default::default()
+        }
+    }
+
+    fn request(id: u8, services: Vec<ServiceSpec>) -> DeployStackRequest {
+        DeployStackRequest {
+            request_id: vec![id; 16],
+            stack: "shop".into(),
+            services,
+            ..Default::default()
+        }
+    }
+
+    /// Describes each change as a service name and one word.
+    fn summarize(deployment: &Deployment) -> Vec<String> {
+        let one = |change: &StackChange| {
+            let spec = change
+                .after
+                .as_ref()
+                .or(change.before.as_ref())
+                .expect("a change has an old or a new spec");
+            let word = match (&change.before, &change.after) {
+                (None, _) => "new",
+                (_, None) if change.orphaned => "stays",
+                (_, None) => "goes",
+                _ if change.replaces_tasks => "replaced",
+                _ => "changed",
+            };
+            format!("{} {word}", spec.name.trim_start_matches("shop_"))
+        };
+        deployment.changes.iter().map(one).collect()
+    }
+
+    #[test]
+    fn deploy_applies_changes_and_is_idempotent() {
+        let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+        let first = request(
+            5,
+            vec![spec("web", &["shop_default"]), spec("db", &["shop_default"])],
+        );
+        let deployment = deploy(&state, &first, 7).expect("a good stack");
+        assert_eq!(summarize(&deployment), ["web new", "db new"]);
+        apply_plan(&mut state, &first.request_id, deployment.plan);
+        assert_eq!(
+            find::<Network>(&state, "shop_default").expect("created").stack,
+            "shop"
+        );
+        let again = deploy(&state, &request(6, first.services.clone()), 8).expect("the same");
+        assert!(again.plan.changes.is_empty() && again.changes.is_empty());
+
+        let mut scaled = first.services.clone();
+        scaled[0].replicas = 3;
+        scaled[1].image_name = "web:2".into();
+        assert_eq!(
+            summarize(&deploy(&state, &request(6, scaled), 8).expect("good")),
+            ["web changed", "db replaced"]
+        );
+        let fewer = request(6, vec![first.services[0].clone()]);
+        assert_eq!(summarize(&deploy(&state, &fewer, 8).expect("good")), ["db stays"]);
+        let prune = DeployStackRequest { prune: true, ..fewer };
+        assert_eq!(summarize(&deploy(&state, &prune, 8).expect("good")), ["db goes"]);
+        let retried = DeployStackRequest {
+            if_index: 1,
+            ..first.clone()
+        };
+        assert!(
+            deploy(&state, &retried, 8).is_ok(),
+            "a retry does not conflict with its own changes"
+        );
+        let late = DeployStackRequest { if_index: 1, ..prune };
+        assert_error(
+            &deploy(&state, &late, 8).expect_err("it changed"),
+            Code::Conflict,
+            "stack shop",
+            "inspect it again",
+        );
+    }
+
+    #[test]
+    fn invalid_service_rejects_whole_stack() {
+        let state = state([
+            image(1, "web:1"),
+            service(9, "other", 1, |spec| {
+                spec.ports = vec![PublishedPort {
+                    host: 80,
+                    target: 80,
+                    ..Default::default()
+                }];
+                spec.image_id = vec![1; 16];
+            }),
+        ]);
+        let port = |name: &str, host| ServiceSpec {
+            ports: vec![PublishedPort {
+                host,
+                target: 80,
+                ..Default::default()
+            }],
+            ..spec(name, &[])
+        };
+        for (services, code, part) in [
+            (
+                vec![port("a", 81), port("b", 81)],
+                Code::InUse,
+                "shop_a already publishes port 81",
+            ),
+            (
+                vec![port("a", 80)],
+                Code::InUse,
+                "other already publishes port 80",
+            ),
+            (
+                vec![spec("a", &["nowhere"])],
+                Code::UnknownReference,
+                "no network 'nowhere'",
+            ),
+            (vec![spec("a", &[]), spec("a", &[])], Code::BadField, "twice"),
+            (
+                vec![ServiceSpec {
+                    stack: "x".into(),
+                    ..spec("a", &[])
+                }],
+                Code::BadField,
+                "does not belong to this stack",
+            ),
+        ] {
+            let status = deploy(&state, &request(5, services), 7).expect_err(part);
+            assert_error(&status, code, part, "");
+        }
+    }
+}

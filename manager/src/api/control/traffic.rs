@@ -1,0 +1,147 @@
+//! Reports the traffic between services: queries every worker for its counters and sums them.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::time::Duration;
+
+use bulkhead_proto::wire::{GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TrafficStats};
+use bulkhead_proto::{limits, policy};
+use bulkhead_raft::state::State;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::Control;
+use super::logs::{LogQuery, WORKER_UNREACHABLE, Workers as _};
+use super::object::{Stored, find_if_named};
+use crate::queries;
+
+/// Number of workers that are queried concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 64;
+/// Time limit for a worker's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns whether a service has any traffic that is counted.
+fn has_counted_traffic(spec: &ServiceSpec) -> bool {
+    let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
+    declared || policy::callers(spec).next().is_some()
+}
+
+/// Returns one query for each node that proxies traffic, addressed through one of its tasks.
+fn queries(state: &State) -> Vec<LogQuery> {
+    let carried = state.tasks().filter(|task| {
+        let is_known = task.is_live() && queries::spec_of(state, task).is_some();
+        is_known && queries::newest_spec_of(state, task).is_some_and(has_counted_traffic)
+    });
+    let by_node: BTreeMap<_, _> = carried.map(|task| (&task.node_id, task)).collect();
+    let request = LogRequest {
+        traffic_stats: true,
+        ..Default::default()
+    };
+    let query = |task| LogQuery::for_task(state, task, request.clone());
+    by_node.into_values().filter_map(query).collect()
+}
+
+/// Returns a node's counters, or the reason why they are unavailable.
+async fn query_node(query: LogQuery, workers: &Control) -> Result<Vec<TrafficStats>, String> {
+    let response = async {
+        let parts = workers.open(query.node, &query.request).await;
+        match parts.ok_or(WORKER_UNREACHABLE)?.next().await {
+            Some(Ok(part)) if part.error.is_empty() => Ok(part.stats),
+            Some(Ok(part)) => Err(part.error),
+            Some(Err(_)) | None => Err("the connection to its worker was closed".to_owned()),
+        }
+    };
+    let response = timeout(RESPONSE_TIMEOUT, response).await;
+    let response = response.unwrap_or_else(|_| Err("its worker did not respond in time".into()));
+    response.map_err(|why| format!("node {}: {why}", query.node_name))
+}
+
+/// Returns the traffic statistics, limited to `service` unless that is empty.
+pub(super) async fn list(
+    state: &State,
+    service: &str,
+    workers: &Control,
+) -> Result<GetTrafficStatsResponse, Status> {
+    let only = find_if_named::<Service>(state, service)?.and_then(Stored::name);
+    let responses = queries(state)
+        .into_iter()
+        .map(|query| query_node(query, workers).boxed());
+    let mut responses = stream::iter(responses).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    let (mut all, mut missing) = (Counts::new(), Vec::new());
+    while let Some(response) = responses.next().await {
+        match response {
+            Ok(calls) => calls.into_iter().for_each(|call| add(&mut all, call, only)),
+            Err(why) => missing.push(why),
+        }
+    }
+    let mut calls: Vec<_> = all.into_values().collect();
+    let left_out = calls
+        .len()
+        .saturating_sub(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+    if left_out > 0 {
+        // Keep denied traffic first, then the busiest.
+        calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
+        calls.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+    }
+    Ok(GetTrafficStatsResponse {
+        index: state.index(),
+        stats: calls,
+        missing,
+        omitted: u32::try_from(left_out).unwrap_or(u32::MAX),
+    })
+}
+
+type Counts = BTreeMap<(String, String, u32, String), TrafficStats>;
+
+/// Adds one worker's counters to the totals.
+fn add(all: &mut Counts, call: TrafficStats, only: Option<&str>) {
+    if only.is_some_and(|only| only != call.source && only != call.destination) {
+        return;
+    }
+    let caller = call.source.clone();
+    let called = call.destination.clone();
+    match all.entry((caller, called, call.port, call.request.clone())) {
+        Entry::Vacant(free) => drop(free.insert(call)),
+        Entry::Occupied(mut known) => {
+            let known = known.get_mut();
+            known.allowed = known.allowed.saturating_add(call.allowed);
+            known.denied = known.denied.saturating_add(call.denied);
+            known.unlisted = known.unlisted.saturating_add(call.unlisted);
+            known.open = known.open.saturating_add(call.open);
+            known.lasted_ms = known.lasted_ms.saturating_add(call.lasted_ms);
+            if call.last_ms_ago < known.last_ms_ago {
+                known.last_ms_ago = call.last_ms_ago;
+                known.reference = call.reference;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_of_several_workers_are_summed() {
+        let call = |caller: &str, passed, last_ms_ago, reference: &str| TrafficStats {
+            source: caller.into(),
+            destination: "api".into(),
+            port: 80,
+            allowed: passed,
+            last_ms_ago,
+            reference: reference.into(),
+            ..Default::default()
+        };
+        let mut all = Counts::new();
+        for one in [
+            call("web", 3, 90, "old"),
+            call("web", 4, 10, "new"),
+            call("db", 1, 5, ""),
+        ] {
+            add(&mut all, one, Some("web"));
+        }
+        let all: Vec<_> = all.into_values().collect();
+        assert_eq!(all, [call("web", 7, 10, "new")]);
+    }
+}

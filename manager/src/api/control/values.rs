@@ -1,0 +1,64 @@
+//! Logic shared by secrets and configs: named values that services use and that can be replaced.
+//!
+//! A replacement is a new object. The old object is kept for the tasks that started with it, and the leader
+//! deletes it when none remain ([`crate::controllers::orchestrator`]).
+
+use bulkhead_proto::wire::{Registry, Volume};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::change::Plan;
+use super::object::Stored;
+use crate::api::status_error::failed_precondition;
+
+/// Plans storing `new`, replacing `old` if given. `successor` selects the field of `old` that points to its
+/// replacement.
+pub(super) fn store<T: Stored>(
+    state: &State,
+    old: Option<&T>,
+    new: T,
+    successor: fn(&mut T) -> &mut Vec<u8>,
+) -> Result<Plan, Status> {
+    let plan = Plan::about(new.id());
+    let Some(old) = old else {
+        return Ok(plan.create(new));
+    };
+    let of_registry = state.users_of::<Registry>(old).next().is_some();
+    if of_registry || state.users_of::<Volume>(old).next().is_some() {
+        return Err(Code::InUse.to_status(
+            "cannot replace a secret that is a registry password or a volume key",
+            "use 'bulkhead registry login' to change a registry password; a volume key cannot be changed",
+        ));
+    }
+    let mut replaced = old.clone();
+    *successor(&mut replaced) = new.id().to_vec();
+    Ok(plan.unless_changed(old).replace(replaced).create(new))
+}
+
+/// Checks that a value has between 1 and `most` bytes.
+pub(super) fn check_size(noun: &str, bytes: usize, most: usize) -> Result<(), Status> {
+    match (1..=most).contains(&bytes) {
+        true => Ok(()),
+        false => Err(Code::OverLimit.to_status(
+            format!("a {noun} must have 1 to {most} bytes, got {bytes}"),
+            "check the command's input; a larger file belongs in the image, or on a volume",
+        )),
+    }
+}
+
+/// Checks that the old and the new value fit in one transaction.
+pub(super) fn check_combined_size(old: usize, new: usize) -> Result<(), Status> {
+    const MAX_COMBINED_BYTES: usize = limits::MAX_TRANSACTION_BYTES - (8 << 10);
+    match old + new <= MAX_COMBINED_BYTES {
+        true => Ok(()),
+        false => Err(failed_precondition(
+            Code::OverLimit,
+            format!(
+                "the old and the new value have {} bytes together, but one change can hold at most {MAX_COMBINED_BYTES}",
+                old + new
+            ),
+            "store the new value under another name, and update the services to use that name",
+        )),
+    }
+}

@@ -1,0 +1,249 @@
+//! Creates and removes named volumes. The node that hosts a volume deletes its content.
+
+use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_proto::wire::{
+    Cluster, CreateVolumeRequest, Node, Role, Secret, Service, ServiceSpec, Task, Volume,
+};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+use zeroize::Zeroizing;
+
+use super::change::Plan;
+use super::object::{current_spec, find_if_named, label};
+use super::remove::in_use;
+use super::{check, secrets};
+use crate::api::status_error::{failed_precondition, internal};
+use crate::controllers::scheduler::may_use;
+use crate::keys::key_ring::KeyRing;
+
+/// Encryption key for a fixed-size volume, and the id of the secret that stores it.
+pub(super) struct NewVolumeKey {
+    id: [u8; 16],
+    value: Zeroizing<[u8; limits::VOLUME_KEY_BYTES]>,
+}
+
+impl NewVolumeKey {
+    pub(super) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
+        let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
+        let drawn = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
+        drawn.map_err(|error| internal("cannot get random numbers", &error))?;
+        Ok(Self { id, value })
+    }
+
+    /// Encrypts the key and returns the secret that stores it.
+    pub(super) fn seal(&self, volume: &str, cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
+        let about = ("volume-key", "volume", volume);
+        secrets::owned_secret(self.id, about, &*self.value, cluster, ring)
+    }
+}
+
+/// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
+/// that uses it. `key` is called only for a fixed-size volume.
+pub(super) fn create(
+    state: &State,
+    request: &CreateVolumeRequest,
+    key: impl Fn() -> Result<Secret, Status>,
+) -> Result<Plan, Status> {
+    check::file_name(&request.name)?;
+    check::labels(&request.labels)?;
+    let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
+    if request.size_bytes != 0 && !sizes.contains(&request.size_bytes) {
+        return Err(check::over_limit(
+            "size",
+            "the volume size, if given, must be between 16 MiB and 16 TiB",
+        ));
+    }
+    let mut volume = Volume {
+        id: request.volume_id.clone(),
+        name: request.name.clone(),
+        labels: request.labels.clone(),
+        size_bytes: request.size_bytes,
+        ..Default::default()
+    };
+    let mut plan = Plan::about(&volume.id);
+    if let Some(node) = find_if_named::<Node>(state, &request.node)? {
+        if node.role() != Role::Worker {
+            return Err(Code::Invalid.to_status(
+                format!(
+                    "node {} is not a worker; only workers can have volumes",
+                    label(node)
+                ),
+                "specify a worker; `bulkhead node ls` shows the roles",
+            ));
+        }
+        let sizeless = node
+            .description
+            .as_ref()
+            .is_some_and(|description| description.no_volume_size);
+        if request.size_bytes > 0 && sizeless {
+            return Err(failed_precondition(
+                Code::Invalid,
+                format!("node {} does not support volumes with a size", label(node)),
+                "specify another worker; `bulkhead node inspect` shows what this node lacks",
+            ));
+        }
+        plan = plan.unless_changed(node);
+        volume.node_id.clone_from(&node.id);
+    }
+    if request.size_bytes > 0 {
+        let secret = key()?;
+        volume.secret_id.clone_from(&secret.id);
+        plan = plan.create(secret);
+    }
+
+    Ok(plan.create(volume))
+}
+
+/// Plans the removal of an unused volume. The record remains until its node confirms that the content is
+/// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
+pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan, Status> {
+    // A service that mounts the volume counts as a user even with zero replicas.
+    let services = mounting_services(state, volume).map(|service| format!("service {}", label(service)));
+    let tasks = live_tasks(state, volume).map(|task| format!("task {}", label(task)));
+    let users: Vec<String> = services.chain(tasks).collect();
+    if !users.is_empty() {
+        return Err(in_use(&format!("volume {}", label(volume)), &users));
+    }
+    if force || state.by_id::<Node>(&volume.node_id).is_none() {
+        let plan = Plan::about(&volume.id).unless_changed(volume).delete(volume);
+        return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
+    }
+    Ok(Plan::edit(volume, |volume| volume.removing = true))
+}
+
+/// Returns the non-terminal tasks that use the volume.
+pub(super) fn live_tasks<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
+    state.users_of::<Task>(volume).filter(|task| task.is_live())
+}
+
+/// Returns the services that mount the volume, or whose mount template can match it.
+pub(super) fn mounting_services<'a>(
+    state: &'a State,
+    volume: &'a Volume,
+) -> impl Iterator<Item = &'a Service> {
+    let mounts = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name));
+    state
+        .services()
+        .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
+
+    use super::super::object::{Stored as _, find};
+    use super::super::testing::{apply_plan, assert_error, image, node, plan, service, state, task, volume};
+    use super::*;
+
+    /// Plans the removal of the volume with this name.
+    fn remove_by_name(state: &State, name: &str, force: bool) -> Result<Plan, Status> {
+        remove(state, find(state, name)?, force)
+    }
+
+    fn key() -> Result<Secret, Status> {
+        Ok(Secret {
+            id: vec![11; 16],
+            name: "volume-key".into(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn volume_key_is_created_and_deleted_with_volume() {
+        let mut state = state([]);
+        let request = CreateVolumeRequest {
+            request_id: vec![5; 16],
+            volume_id: vec![9; 16],
+            name: "data".into(),
+            size_bytes: 1 << 30,
+            ..Default::default()
+        };
+        let decided = plan(create(&state, &request, key).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let secret = state.by_id::<Secret>(&[11; 16]).expect("created with the volume");
+        let users = super::super::remove::users(&state, secret.key().expect("an id"));
+        assert_eq!(users, ["volume data"]);
+        let decided = plan(remove_by_name(&state, "data", true).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
+        assert!(state.by_id::<Secret>(&[11; 16]).is_none());
+    }
+
+    #[test]
+    fn create_volume_validates_node_size_and_name() {
+        let mut state = state([node(4, "here", Role::Worker), node(5, "boss", Role::Manager)]);
+        let request = |node: &str| CreateVolumeRequest {
+            request_id: vec![5; 16],
+            volume_id: vec![9; 16],
+            name: "shop_db-data".into(),
+            node: node.into(),
+            ..Default::default()
+        };
+        let refusal = create(&state, &request("boss"), key).expect_err("a manager");
+        assert_error(&refusal, Code::Invalid, "is not a worker", "specify a worker");
+        let decided = plan(create(&state, &request("here"), key).expect("planned"));
+        apply_plan(&mut state, &[5; 16], decided);
+        let created = find::<Volume>(&state, "shop_db-data").expect("there");
+        assert_eq!(created.node_id, [4; 16]);
+        let tiny = CreateVolumeRequest {
+            volume_id: vec![8; 16],
+            size_bytes: 1 << 20,
+            ..request("here")
+        };
+        let refusal = create(&state, &tiny, key).expect_err("no file system fits");
+        assert_error(&refusal, Code::OverLimit, "16 MiB", "limit");
+        let odd = CreateVolumeRequest {
+            volume_id: vec![8; 16],
+            name: "../x".into(),
+            ..request("")
+        };
+        assert_error(
+            &create(&state, &odd, key).expect_err("a path"),
+            Code::BadField,
+            "'../x'",
+            "letters",
+        );
+    }
+
+    #[test]
+    fn volume_in_use_cannot_be_removed() {
+        let mut state = state([
+            node(4, "here", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 0, |spec| {
+                spec.image_id = vec![1; 16];
+                let source = "data-{{.Task.Slot}}".into();
+                let path = "/data".into();
+                spec.volumes = vec![VolumeMount {
+                    source,
+                    path,
+                    read_only: false,
+                }];
+            }),
+            volume(20, "data-7", 4),
+            volume(21, "data-x", 4),
+            volume(22, "busy", 4),
+            task(30, 9, |task| {
+                task.node_id = vec![4; 16];
+                task.volumes = vec![vec![22; 16]];
+                let state = TaskState::Running.into();
+                task.status = Some(TaskStatus {
+                    state,
+                    ..Default::default()
+                });
+            }),
+        ]);
+        for (name, by) in [("data-7", "service shop"), ("busy", "task ")] {
+            let refusal = remove_by_name(&state, name, true).expect_err(name);
+            assert_error(&refusal, Code::InUse, by, "first");
+        }
+        let decided = plan(remove_by_name(&state, "data-x", false).expect("planned"));
+        apply_plan(&mut state, &[4; 16], decided);
+        let marked = find::<Volume>(&state, "data-x").expect("kept until its node confirms the removal");
+        assert!(marked.removing);
+        assert!(remove_by_name(&state, "data-x", false).is_ok_and(|plan| plan.changes.is_empty()));
+        let decided = plan(remove_by_name(&state, "data-x", true).expect("by force"));
+        apply_plan(&mut state, &[6; 16], decided);
+        assert!(find::<Volume>(&state, "data-x").is_err());
+    }
+}

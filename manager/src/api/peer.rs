@@ -1,0 +1,352 @@
+//! The manager-to-manager gRPC service, in addition to Raft: forwarding, read indexes, joining and leaving,
+//! blobs, logs and exec.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
+use bulkhead_proto::wire::{self, Availability, KeyRingEpoch, Node, Transaction};
+use bulkhead_proto::{Code, MemberId, NodeId, TaskId, limits};
+use bulkhead_raft::Member;
+use bulkhead_raft::state::{FEATURE_VERSION, State};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use prost::Message as _;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::api::control::exec;
+use crate::api::status_error::{
+    denied, error_status, failed_precondition, internal, invalid, no_quorum, propose_error_status,
+};
+use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::request_id;
+use crate::context::Context;
+use crate::controllers::orchestrator::Step;
+use crate::dispatcher::execs::Outputs;
+use crate::image_store::Registry;
+use crate::keys::key_ring::KeyRing;
+use crate::queries;
+use crate::replication::freshness::is_skewed;
+use crate::replication::membership::{self, gate};
+
+/// Maximum length of a manager's address, including the port.
+const MAX_ADDRESS_LEN: usize = 255 + 6;
+/// Hint for errors that the calling manager retries.
+const RETRY_HINT: &str = "the caller retries automatically";
+
+/// The gRPC service.
+#[derive(Debug, Clone)]
+pub(crate) struct PeerService {
+    context: Arc<Context>,
+    registry: Registry,
+}
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+impl PeerService {
+    /// Creates the server for the other managers.
+    pub(crate) fn server(context: Arc<Context>, registry: Registry) -> PeerServer<Self> {
+        PeerServer::new(Self { context, registry })
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+    }
+
+    /// Returns the calling manager's node record.
+    fn caller<T>(&self, request: &Request<T>) -> Result<Node, Status> {
+        let (subject, _) = Principal::of(request)?.node_and_key()?;
+        let state = self.context.replica.state();
+        state.node(subject.node).cloned().ok_or_else(stale_replica_error)
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<wire::ForwardResponse> {
+        let context = &self.context;
+        let actor = Principal::of(&request)?.actor;
+        let bytes = request.into_inner().transaction;
+        let at = check_forwarded(&bytes).map_err(|reason| {
+            tracing::warn!(target: "audit", actor, reason, "forwarded transaction rejected");
+            denied(Code::Denied, reason, "use managers of the same version")
+        })?;
+        // The state machine evaluates expiry by this timestamp, so reject one from a skewed clock.
+        let ahead_ms = at.saturating_sub(context.now_ms());
+        let now = context.clock.monotonic();
+        let ahead_ms = context.fresh.clocks().ahead_of_median_ms(ahead_ms, now);
+        let ahead_ms = ahead_ms.ok_or_else(clocks_unknown)?;
+        if is_skewed(ahead_ms) {
+            tracing::warn!(target: "audit", actor, ahead_ms, "forwarded transaction rejected: its timestamp is skewed");
+            let why = format!("the time of this transaction is {ahead_ms} ms ahead of the managers' clocks");
+            return Err(failed_precondition(
+                Code::ClockSkew,
+                why,
+                "set the sending manager's clock",
+            ));
+        }
+        // Append the bytes unchanged. Their actor is the principal that the forwarding manager authorized.
+        let response = context.proposer.propose_here(bytes).await;
+        response
+            .map(Response::new)
+            .map_err(|error| propose_error_status(&error))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<wire::ReadIndexRequest>,
+    ) -> RpcResult<wire::ReadIndexResponse> {
+        let (subject, _) = Principal::of(&request)?.node_and_key()?;
+        let context = &self.context;
+        let index = context.replica.read_index().await;
+        let index = index.map_err(|error| no_quorum(error.to_string(), "send the request to the leader"))?;
+        let ahead = request.into_inner().now.saturating_sub(context.now_ms());
+        let state = context.replica.state();
+        let now = context.clock.monotonic();
+        // Ignore the clocks of quarantined managers.
+        let all = queries::managers(&state).filter(|node| node.quarantined_at == 0);
+        let all = all.filter_map(|node| NodeId::try_from(node.id.as_slice()).ok());
+        let skew = context
+            .fresh
+            .clocks()
+            .record_manager(subject.node, ahead, all.collect(), now);
+        if let Some(ahead_ms) = skew.transfer_leadership {
+            tracing::error!(
+                ahead_ms,
+                "this manager's clock differs from the other managers' clocks, so it transfers \
+                 leadership; set its clock"
+            );
+            context.replica.transfer_leadership(None).await;
+        }
+        let ahead_ms = skew.peer_ahead_ms.ok_or_else(clocks_unknown)?;
+        Ok(Response::new(wire::ReadIndexResponse { index, ahead_ms }))
+    }
+
+    async fn report_liveness(
+        &self,
+        request: Request<wire::LivenessReport>,
+    ) -> RpcResult<wire::LivenessReportResponse> {
+        // Identify the reporter by its certificate, not by the message.
+        let member = self.caller(&request)?.member_id;
+        let ages = request.into_inner().workers.into_iter().filter_map(|worker| {
+            let node = NodeId::try_from(worker.node_id.as_slice()).ok()?;
+            Some((node, Duration::from_millis(worker.age_ms)))
+        });
+        let now = self.context.clock.monotonic();
+        self.context.heartbeats.record_report(member, ages, now);
+        Ok(Response::new(wire::LivenessReportResponse {}))
+    }
+
+    async fn register_envelope_key(
+        &self,
+        request: Request<wire::RegisterEnvelopeKeyRequest>,
+    ) -> RpcResult<wire::RegisterEnvelopeKeyResponse> {
+        let caller = Principal::of(&request)?;
+        let (subject, _) = caller.node_and_key()?;
+        let request = request.into_inner();
+        let id = request_id(&request.request_id)?;
+        let ring = &self.context.key_ring;
+        let decide = |state: &State| plan_envelopes(state, ring, subject.node, &request.public_key);
+        if self.context.change(&caller.actor, id, decide).await?.is_some() {
+            tracing::info!(target: "audit", node = %subject.node, "key ring shared with a manager");
+        }
+        Ok(Response::new(wire::RegisterEnvelopeKeyResponse {}))
+    }
+
+    /// Adds the calling manager as a learner, and waits up to 10 s for it to catch up. The joining manager
+    /// retries until its replica shows that it is a voter.
+    async fn join_raft(&self, request: Request<wire::JoinRaftRequest>) -> RpcResult<wire::JoinRaftResponse> {
+        let caller = self.caller(&request)?;
+        let node = Principal::of(&request)?.node_and_key()?.0.node;
+        let wire::JoinRaftRequest { member_id, address } = request.into_inner();
+        gate::leading(&self.context)?;
+        if member_id != caller.member_id {
+            let why = format!("the caller is member {}, not {member_id}", caller.member_id);
+            let hint = "join again with a new join token and an empty data directory";
+            return Err(denied(Code::Denied, why, hint));
+        }
+        if address.is_empty() || address.len() > MAX_ADDRESS_LEN {
+            let why = "the advertised address is missing or too long";
+            return Err(invalid(why, "join with --advertise HOST:PORT"));
+        }
+        if caller.envelope_key.is_empty() {
+            let why = "the caller's envelope key is not registered yet";
+            return Err(failed_precondition(Code::NotReady, why, RETRY_HINT));
+        }
+        let added = self
+            .context
+            .replica
+            .add_learner(member_id, Member { node, address });
+        added
+            .await
+            .map_err(|error| no_quorum(error.to_string(), RETRY_HINT))?;
+        Ok(Response::new(wire::JoinRaftResponse {}))
+    }
+
+    async fn leave_raft(
+        &self,
+        request: Request<wire::LeaveRaftRequest>,
+    ) -> RpcResult<wire::LeaveRaftResponse> {
+        gate::leave(&self.context, self.caller(&request)?.member_id).await?;
+        Ok(Response::new(wire::LeaveRaftResponse {}))
+    }
+
+    /// Readmits the calling manager as a new member with an empty store, because the entries that its old
+    /// member acknowledged are lost. The commit proves that a quorum exists without the old member.
+    async fn readmit(&self, request: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
+        let caller = self.caller(&request)?;
+        let actor = Principal::of(&request)?.actor;
+        let context = &self.context;
+        let request = request.into_inner();
+        gate::leading(context)?;
+        let id = request_id(&request.request_id)?;
+        let alive = context.replica.members().alive;
+        let decide = |state: &_| membership::readmit(state, &caller.id, &request.store, &alive);
+        context.change(&actor, id, decide).await?;
+        let state = context.replica.state();
+        // Another request from the same manager may have superseded this one.
+        let record =
+            queries::managers(&state).find(|node| node.id == caller.id && node.store == request.store);
+        let member_id = record.ok_or_else(stale_replica_error)?.member_id;
+        let epoch = state.cluster().ok_or_else(stale_replica_error)?.epoch;
+        tracing::warn!(target: "audit", actor, raft.member = member_id, "readmitted a manager that lost its store as a new member");
+        Ok(Response::new(wire::ReadmitResponse { member_id, epoch }))
+    }
+
+    async fn has_session(
+        &self,
+        request: Request<wire::HasSessionRequest>,
+    ) -> RpcResult<wire::HasSessionResponse> {
+        let serves = match NodeId::try_from(request.get_ref().node_id.as_slice()) {
+            Ok(node) => self.context.sessions.is_active(node).await,
+            Err(_) => false,
+        };
+        Ok(Response::new(wire::HasSessionResponse { serves }))
+    }
+
+    async fn replicate_blob(
+        &self,
+        request: Request<wire::ReplicateBlobRequest>,
+    ) -> RpcResult<wire::ReplicateBlobResponse> {
+        let from = MemberId(self.caller(&request)?.member_id);
+        let held = self.registry.store_from_peer(request.into_inner(), from).await;
+        held.map(Response::new)
+    }
+
+    type PullBlobStream = BoxStream<'static, Result<wire::BlobChunk, Status>>;
+
+    async fn pull_blob(&self, request: Request<wire::FetchBlobRequest>) -> RpcResult<Self::PullBlobStream> {
+        self.registry.pull(request.into_inner()).await.map(Response::new)
+    }
+
+    type RelayLogsStream = BoxStream<'static, Result<wire::LogUp, Status>>;
+
+    async fn relay_logs(&self, request: Request<wire::RelayLogsRequest>) -> RpcResult<Self::RelayLogsStream> {
+        let none = || {
+            let why = "the worker of this task has no session with this manager";
+            error_status(
+                Code::NotFound,
+                tonic::Code::NotFound,
+                why,
+                "try the other managers",
+            )
+        };
+        let request = request.into_inner().request.ok_or_else(none)?;
+        let task = TaskId::try_from(request.task_id.as_slice()).map_err(|_| none())?;
+        let state = self.context.replica.state();
+        let node = &state.task(task).ok_or_else(none)?.node_id;
+        let node = NodeId::try_from(node.as_slice()).map_err(|_| none())?;
+        let parts = self.context.sessions.logs(node, request);
+        Ok(Response::new(parts.ok_or_else(none)?.map(Ok).boxed()))
+    }
+
+    type RelayExecStream = Outputs;
+
+    async fn relay_exec(
+        &self,
+        request: Request<Streaming<wire::ExecInput>>,
+    ) -> RpcResult<Self::RelayExecStream> {
+        let mut input = request.into_inner();
+        let (selector, command) = exec::start(&mut input).await?;
+        let state = self.context.replica.state();
+        let target = exec::target(&state, &selector, &command)?;
+        let opener = (&state, &self.context.key_ring);
+        let outputs = self.context.sessions.exec(opener, target, command, input);
+        outputs.await.map(Response::new)
+    }
+}
+
+/// Returns the error for a new leader that cannot evaluate clock skew yet.
+fn clocks_unknown() -> Status {
+    let why = "the leader has too few clock samples from other managers to check the caller's clock yet";
+    no_quorum(why, RETRY_HINT)
+}
+
+/// Validates a forwarded transaction and returns its timestamp. Only client requests may be forwarded,
+/// because a controller's plan is valid only for its own leader and term.
+fn check_forwarded(bytes: &[u8]) -> Result<i64, &'static str> {
+    if bytes.len() > limits::MAX_TRANSACTION_BYTES {
+        return Err("the transaction exceeds the size limit");
+    }
+    let transaction = Transaction::decode(bytes).map_err(|_| "the bytes are not a transaction")?;
+    match transaction {
+        Transaction { term: 1.., .. } => Err("a controller's transaction is never forwarded"),
+        Transaction {
+            feature_version: level,
+            ..
+        } if level == 0 || level > FEATURE_VERSION => {
+            Err("this manager does not support the transaction's feature version")
+        }
+        Transaction { actor, .. } if actor.is_empty() => Err("the transaction has no principal"),
+        Transaction { request_id, .. } if request_id.len() != 16 => Err("the transaction has no request id"),
+        Transaction { at, .. } => Ok(at),
+    }
+}
+
+/// Plans one transaction that stores a manager's envelope key and adds its envelope to every epoch. Returns
+/// `None` if both exist already.
+fn plan_envelopes(
+    state: &State,
+    ring: &KeyRing,
+    node: NodeId,
+    public: &[u8],
+) -> Result<Option<Step>, Status> {
+    let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
+        return Err(stale_replica_error());
+    };
+    if record.availability() == Availability::Drain {
+        return Err(denied(
+            Code::Denied,
+            "this manager is leaving the quorum: it gets no more keys of the key ring",
+            "wait until it has left",
+        ));
+    }
+    let has = |epoch: &KeyRingEpoch| {
+        epoch
+            .envelopes
+            .iter()
+            .any(|envelope| envelope.node_id == node.as_bytes())
+    };
+    let is_registered = !record.envelope_key.is_empty();
+    if is_registered && record.envelope_key != public {
+        return Err(denied(
+            Code::Denied,
+            "this manager has already registered a different envelope key",
+            "remove it and join it again with an empty data directory",
+        ));
+    }
+    if is_registered && cluster.key_ring.iter().all(has) {
+        return Ok(None);
+    }
+    let mut new_cluster = cluster.clone();
+    let key_ring = ring.with_envelopes_for(cluster, node, public);
+    new_cluster.key_ring = key_ring.map_err(|error| internal("cannot open the key ring", &error))?;
+    let mut step = Step::replacing(cluster, new_cluster);
+    step.unless_changed(record);
+    step.replace(Node {
+        envelope_key: public.to_vec(),
+        ..record.clone()
+    });
+    Ok(Some(step))
+}

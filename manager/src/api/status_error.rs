@@ -1,0 +1,78 @@
+//! Helpers that convert errors to the gRPC statuses that a manager returns.
+
+use bulkhead_proto::Code;
+pub use bulkhead_proto::status_error::{code, error_status};
+use tonic::Status;
+
+use crate::replication::proposer::ProposeError;
+
+/// Formats an error with its chain of causes for the local log. Responses contain less detail.
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+/// Returns a `FailedPrecondition` status: the operation is not possible in the current state.
+pub fn failed_precondition(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    error_status(code, tonic::Code::FailedPrecondition, message, hint)
+}
+
+/// Returns a `PermissionDenied` status.
+pub(crate) fn denied(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    error_status(code, tonic::Code::PermissionDenied, message, hint)
+}
+
+/// Returns an `InvalidArgument` status with a specific error code.
+pub(crate) fn malformed(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    error_status(code, tonic::Code::InvalidArgument, message, hint)
+}
+
+/// Returns an `InvalidArgument` status with the generic error code.
+pub(crate) fn invalid(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    malformed(Code::Invalid, message, hint)
+}
+
+/// Returns an `Unavailable` status because there is no leader with a quorum. The caller may retry.
+pub(crate) fn no_quorum(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    error_status(Code::NoQuorum, tonic::Code::Unavailable, message, hint)
+}
+
+/// Converts a [`ProposeError`] to a status.
+pub fn propose_error_status(error: &ProposeError) -> Status {
+    let (code, hint) = match error {
+        ProposeError::NoLeader | ProposeError::TermOver => (
+            Code::NoQuorum,
+            "try again; `bulkhead cluster status` shows which managers are unreachable",
+        ),
+        ProposeError::Busy => (Code::Busy, "try again shortly"),
+        ProposeError::Full => (
+            Code::StorageFull,
+            "free some space in the leader's data directory",
+        ),
+        ProposeError::TooLarge { .. } => (Code::OverLimit, "reduce the size of the request"),
+        ProposeError::Unknown => (
+            Code::OutcomeUnknown,
+            "retry with the same request id, or check whether the change was applied",
+        ),
+    };
+    code.to_status(error.to_string(), hint)
+}
+
+/// Returns the status for a change that conflicted with concurrent changes on every attempt.
+pub(crate) fn contention_error() -> Status {
+    error_status(
+        Code::Busy,
+        tonic::Code::Aborted,
+        "every attempt conflicted with a concurrent change",
+        "try again",
+    )
+}
+
+/// Logs an internal error, and returns a status without the details, which are of no use to the caller.
+pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
+    tracing::error!(error = format_error_chain(error), "{what}");
+    Code::Internal.to_status(
+        format!("this manager {what}"),
+        "see this manager's log, and try another manager",
+    )
+}

@@ -1,0 +1,4 @@
+//! Authorization of every request, and the audit records of denied ones.
+
+pub mod audit;
+pub mod authz;

@@ -1,0 +1,361 @@
+//! Writes denied requests to the audit log. A denial changes no object, so `apply` cannot see it: it is
+//! buffered here briefly and committed separately. The denied client does not wait for that.
+//!
+//! Unauthenticated clients can cause these records, so they must not be able to evict other records from the
+//! log. Identical denials are aggregated into one record, and writes are rate limited; denials over the limit
+//! are counted until it allows another record. Unauthenticated and authenticated clients have separate tables
+//! and limits, so that an external flood cannot hide a denied request from a node.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bulkhead_proto::wire::{AuditAction, AuditNote, Change, change::Change as Step};
+use tokio_util::sync::CancellationToken;
+
+use crate::ca::Limiter;
+use crate::ca::clone_detection::{CloneAlarms, CloneReport};
+use crate::context::Context;
+use crate::ticker::Ticker;
+
+/// Interval between writes of buffered denials. Halving it doubles the records of one attack before the rate
+/// limit applies.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after a record during which identical denials are only counted. A node that was removed retries every
+/// second.
+const SUPPRESSION_PERIOD: Duration = Duration::from_secs(600);
+/// Maximum number of distinct denials per table. Further ones share one counter.
+const MAX_DISTINCT_NOTES: usize = 64;
+/// Burst size and refill interval of each table's records on one manager. This allows 288 records a day, so
+/// unauthenticated clients attacking three managers need more than a week to fill the log.
+const RATE_LIMIT: (u32, Duration) = (32, Duration::from_secs(300));
+/// The actor recorded for unauthenticated clients.
+const ANONYMOUS_ACTOR: &str = "anonymous";
+/// The actor recorded for a summary of several authenticated clients.
+const MULTIPLE_ACTORS: &str = "several";
+
+/// Identical denials, aggregated into one record.
+#[derive(Debug)]
+struct AggregatedNote {
+    /// The note, whose count is the number of denials that have not been written yet.
+    note: AuditNote,
+    /// The earliest time at which the note may be written.
+    due: Duration,
+}
+
+impl AggregatedNote {
+    fn new(note: AuditNote) -> Self {
+        let due = Duration::ZERO;
+        Self { note, due }
+    }
+
+    fn is_like(&self, note: &AuditNote) -> bool {
+        let own = &self.note;
+        (own.action, &own.actor, &own.address, &own.detail)
+            == (note.action, &note.actor, &note.address, &note.detail)
+    }
+
+    fn is_due(&self, now: Duration) -> bool {
+        self.note.count > 0 && self.due <= now
+    }
+
+    fn take(&mut self, now: Duration) -> AuditNote {
+        let note = self.note.clone();
+        self.note.count = 0;
+        self.due = now + SUPPRESSION_PERIOD;
+        note
+    }
+}
+
+/// The notes that have not been written to the audit log yet.
+#[derive(Debug)]
+struct PendingNotes {
+    anonymous: NoteTable,
+    authenticated: NoteTable,
+}
+
+impl Default for PendingNotes {
+    fn default() -> Self {
+        Self {
+            anonymous: NoteTable::new(ANONYMOUS_ACTOR),
+            authenticated: NoteTable::new(MULTIPLE_ACTORS),
+        }
+    }
+}
+
+impl PendingNotes {
+    fn add(&mut self, note: AuditNote) {
+        match (note.action(), note.actor.as_str()) {
+            // Happens once per process, so it skips the queue and is never folded into the overflow counter.
+            (AuditAction::Unlock, _) => self.authenticated.kinds.push_front(AggregatedNote::new(note)),
+            (_, ANONYMOUS_ACTOR) => self.anonymous.add(note),
+            (_, _) => self.authenticated.add(note),
+        }
+    }
+
+    /// Takes the notes that are due and within the rate limits.
+    fn take(&mut self, now: Duration) -> Vec<AuditNote> {
+        let mut notes = self.authenticated.take(now);
+        notes.append(&mut self.anonymous.take(now));
+        notes
+    }
+}
+
+/// The pending notes of either unauthenticated or authenticated clients.
+#[derive(Debug)]
+struct NoteTable {
+    /// Ordered by waiting time, longest first.
+    kinds: VecDeque<AggregatedNote>,
+    /// The counter for denials that do not fit into the table.
+    overflow: AggregatedNote,
+    budget: Limiter<()>,
+}
+
+impl NoteTable {
+    fn new(others_are: &str) -> Self {
+        let others = AuditNote {
+            action: AuditAction::Refuse.into(),
+            actor: others_are.into(),
+            detail: "further clients or reasons, too many to record individually".into(),
+            ..Default::default()
+        };
+        Self {
+            kinds: VecDeque::new(),
+            overflow: AggregatedNote::new(others),
+            budget: Limiter::new(RATE_LIMIT.0, RATE_LIMIT.1),
+        }
+    }
+
+    fn add(&mut self, note: AuditNote) {
+        let is_full = self.kinds.len() >= MAX_DISTINCT_NOTES;
+        match self.kinds.iter_mut().find(|kind| kind.is_like(&note)) {
+            Some(kind) => kind.note.count += 1,
+            None if is_full => self.overflow.note.count += 1,
+            None => self.kinds.push_back(AggregatedNote::new(note)),
+        }
+    }
+
+    /// Takes the notes that are due and within the rate limit, longest waiting first.
+    fn take(&mut self, now: Duration) -> Vec<AuditNote> {
+        self.kinds.retain(|kind| kind.note.count > 0 || now < kind.due);
+        let mut notes = Vec::new();
+        while self.budget.allows((), now) {
+            let Some(note) = self.next(now) else { break };
+            self.budget.spend((), now);
+            notes.push(note);
+        }
+        notes
+    }
+
+    fn next(&mut self, now: Duration) -> Option<AuditNote> {
+        let Some(at) = self.kinds.iter().position(|kind| kind.is_due(now)) else {
+            return self.overflow.is_due(now).then(|| self.overflow.take(now));
+        };
+        let mut kind = self.kinds.remove(at)?;
+        let note = kind.take(now);
+        self.kinds.push_back(kind);
+        Some(note)
+    }
+}
+
+/// A buffer for audit notes. Clones share it. [`commit`] and [`clone::watch`](crate::ca::clone::watch) must
+/// be running.
+#[derive(Debug, Clone, Default)]
+pub struct AuditBuffer {
+    pending: Arc<Mutex<PendingNotes>>,
+    pub(crate) clones: CloneAlarms,
+}
+
+impl AuditBuffer {
+    /// Records a denied request. `what` must not contain text chosen by the client, so that identical denials
+    /// are aggregated.
+    pub(crate) fn record_denial(&self, actor: &str, from: Option<IpAddr>, what: impl fmt::Display) {
+        self.note(AuditAction::Refuse, actor, from, what.to_string());
+    }
+
+    /// Records that this manager was unlocked with the unlock key.
+    pub(crate) fn record_unlock(&self, actor: &str, generation: u32) {
+        let what = format!("with unlock key {generation}");
+        self.note(AuditAction::Unlock, actor, None, what);
+    }
+
+    /// Reports a client with a superseded key. Unlike a note, this changes the node's record.
+    pub(crate) fn report_clone(&self, shown: CloneReport) {
+        self.clones.raise(shown);
+    }
+
+    fn note(&self, action: AuditAction, actor: &str, from: Option<IpAddr>, detail: String) {
+        self.lock().add(AuditNote {
+            action: action.into(),
+            actor: actor.to_owned(),
+            address: from.map_or_else(String::new, |ip| ip.to_string()),
+            detail,
+            count: 1,
+        });
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, PendingNotes> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Commits buffered notes until `stop` is cancelled. Notes buffered just before a crash are lost.
+pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
+    let mut ticker = Ticker::new(FLUSH_INTERVAL, &stop);
+    while ticker.next().await {
+        let notes = context.notes.lock().take(context.clock.monotonic());
+        let changes: Vec<Change> = notes.into_iter().map(|note| Step::Note(note).into()).collect();
+        if changes.is_empty() {
+            continue;
+        }
+        // Retries are safe: `apply` skips the notes of a request that it has already recorded.
+        let committed = tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            committed = context.proposer.propose_own_with_retry(changes) => committed,
+        };
+        match committed.map(|outcome| outcome.rejection) {
+            Ok(None) => {}
+            Ok(Some(rejection)) => tracing::error!(detail = rejection.detail, "an audit note was rejected"),
+            Err(error) => tracing::error!(%error, "failed to commit audit notes"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn denial(actor: &str, address: impl ToString, detail: &str) -> AuditNote {
+        AuditNote {
+            action: AuditAction::Refuse.into(),
+            actor: actor.into(),
+            address: address.to_string(),
+            detail: detail.into(),
+            count: 1,
+        }
+    }
+
+    fn gathered(refusals: &[(u32, &str)]) -> PendingNotes {
+        let mut gathered = PendingNotes::default();
+        for (address, detail) in refusals {
+            gathered.add(denial(ANONYMOUS_ACTOR, address, detail));
+        }
+        gathered
+    }
+
+    fn taken(gathered: &mut PendingNotes, now: Duration) -> Vec<(String, u64)> {
+        let notes = gathered.take(now).into_iter();
+        notes
+            .map(|note| {
+                (
+                    format!("{} {}", note.address, note.detail).trim().to_owned(),
+                    note.count,
+                )
+            })
+            .collect()
+    }
+
+    #[test]
+    fn identical_denials_are_aggregated_and_counted_once() {
+        let mut gathered = gathered(&[(1, "join"), (1, "join"), (2, "join"), (1, "call"), (1, "join")]);
+        let expected = |all: &[(&str, u64)]| -> Vec<(String, u64)> {
+            all.iter()
+                .map(|(what, count)| ((*what).to_owned(), *count))
+                .collect()
+        };
+        let first = taken(&mut gathered, Duration::ZERO);
+        assert_eq!(first, expected(&[("1 join", 3), ("2 join", 1), ("1 call", 1)]));
+        // Ongoing denials are counted, and written once per suppression period.
+        let again = || denial(ANONYMOUS_ACTOR, 1, "join");
+        gathered.add(again());
+        gathered.add(again());
+        assert_eq!(
+            taken(&mut gathered, SUPPRESSION_PERIOD - Duration::from_secs(1)),
+            []
+        );
+        gathered.add(again());
+        assert_eq!(
+            taken(&mut gathered, SUPPRESSION_PERIOD),
+            expected(&[("1 join", 3)])
+        );
+        assert_eq!(taken(&mut gathered, 3 * SUPPRESSION_PERIOD), []);
+        assert_eq!(gathered.anonymous.kinds.len(), 0, "idle entries are removed");
+    }
+
+    #[test]
+    fn flood_is_rate_limited_but_fully_counted() {
+        let mut gathered = gathered(&[]);
+        let (mut refused, mut written, mut counted) = (0, 0, 0);
+        let hours = 4;
+        for second in 0..hours * 3_600_u64 {
+            // From a new address each time.
+            for n in 0..10 {
+                gathered.add(denial(ANONYMOUS_ACTOR, format!("{second}.{n}"), "join"));
+                refused += 1;
+            }
+            let notes = gathered.take(Duration::from_secs(second));
+            written += notes.len();
+            counted += notes.iter().map(|note| note.count).sum::<u64>();
+            assert!(gathered.anonymous.kinds.len() <= MAX_DISTINCT_NOTES);
+        }
+        assert!(written <= 32 + 4 * 12, "{written} records");
+        let waiting = &gathered.anonymous;
+        let waiting =
+            waiting.kinds.iter().map(|kind| kind.note.count).sum::<u64>() + waiting.overflow.note.count;
+        assert_eq!(counted + waiting, refused);
+        assert!(counted > 0);
+    }
+
+    #[test]
+    fn anonymous_flood_does_not_hide_authenticated_denial() {
+        let mut gathered = gathered(&[]);
+        for n in 0..10 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
+        }
+        assert_eq!(
+            gathered.take(Duration::ZERO).len(),
+            32,
+            "the burst for anonymous clients"
+        );
+        for n in 0..10 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
+        }
+        gathered.add(denial("worker/x", "10.0.0.2", "call: denied"));
+        let notes = gathered.take(Duration::ZERO);
+        let recorded: Vec<_> = notes
+            .iter()
+            .map(|note| (note.actor.as_str(), note.detail.as_str()))
+            .collect();
+        assert_eq!(recorded, [("worker/x", "call: denied")]);
+    }
+
+    #[test]
+    fn unlock_is_recorded_even_if_table_is_full() {
+        let mut gathered = gathered(&[]);
+        for n in 0..2 * MAX_DISTINCT_NOTES {
+            gathered.add(denial(&format!("worker/{n}"), "", "call: denied"));
+        }
+        gathered.add(AuditNote {
+            action: AuditAction::Unlock.into(),
+            ..denial("operator/x", "", "with unlock key 2")
+        });
+        let mut notes = gathered.take(Duration::ZERO);
+        assert_eq!(
+            (notes[0].action(), notes[0].actor.as_str()),
+            (AuditAction::Unlock, "operator/x")
+        );
+        for n in 1..100 {
+            notes.extend(gathered.take(RATE_LIMIT.1 * n));
+        }
+        let unlocks = notes.iter().filter(|note| note.action() == AuditAction::Unlock);
+        assert_eq!(unlocks.count(), 1);
+        let others = notes
+            .iter()
+            .find(|note| note.actor == MULTIPLE_ACTORS)
+            .map(|note| note.count);
+        assert_eq!(others, Some(u64::try_from(MAX_DISTINCT_NOTES).expect("few")));
+    }
+}

@@ -1,0 +1,209 @@
+//! Terminates a response when its caller is no longer authorized. Every stream closes at the commit that
+//! removes the caller's key, soon after this manager's replica becomes stale, and when the manager stops.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bulkhead_proto::{Code, limits};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, OptionFuture};
+use http::HeaderMap;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{
+    KeyState, Principal, RpcAuthorizer, lost_contact_error, response_withheld_error, root_rotated_error,
+    unlisted_key_error,
+};
+
+/// Interval between expiry checks of an open stream's certificate. Polling is needed because the wall clock
+/// may be adjusted.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A response body that ends when the caller's authorization does.
+pub(super) struct GuardedBody {
+    body: Body,
+    /// `None` if the method does not depend on the key list.
+    authorization: Option<Arc<StreamAuthorization>>,
+    /// Cancelled when the manager stops.
+    stop: CancellationToken,
+    /// Resolves with the reason when the authorization ends or the manager stops. Created lazily, because
+    /// most bodies are ready immediately.
+    waiting: Option<BoxFuture<'static, Status>>,
+    /// Whether part of the response has been sent.
+    started: bool,
+    closed: bool,
+}
+
+impl GuardedBody {
+    pub(super) fn new(body: Body, right: Option<StreamAuthorization>, stop: CancellationToken) -> Self {
+        Self {
+            body,
+            authorization: right.map(Arc::new),
+            stop,
+            waiting: None,
+            started: false,
+            closed: false,
+        }
+    }
+
+    fn waiting(&mut self) -> &mut BoxFuture<'static, Status> {
+        self.waiting
+            .get_or_insert_with(|| until_ended(self.authorization.clone(), self.stop.clone()).boxed())
+    }
+
+    fn end(&mut self, reason: &Status) -> Result<Frame<bytes::Bytes>, Status> {
+        self.closed = true;
+        self.body = Body::empty(); // drops the service's pending output and its side of the stream
+        let mut trailers = HeaderMap::new();
+        reason.add_header(&mut trailers)?;
+        Ok(Frame::trailers(trailers))
+    }
+}
+
+/// Resolves with the reason when the authorization ends or the manager stops. The client then reconnects to
+/// another manager.
+async fn until_ended(right: Option<Arc<StreamAuthorization>>, stop: CancellationToken) -> Status {
+    tokio::select! {
+        biased;
+        Some(reason) = OptionFuture::from(right.as_deref().map(StreamAuthorization::until_invalid)) => reason,
+        () = stop.cancelled() => Code::NoQuorum.to_status("this manager is shutting down", "try another manager"),
+    }
+}
+
+impl HttpBody for GuardedBody {
+    type Data = bytes::Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
+        let this = &mut *self;
+        if this.closed {
+            return Poll::Ready(None);
+        }
+        // Check the authorization first, so that nothing is sent after it ends.
+        if let Some(reason) = this.authorization.as_ref().and_then(|right| right.end_reason()) {
+            let had_response = !this.started && Pin::new(&mut this.body).poll_frame(cx).is_ready();
+            let reason = if had_response {
+                response_withheld_error(&reason)
+            } else {
+                reason
+            };
+            return Poll::Ready(Some(this.end(&reason)));
+        }
+        if let ready @ Poll::Ready(_) = Pin::new(&mut this.body).poll_frame(cx) {
+            this.started = true;
+            return ready;
+        }
+        // Check for shutdown last, so that completed responses are delivered and only waiting streams are
+        // closed.
+        let ended = this.waiting().as_mut().poll(cx);
+        ended.map(|reason| Some(this.end(&reason)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.closed || self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The conditions for keeping a caller's stream open: a listed key, an unexpired certificate, and a fresh
+/// replica.
+pub(super) struct StreamAuthorization {
+    pub(super) gate: Arc<RpcAuthorizer>,
+    pub(super) principal: Principal,
+}
+
+impl StreamAuthorization {
+    /// Returns the reason why the authorization has ended, if it has.
+    fn end_reason(&self) -> Option<Status> {
+        if let Some(reason) = self.revocation_reason() {
+            return Some(reason);
+        }
+        if self.certificate_left() == Some(Duration::ZERO) {
+            return Some(self.expired());
+        }
+        (self.freshness_left() == Duration::ZERO).then(lost_contact_error)
+    }
+
+    /// Resolves with the reason when the authorization ends.
+    async fn until_invalid(&self) -> Status {
+        let node = self
+            .principal
+            .certificate
+            .as_ref()
+            .map(|certificate| certificate.subject().node);
+        let removed = self.gate.listing.until(node, || self.revocation_reason());
+        tokio::select! {
+            biased;
+            reason = removed => reason,
+            () = self.until_expired() => self.expired(),
+            () = self.until_stale() => lost_contact_error(),
+        }
+    }
+
+    /// Returns the reason if a commit revoked the authorization: the key is no longer listed, or the
+    /// certificate's root was rotated out.
+    fn revocation_reason(&self) -> Option<Status> {
+        let certificate = self.principal.certificate.as_ref()?; // the kernel authenticates callers on the local socket
+        if self.gate.key(&self.principal) != KeyState::Listed {
+            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its key was removed");
+            return Some(unlisted_key_error(self.principal.caller));
+        }
+        self.gate.listing.is_root_retired(certificate).then(|| {
+            tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its root was rotated out");
+            root_rotated_error()
+        })
+    }
+
+    fn expired(&self) -> Status {
+        tracing::info!(target: "audit", caller = %self.principal.caller, "stream closed: its certificate expired");
+        Code::CertificateTime.to_status(
+            "the certificate of this connection expired",
+            "reconnect with a renewed certificate",
+        )
+    }
+
+    /// Returns the remaining validity of the caller's certificate, or `None` if it has none.
+    fn certificate_left(&self) -> Option<Duration> {
+        let certificate = self.principal.certificate.as_ref()?;
+        let left = certificate
+            .not_after_ms()
+            .saturating_sub(self.gate.clock.now_ms());
+        Some(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
+    }
+
+    async fn until_expired(&self) {
+        loop {
+            match self.certificate_left() {
+                None => return std::future::pending().await,
+                Some(Duration::ZERO) => return,
+                Some(left) => sleep(left.min(EXPIRY_CHECK_INTERVAL)).await,
+            }
+        }
+    }
+
+    /// Returns how much longer a stale replica may serve the stream, out of [`bulkhead_proto::limits::STREAM_GRACE`].
+    fn freshness_left(&self) -> Duration {
+        limits::STREAM_GRACE.saturating_sub(self.gate.fresh.stale_for())
+    }
+
+    async fn until_stale(&self) {
+        loop {
+            match self.freshness_left() {
+                Duration::ZERO => return,
+                left => sleep(left).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! The tower layer in front of every service. It reads the connection's authenticated peer, calls [`crate::auth::authz::decide`],
+//! and adds the [`Principal`] to the request.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bulkhead_identity::platform::environment::Clock;
+use bulkhead_identity::{ConnectInfo, Peer};
+use bulkhead_proto::{Caller, ClusterId, Code, KeyCheck, Method};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{Layer, Service};
+
+use super::guard::{GuardedBody, StreamAuthorization};
+use super::{
+    Decision, KeyRegistry, KeyState, Principal, ReplicaAge, decide, denied, root_rotated_error,
+    stale_replica_error, unlisted_key_error,
+};
+use crate::api::status_error::error_status;
+use crate::auth::audit::AuditBuffer;
+use crate::ca::clone_detection::{self, CloneReport};
+use crate::replication::freshness::FreshnessMonitor;
+use crate::replication::peers::Peers;
+
+/// Path prefix of the health service. It only reports whether this manager is serving, so any authenticated
+/// client may call it.
+const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
+
+/// A layer that wraps every service of a server in [`Authz`].
+#[derive(Debug, Clone)]
+pub(crate) struct AuthzLayer(pub(crate) Arc<RpcAuthorizer>);
+
+/// The state needed to authorize RPCs.
+#[derive(Debug)]
+pub(crate) struct RpcAuthorizer {
+    pub(crate) cluster: ClusterId,
+    pub(crate) listing: KeyRegistry,
+    pub(crate) fresh: FreshnessMonitor,
+    pub(crate) peers: Peers,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) notes: AuditBuffer,
+    /// Closes all open streams when cancelled.
+    pub(crate) stop: CancellationToken,
+}
+
+impl<S> Layer<S> for AuthzLayer {
+    type Service = Authz<S>;
+
+    fn layer(&self, inner: S) -> Authz<S> {
+        Authz {
+            gate: self.0.clone(),
+            inner,
+        }
+    }
+}
+
+/// A service wrapped by [`AuthzLayer`].
+#[derive(Debug, Clone)]
+pub(crate) struct Authz<S> {
+    gate: Arc<RpcAuthorizer>,
+    inner: S,
+}
+
+impl<S> Service<Request<Body>> for Authz<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<'static, Result<Response<Body>, S::Error>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let waiting = self.inner.clone();
+        let mut ready = std::mem::replace(&mut self.inner, waiting);
+        let gate = self.gate.clone();
+        async move {
+            // Without connection information, the caller is anonymous.
+            let principal = match request.extensions().get::<ConnectInfo>() {
+                Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
+                None => Principal::new(&Peer::Anonymous, None, 0),
+            };
+            let path = request.uri().path().to_owned();
+            let method = Method::from_path(&path);
+            if let Err(status) = gate.authorize(&path, method, &principal).await {
+                return Ok(status.into_http());
+            }
+            let stop = gate.stop.clone();
+            let right = method
+                .is_some_and(needs_stream_guard)
+                .then(|| StreamAuthorization {
+                    gate,
+                    principal: principal.clone(),
+                });
+            request.extensions_mut().insert(principal);
+            let response = ready.call(request).await?;
+            Ok(response.map(|body| Body::new(GuardedBody::new(body, right, stop))))
+        }
+        .boxed()
+    }
+}
+
+/// Returns whether the response must end when the caller's authorization does. This is not the case if the
+/// method does not depend on the key list, if the service checks each message itself, or if the call itself
+/// removes the key: a leaving node must receive the response.
+fn needs_stream_guard(method: Method) -> bool {
+    method != Method::DispatcherDeregister && method.key_check() == KeyCheck::Listed
+}
+
+impl RpcAuthorizer {
+    async fn authorize(
+        &self,
+        path: &str,
+        method: Option<Method>,
+        principal: &Principal,
+    ) -> Result<(), Status> {
+        let actor = &principal.actor;
+        let address = principal.address;
+        let standing = method.map(Method::key_check);
+        if let Some(certificate) = &principal.certificate
+            && !matches!(standing, Some(KeyCheck::None | KeyCheck::Member))
+            && self.listing.is_root_retired(certificate)
+        {
+            return Err(root_rotated_error());
+        }
+        let error = match method {
+            Some(method) => match self.decide(method, principal).await {
+                Decision::Allowed => {
+                    if standing == Some(KeyCheck::Member) {
+                        self.watch_for_clones(principal);
+                    }
+                    return Ok(());
+                }
+                Decision::Clone => {
+                    self.watch_for_clones(principal);
+                    tracing::warn!(target: "audit", path, actor, ?address, "request with a superseded key denied");
+                    return Err(clone_detection::superseded_key_error());
+                }
+                Decision::Unavailable => {
+                    tracing::debug!(path, actor, "request deferred: this manager's replica is stale");
+                    return Err(stale_replica_error());
+                }
+                Decision::Denied => denied(principal.caller),
+                Decision::Unlisted => unlisted_key_error(principal.caller),
+            },
+            None if path.starts_with(HEALTH_PATH_PREFIX) && principal.caller != Caller::Anonymous => {
+                return Ok(());
+            }
+            None => error_status(
+                Code::Unsupported,
+                tonic::Code::Unimplemented,
+                "this manager has no such method",
+                "use binaries of the same version",
+            ),
+        };
+        let address = address.map(|socket| socket.to_string()).unwrap_or_default();
+        // Log only known paths, because the caller controls all others.
+        let path = method.map_or("unknown method", Method::path);
+        tracing::warn!(target: "audit", path, actor, address, "call denied");
+        self.notes
+            .record_denial(actor, principal.ip(), format_args!("call: {path}"));
+        Err(error)
+    }
+
+    /// Reports the caller as a clone if its key is superseded.
+    fn watch_for_clones(&self, principal: &Principal) {
+        if let Some(certificate) = &principal.certificate
+            && self.fresh.is_fresh()
+            && self.key(principal) == KeyState::Superseded
+        {
+            self.notes.report_clone(CloneReport {
+                node: certificate.subject().node,
+                key: certificate.key_id(),
+                address: principal.ip(),
+                opened_ms: principal.opened_ms,
+            });
+        }
+    }
+
+    async fn decide(&self, method: Method, principal: &Principal) -> Decision {
+        if let Some(certificate) = &principal.certificate {
+            let listed = !matches!(method.key_check(), KeyCheck::None | KeyCheck::Member);
+            // The certificate was valid at the handshake, but the connection may have outlived it.
+            let expired = listed && self.clock.now_ms() > certificate.not_after_ms();
+            if certificate.subject().cluster != self.cluster || expired {
+                return Decision::Denied;
+            }
+        }
+        let first = self.decide_now(method, principal);
+        let known = || self.key(principal) == KeyState::Listed;
+        if first == Decision::Allowed && method.is_linearizable_read() {
+            return match self.fresh.catch_up_with_retry(&self.peers).await {
+                true => self.decide_now(method, principal),
+                false => Decision::Unavailable,
+            };
+        }
+        if first == Decision::Allowed || !method.callers().contains(principal.caller) || known() {
+            return first;
+        }
+        // The key may have just been admitted or renewed on another manager: catch up once and decide again.
+        self.fresh.catch_up(&self.peers).await;
+        self.decide_now(method, principal)
+    }
+
+    fn decide_now(&self, method: Method, principal: &Principal) -> Decision {
+        let age = match self.fresh.is_fresh() {
+            true => ReplicaAge::Fresh,
+            false => ReplicaAge::Stale,
+        };
+        decide(method, principal.caller, self.key(principal), age)
+    }
+
+    /// Returns the current status of the caller's key.
+    pub(super) fn key(&self, principal: &Principal) -> KeyState {
+        principal
+            .certificate
+            .as_ref()
+            .map_or(KeyState::Unknown, |certificate| {
+                self.listing
+                    .lookup(&certificate.subject(), certificate.key_id(), principal.opened_ms)
+            })
+    }
+}

@@ -1,0 +1,179 @@
+//! Looks up a caller's key in the replicated state, and wakes open streams when the result may have changed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::{Certificate, Subject};
+use bulkhead_proto::wire::{Node, Role as WireRole};
+use bulkhead_proto::{KeyId, NodeId, Role};
+use bulkhead_raft::Replica;
+use bulkhead_raft::state::{State, Stored};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::KeyState;
+use crate::ca::{clone_detection, trust};
+use crate::ticker::watch_state;
+
+/// A view of the key lists of all nodes. Clones share the same state.
+#[derive(Debug, Clone)]
+pub struct KeyRegistry {
+    replica: Replica,
+    streams: Arc<Mutex<Streams>>,
+    /// Cache of the roots that were rotated out, with the version of the cluster object that it was computed
+    /// from.
+    dropped: Arc<Mutex<(u64, Vec<Root>)>>,
+}
+
+/// Wakers of open streams, by the caller's node. Callers without a node are only woken by changes to the
+/// cluster object.
+type Streams = BTreeMap<Option<NodeId>, watch::Sender<()>>;
+
+impl KeyRegistry {
+    /// Creates a view over `replica`. [`KeyRegistry::run`] must be running for streams to close when a key is
+    /// removed.
+    pub fn new(replica: Replica) -> Self {
+        Self {
+            replica,
+            streams: Arc::default(),
+            dropped: Arc::default(),
+        }
+    }
+
+    /// Wakes open streams when their caller's node or the cluster object changes, and at no other commit.
+    pub async fn run(&self, stop: CancellationToken) {
+        // Diff from the empty state, because a stream may have checked a state older than the current one.
+        watch_state(&self.replica, &stop, |state, seen| self.wake(state, seen)).await;
+    }
+
+    fn wake(&self, state: &State, seen: &State) {
+        let mut streams = self.streams();
+        for (old, new) in state.since(seen).filter_map(|difference| difference.of::<Node>()) {
+            let node = old.or(new).and_then(|node| NodeId::try_from(&node.id[..]).ok());
+            // Remove the entry if it has no waiters left.
+            if streams.get(&node).is_some_and(|sender| sender.send(()).is_err()) {
+                streams.remove(&node);
+            }
+        }
+        if state.cluster().map(Stored::version) != seen.cluster().map(Stored::version) {
+            streams.retain(|_, waiting| waiting.send(()).is_ok());
+        }
+    }
+
+    /// Returns the current status of the key of a connection that was opened at `opened_ms`.
+    pub fn lookup(&self, subject: &Subject, key: KeyId, opened_ms: i64) -> KeyState {
+        key_state(&self.replica.state(), subject, key, opened_ms)
+    }
+
+    /// Returns whether the certificate's root was rotated out and is no longer trusted. Returns `false` for a
+    /// root that this replica does not know yet.
+    pub(super) fn is_root_retired(&self, certificate: &Certificate) -> bool {
+        let state = self.replica.state();
+        let Some(cluster) = state.cluster() else {
+            return false;
+        };
+        let version = cluster.version();
+        let mut known = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.0 != version {
+            *known = (version, trust::retired_roots(cluster));
+        }
+        trust::is_from_retired_root(&known.1, certificate)
+    }
+
+    /// Waits until `ended` returns a reason. It is called again whenever the caller's node or the cluster
+    /// object changes.
+    pub(super) async fn until<T>(&self, node: Option<NodeId>, ended: impl Fn() -> Option<T>) -> T {
+        let mut changed = self.streams().entry(node).or_default().subscribe();
+        loop {
+            if let Some(reason) = ended() {
+                return reason;
+            }
+            if changed.changed().await.is_err() {
+                changed = self.streams().entry(node).or_default().subscribe();
+            }
+        }
+    }
+
+    fn streams(&self) -> MutexGuard<'_, Streams> {
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> KeyState {
+    let Some(node) = state.node(subject.node) else {
+        return KeyState::Unknown;
+    };
+    if clone_detection::superseded(node, key)
+        .is_some_and(|old_key| clone_detection::is_clone(old_key, opened_ms))
+    {
+        return KeyState::Superseded;
+    }
+    let role = node.role();
+    // A promoted standby may retry a request whose response it lost, and a manager being demoted uses its
+    // standby certificate to ask for its current role. The handlers decide from the node's record what each
+    // may get: being listed here grants neither a manager certificate nor the right to leave the cluster.
+    let changes = subject.role == Role::Standby && role == WireRole::Manager;
+    let has_role = role == subject.role.to_wire() || changes;
+    match has_role && node.keys.iter().any(|listed| listed.key_id == key.as_bytes()) {
+        true => KeyState::Listed,
+        false => KeyState::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::{NodeKey, Transaction};
+    use bulkhead_raft::state::create;
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn only_standby_key_stays_listed_during_role_change() {
+        let key = KeyId::from_bytes([7; 32]);
+        let check = |record: WireRole, role: Role, want: KeyState| {
+            let node = Node {
+                id: vec![1; 16],
+                name: "n".into(),
+                role: record.into(),
+                keys: vec![NodeKey {
+                    key_id: key.to_wire(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            let transaction = Transaction {
+                feature_version: 1,
+                changes: vec![create(node)],
+                ..Default::default()
+            };
+            let mut state = State::default();
+            let applied = state.apply(1, 1, &transaction.encode_to_vec());
+            assert_eq!(applied.expect("a known level").outcome.rejection, None);
+            let subject = Subject {
+                cluster: ClusterId::from_bytes([9; 16]),
+                node: NodeId::from_bytes([1; 16]),
+                role,
+            };
+            assert_eq!(key_state(&state, &subject, key, 0), want, "{record:?} {role}");
+        };
+        for record in [
+            WireRole::Manager,
+            WireRole::Worker,
+            WireRole::Operator,
+            WireRole::Standby,
+        ] {
+            for role in Role::ALL {
+                let own = record == role.to_wire();
+                let changes = record == WireRole::Manager && role == Role::Standby;
+                let want = match own || changes {
+                    true => KeyState::Listed,
+                    false => KeyState::Unknown,
+                };
+                check(record, role, want);
+            }
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! The cluster's certificate authority: the first root, admission with join tokens, renewal, and root
+//! rotation.
+//!
+//! The root key is decrypted only in this module, for the duration of one signature. Alternatively, an
+//! external signer holds the key and is called for each certificate ([`external_signer`]).
+
+pub mod admission;
+pub(crate) mod bootstrap;
+pub mod clone_detection;
+pub mod external_signer;
+pub mod import;
+mod limiter;
+pub(crate) mod names;
+mod proof;
+pub mod renewal;
+pub mod restore;
+pub mod rotation;
+mod service;
+pub mod trust;
+
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::{SystemEntropy, millis, random};
+use bulkhead_identity::x509::authority::{Authority, IssueError};
+use bulkhead_identity::x509::bundle::Root;
+use bulkhead_identity::x509::csr::PublicKey;
+use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
+use bulkhead_identity::{Certificate, Key, Subject};
+use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
+use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use self::external_signer::{SignerClient, SignerError};
+use self::trust::SigningRoot;
+use crate::api::status_error::{error_status, format_error_chain, internal};
+use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
+use crate::queries;
+
+pub(crate) use limiter::Limiter;
+pub(crate) use service::{EnrollmentService, enrollment_response, request_id};
+pub use trust::roots;
+
+/// Validity of the throwaway certificate with which an external signer proves that it holds the key.
+const PROBE_VALIDITY: Duration = Duration::from_secs(60);
+
+/// An error from issuing a certificate. It is always a fault of this manager or the cluster, never of the
+/// client.
+#[derive(Debug, thiserror::Error)]
+pub enum CaError {
+    /// There is no cluster object yet, or it has no root key.
+    #[error("the cluster has no root key")]
+    NoRoot,
+    /// This manager cannot decrypt the root key.
+    #[error("the root key cannot be decrypted")]
+    KeyRing(#[from] KeyRingError),
+    /// Signing failed.
+    #[error("the certificate could not be signed")]
+    Issue(#[from] IssueError),
+    /// The external signer failed.
+    #[error("the external signer at {url} failed to sign")]
+    Signer {
+        /// The signer's URL.
+        url: String,
+        /// The cause.
+        source: Box<SignerError>,
+    },
+    /// An external signer holds the root key, but this operation needs a key stored in the cluster.
+    #[error("the root key is held by an external signer")]
+    ExternalKey,
+}
+
+/// The certificate authority. It reads the root key from the replicated state for each signature.
+#[derive(Debug, Clone)]
+pub struct Ca {
+    ring: KeyRing,
+    signers: SignerClient,
+}
+
+/// The validity period of a certificate, in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    /// The start of the period.
+    pub not_before: i64,
+    /// The end of the period.
+    pub not_after: i64,
+}
+
+impl Validity {
+    /// Returns a validity period that starts slightly before now, to tolerate clock skew.
+    pub fn from_now(now_ms: i64, validity: Duration) -> Self {
+        Self {
+            not_before: backdated(now_ms),
+            not_after: now_ms.saturating_add(millis(validity)),
+        }
+    }
+
+    /// Returns the validity of a new certificate for this role, according to the cluster's settings.
+    pub fn of_role(role: Role, cluster: &Cluster, now_ms: i64) -> Self {
+        let settings = cluster.settings.as_ref();
+        let validity = match (
+            role,
+            settings.map_or(0, |settings| settings.node_certificate_validity_ms),
+        ) {
+            (Role::Operator, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
+            (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
+            (_, set) => Duration::from_millis(set),
+        };
+        Self::from_now(now_ms, validity)
+    }
+}
+
+impl Ca {
+    /// Creates a CA whose root key is decrypted with `ring` or held by one of `signers`.
+    pub(crate) fn new(ring: KeyRing, signers: SignerClient) -> Self {
+        Self { ring, signers }
+    }
+
+    /// Returns the client for external signers, which also tracks their health.
+    pub(crate) fn signers(&self) -> &SignerClient {
+        &self.signers
+    }
+
+    /// Returns the key ring that decrypts the root key.
+    pub(crate) fn ring(&self) -> &KeyRing {
+        &self.ring
+    }
+
+    /// Signs a certificate with the current issuing root. Only return it to a client after it is committed to
+    /// its node's record.
+    ///
+    /// # Errors
+    /// See [`CaError`]. An external signer fails within [`bulkhead_proto::limits::SIGNER_REQUEST_TIMEOUT`].
+    pub async fn issue(
+        &self,
+        cluster: &Cluster,
+        node: NodeId,
+        role: Role,
+        key: &PublicKey,
+        validity: Validity,
+    ) -> Result<NodeKey, CaError> {
+        let order = node_template(cluster, node, role, key, validity)?;
+        let der = self.sign(cluster, trust::issuer(cluster), &order).await?;
+        to_node_key(&order, der)
+    }
+
+    /// Returns the DER cross-certificate for the root `next`, signed with the current root's key.
+    ///
+    /// # Errors
+    /// See [`CaError`].
+    pub async fn cross(&self, cluster: &Cluster, next: &[u8], now_ms: i64) -> Result<Vec<u8>, CaError> {
+        let by = trust::current_root(cluster);
+        let order = cross_template(by.root, next, now_ms)?;
+        self.sign(cluster, by, &order).await
+    }
+
+    /// Verifies that an external signer holds the key of `root`, by having it sign a certificate for a
+    /// throwaway key and a nonexistent node.
+    ///
+    /// # Errors
+    /// See [`CaError`].
+    pub async fn probe(&self, root: &[u8], signer: &ExternalSigner) -> Result<(), CaError> {
+        let node = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
+        let key = Key::generate().map_err(|_| IssueError::Entropy)?;
+        let key = PublicKey::from_spki(&key.public()).map_err(|_| IssueError::Key)?;
+        let subject = Subject {
+            cluster: Root::from_der(root).map_err(IssueError::from)?.cluster(),
+            node: NodeId::from_bytes(node),
+            role: Role::Worker,
+        };
+        let validity = Validity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
+        let order = CertificateTemplate::leaf(subject, &key, validity.not_before, validity.not_after)?;
+        self.sign_externally(root, signer, &order).await.map(drop)
+    }
+
+    async fn sign(
+        &self,
+        cluster: &Cluster,
+        by: SigningRoot<'_>,
+        order: &CertificateTemplate,
+    ) -> Result<Vec<u8>, CaError> {
+        match by.external_signer {
+            Some(signer) => self.sign_externally(by.root, signer, order).await,
+            None => sign_locally(&self.ring, cluster, by, order),
+        }
+    }
+
+    async fn sign_externally(
+        &self,
+        root: &[u8],
+        signer: &ExternalSigner,
+        order: &CertificateTemplate,
+    ) -> Result<Vec<u8>, CaError> {
+        let signed = self.signers.sign(signer, root, order).await;
+        signed.map_err(|source| CaError::Signer {
+            url: signer.url.clone(),
+            source: Box::new(source),
+        })
+    }
+}
+
+/// Returns the template of a node's certificate.
+pub(crate) fn node_template(
+    cluster: &Cluster,
+    node: NodeId,
+    role: Role,
+    key: &PublicKey,
+    validity: Validity,
+) -> Result<CertificateTemplate, CaError> {
+    let cluster = cluster_id(cluster)?;
+    let subject = Subject { cluster, node, role };
+    CertificateTemplate::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
+}
+
+fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
+    ClusterId::try_from(cluster.id.as_slice()).map_err(|_| CaError::NoRoot)
+}
+
+/// Returns the start time of a certificate issued now, backdated to tolerate clock skew.
+fn backdated(now_ms: i64) -> i64 {
+    now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE))
+}
+
+/// Generates a new root for this cluster.
+fn new_root(cluster: &Cluster, now_ms: i64) -> Result<Authority, CaError> {
+    Ok(Authority::generate(cluster_id(cluster)?, backdated(now_ms))?)
+}
+
+/// Returns the template of the cross-certificate with which nodes that only trust `root` can verify `next`.
+fn cross_template(root: &[u8], next: &[u8], now_ms: i64) -> Result<CertificateTemplate, IssueError> {
+    CertificateTemplate::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
+}
+
+/// Like [`Ca::issue`], but only with a root key stored in the cluster. For a manager that is not running yet.
+pub(crate) fn issue_locally(
+    ring: &KeyRing,
+    cluster: &Cluster,
+    order: &CertificateTemplate,
+) -> Result<NodeKey, CaError> {
+    to_node_key(order, sign_locally(ring, cluster, trust::issuer(cluster), order)?)
+}
+
+/// Signs with a root key that is stored, encrypted, in the cluster.
+fn sign_locally(
+    ring: &KeyRing,
+    cluster: &Cluster,
+    by: SigningRoot<'_>,
+    order: &CertificateTemplate,
+) -> Result<Vec<u8>, CaError> {
+    if by.external_signer.is_some() {
+        return Err(CaError::ExternalKey);
+    }
+    let pkcs8 = ring.open(
+        cluster,
+        cluster_object_key(cluster)?,
+        by.key.ok_or(CaError::NoRoot)?,
+    )?;
+    Ok(Authority::from_parts(by.root, &pkcs8)?.sign(order)?)
+}
+
+/// Logs a signed certificate and returns its entry for the node's key list.
+fn to_node_key(order: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaError> {
+    let certificate =
+        Certificate::from_der(&der).map_err(|error| IssueError::from(TemplateMismatchError::from(error)))?;
+    let subject = certificate.subject();
+    tracing::info!(
+        target: "audit",
+        node = %subject.node,
+        role = %subject.role,
+        key = %certificate.key_id(),
+        not_after = certificate.not_after_ms(),
+        "certificate signed"
+    );
+    Ok(NodeKey {
+        key_id: certificate.key_id().to_wire(),
+        not_before: order.not_before_ms(),
+        not_after: order.not_after_ms(),
+        certificate: der,
+    })
+}
+
+/// Converts a signing error to a gRPC status. An external signer's error is included, because the caller may
+/// operate that signer.
+pub(crate) fn signing_error_status(what: &'static str, error: &CaError) -> Status {
+    match error {
+        CaError::Signer { source, .. } => error_status(
+            Code::SignerFails,
+            tonic::Code::Unavailable,
+            format_error_chain(error),
+            source.hint(),
+        ),
+        other => internal(what, other),
+    }
+}
+
+/// Returns the managers' addresses and the keys with which they authenticate.
+pub fn manager_addresses(state: &State) -> Vec<ManagerAddress> {
+    queries::managers(state)
+        .filter(|node| !node.address.is_empty())
+        .map(|node| ManagerAddress {
+            node_id: node.id.clone(),
+            address: node.address.clone(),
+            member_id: node.member_id,
+            keys: current_keys(node),
+        })
+        .collect()
+}
+
+/// Returns the ids of a node's valid keys: the one in use, and those from renewals in progress.
+fn current_keys(node: &Node) -> Vec<Vec<u8>> {
+    let superseded = |id: &Vec<u8>| node.superseded.iter().any(|key| key.key_id == *id);
+    let keys = node.keys.iter().map(|key| &key.key_id);
+    keys.filter(|id| !superseded(id)).cloned().collect()
+}
+
+/// Returns the key with this id, if the node's record lists it.
+pub(crate) fn listed_key(node: &Node, id: KeyId) -> Option<&NodeKey> {
+    node.keys.iter().find(|key| key.key_id == id.as_bytes())
+}
+
+/// Returns the role in a listed key's certificate.
+pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
+    Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
+}

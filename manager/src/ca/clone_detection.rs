@@ -1,0 +1,210 @@
+//! Detects cloned nodes: a client that connects with a node's older key after the newer key was seen in use
+//! is not that node.
+//!
+//! A node writes a new key to disk before using it, and afterwards connects only with that key. Once a
+//! manager has seen the newer key, the older one must come from a copy of the node's disk or memory, or from
+//! an old backup. Two cases raise no alarm. The first is a key whose successor has not been used yet: the
+//! renewal response may have been lost, or the node may have stopped before saving it. The second is a
+//! connection that was opened before, or at about the same time as, the newer key was seen.
+//!
+//! A cloned worker or standby is quarantined, because the genuine node cannot be told from the copy. A
+//! manager is not, because an attacker with one old key could then destroy the quorum; an operator decides
+//! instead. Operators' keys are exempt, because a context may be copied to several machines that renew
+//! independently.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::wire::{CloneSeen, Node, NodeKey, Role as WireRole, SupersededKey};
+use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
+use bulkhead_raft::state::{State, replace, unchanged};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::role_of;
+use crate::api::status_error::denied;
+use crate::context::Context;
+use crate::controllers::orchestrator::{Step, removal};
+
+/// Maximum number of queued clone reports. A dropped report is raised again on the clone's next request.
+const MAX_QUEUED_ALARMS: usize = 64;
+/// Number of attempts to commit an alarm. Together they outlast a leader election, which takes less than a
+/// second.
+const MAX_ATTEMPTS: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Records that a node uses `key`, by marking its older keys of the same role as superseded unless they
+/// already are.
+pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
+    let Some(position) = record
+        .keys
+        .iter()
+        .position(|listed| listed.key_id == key.as_bytes())
+    else {
+        return;
+    };
+    let is_current = |listed: &&NodeKey| {
+        !record
+            .superseded
+            .iter()
+            .any(|known| known.key_id == listed.key_id)
+    };
+    let older: Vec<&NodeKey> = record.keys[..position].iter().filter(is_current).collect();
+    if older.is_empty() {
+        return; // the common case
+    }
+    let role = role_of(&record.keys[position]);
+    if role.is_none_or(|role| role == Role::Operator) {
+        return;
+    }
+    for key in older.into_iter().filter(|listed| role_of(listed) == role) {
+        record.superseded.push(SupersededKey {
+            key_id: key.key_id.clone(),
+            at: now_ms,
+            until: key.not_after.saturating_add(millis(limits::REENROLL_GRACE)),
+        });
+    }
+    record.superseded.retain(|old_key| old_key.until > now_ms);
+    let surplus = record
+        .superseded
+        .len()
+        .saturating_sub(limits::MAX_SUPERSEDED_KEYS);
+    record.superseded.drain(..surplus);
+}
+
+/// Returns the node's superseded key with this id.
+pub(crate) fn superseded(record: &Node, key: KeyId) -> Option<&SupersededKey> {
+    record
+        .superseded
+        .iter()
+        .find(|old_key| old_key.key_id == key.as_bytes())
+}
+
+/// Returns whether a connection opened at `opened_ms` with this superseded key comes from a clone.
+pub(crate) fn is_clone(key: &SupersededKey, opened_ms: i64) -> bool {
+    opened_ms > key.at.saturating_add(millis(limits::SUPERSEDED_GRACE))
+}
+
+/// Returns the error for a caller with a superseded key.
+pub(crate) fn superseded_key_error() -> Status {
+    denied(
+        Code::SupersededKey,
+        "a newer key of this node is in use: the caller is a copy of the node, or was restored from an old backup",
+        "check `bulkhead node ls`; if you trust the machine, rejoin it with a new join token",
+    )
+}
+
+/// A connection that used a superseded key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CloneReport {
+    /// The node that owns the key.
+    pub(crate) node: NodeId,
+    /// The superseded key.
+    pub(crate) key: KeyId,
+    /// The source address.
+    pub(crate) address: Option<IpAddr>,
+    /// The time of the connection, in milliseconds since 1970 by the clock of the manager that accepted it.
+    pub(crate) opened_ms: i64,
+}
+
+/// Returns the transaction that records a clone and quarantines its node, unless that is a manager. Returns
+/// `None` if the state does not confirm the clone or already records one for this node, so that a flood of
+/// requests produces one record.
+pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<Step> {
+    let record = state.node(report.node)?;
+    let key = superseded(record, report.key)?;
+    if record.clone_seen.is_some() || !is_clone(key, report.opened_ms) {
+        return None;
+    }
+    let flagged = Node {
+        clone_seen: Some(CloneSeen {
+            at: now_ms,
+            key_id: report.key.to_wire(),
+            address: report.address.map_or_else(String::new, |ip| ip.to_string()),
+        }),
+        ..record.clone()
+    };
+    let changes = match record.role() {
+        WireRole::Worker | WireRole::Standby if record.quarantined_at == 0 => {
+            removal::quarantine(state, report.node, &flagged, now_ms)
+        }
+        WireRole::Worker | WireRole::Standby | WireRole::Manager => vec![replace(flagged)],
+        WireRole::Operator | WireRole::Unspecified => return None,
+    };
+    Some(Step {
+        preconditions: vec![unchanged(record)],
+        changes,
+    })
+}
+
+/// A queue of clone reports, so that request handlers do not wait for the commit. Handles share the queue.
+/// [`watch`] must be running.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CloneAlarms {
+    /// At most one report per node.
+    waiting: Arc<Mutex<BTreeMap<NodeId, CloneReport>>>,
+    more: Arc<Notify>,
+}
+
+impl CloneAlarms {
+    /// Queues a report. It is dropped if the queue is full or already has one for the node; the clone's next
+    /// request raises it again.
+    pub(crate) fn raise(&self, report: CloneReport) {
+        let mut waiting = self.waiting();
+        if waiting.len() < MAX_QUEUED_ALARMS {
+            waiting.entry(report.node).or_insert(report);
+            self.more.notify_one();
+        }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<NodeId, CloneReport>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Commits queued clone reports until `stop` is cancelled.
+pub(crate) async fn watch(context: Arc<Context>, stop: CancellationToken) {
+    let alarms = &context.notes.clones;
+    let process_queue = async {
+        loop {
+            let next = alarms.waiting().pop_first();
+            match next {
+                Some((_, report)) => commit_alarm(&context, &report).await,
+                None => alarms.more.notified().await,
+            }
+        }
+    };
+    stop.run_until_cancelled(process_queue).await;
+}
+
+/// Commits a clone report, unless another manager already has. A clone may only connect once, so this retries
+/// until the commit succeeds or the attempts run out.
+async fn commit_alarm(context: &Context, report: &CloneReport) {
+    let actor = format!("manager/{}", context.node);
+    let decide = |state: &State| Ok(alarm(state, report, context.now_ms()));
+    let node = report.node;
+    let key = report.key;
+    let address = report.address;
+    for _ in 0..MAX_ATTEMPTS {
+        if let Some(request) = context.request_id() {
+            match context.change(&actor, request, decide).await {
+                Ok(None) => return,
+                Ok(Some(_)) => {
+                    tracing::error!(target: "audit", %node, %key, ?address, "a client presented a superseded key of a node");
+                    return;
+                }
+                Err(error) => tracing::warn!(%node, %error, "failed to commit the clone alarm; retrying"),
+            }
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    tracing::error!(%node, "giving up on committing the clone alarm");
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,239 @@
+use super::*;
+use bulkhead_identity::Subject;
+use bulkhead_identity::x509::authority::Authority;
+use bulkhead_proto::ClusterId;
+use bulkhead_proto::wire::{Availability, NodeStatus};
+use bulkhead_raft::state::create;
+
+use crate::testing::{InitialCluster, apply, generate_key};
+
+const AT: i64 = 1_700_000_000_000;
+const HOUR: i64 = 3_600_000;
+const NODE: NodeId = NodeId::from_bytes([5; 16]);
+
+/// Returns keys of one node, with certificates for these roles.
+fn keys(roles: &[Role]) -> Vec<NodeKey> {
+    let cluster = ClusterId::from_bytes([9; 16]);
+    let authority = Authority::generate(cluster, 0).expect("a root");
+    let listed = roles.iter().map(|&role| {
+        let (_, public) = generate_key();
+        let subject = Subject {
+            cluster,
+            node: NODE,
+            role,
+        };
+        NodeKey {
+            certificate: authority.issue(&subject, &public, AT, AT + HOUR).expect("a leaf"),
+            key_id: public.key_id().to_wire(),
+            not_before: AT,
+            not_after: AT + HOUR,
+        }
+    });
+    listed.collect()
+}
+
+fn id(key: &NodeKey) -> KeyId {
+    KeyId::try_from(key.key_id.as_slice()).expect("an id")
+}
+
+#[test]
+fn used_key_supersedes_older_keys_of_same_role() {
+    const W: Role = Role::Worker;
+    const M: Role = Role::Manager;
+    const S: Role = Role::Standby;
+    for (roles, used, want, what) in [
+        (&[W][..], 0, &[][..], "its only key"),
+        (
+            &[W, W],
+            0,
+            &[],
+            "the response may be lost, or the node stopped before saving the key",
+        ),
+        (&[W, W], 1, &[0], "the newer one is in use"),
+        (&[W, W, W], 1, &[0], "a third key that has not been used yet"),
+        (
+            &[W, W, W],
+            2,
+            &[0, 1],
+            "and one that was never used is superseded, too",
+        ),
+        (&[S, M], 1, &[], "a manager's key supersedes no standby's"),
+        (&[S, M, S], 2, &[0], "nor a standby's a manager's"),
+        (&[M, M], 1, &[0], "a manager's"),
+        (
+            &[Role::Operator; 2],
+            1,
+            &[],
+            "a context may be copied to several machines",
+        ),
+    ] {
+        let listed = keys(roles);
+        let mut record = Node {
+            keys: listed.clone(),
+            ..Default::default()
+        };
+        mark_key_in_use(&mut record, id(&listed[used]), AT);
+        let got: Vec<&[u8]> = record.superseded.iter().map(|key| &key.key_id[..]).collect();
+        let want: Vec<&[u8]> = want.iter().map(|&n: &usize| &listed[n].key_id[..]).collect();
+        assert_eq!(got, want, "{what}");
+        assert_eq!(record.keys, listed, "open connections stay authorized: {what}");
+        // Seeing the key again changes nothing, so the record is not rewritten for each session.
+        let once = record.clone();
+        mark_key_in_use(&mut record, id(&listed[used]), AT + 1_000);
+        assert_eq!(record, once, "{what}");
+    }
+}
+
+#[test]
+fn superseded_keys_are_bounded_and_expire() {
+    let listed = keys(&[Role::Worker; 20]);
+    let mut record = Node::default();
+    for key in &listed {
+        record.keys.drain(..record.keys.len().saturating_sub(1)); // as a renewal does
+        record.keys.push(key.clone());
+        mark_key_in_use(&mut record, id(key), AT);
+        assert!(record.superseded.len() <= limits::MAX_SUPERSEDED_KEYS);
+    }
+    let newest: Vec<&[u8]> = record.superseded.iter().map(|key| &key.key_id[..]).collect();
+    let want: Vec<&[u8]> = listed[11..19].iter().map(|key| &key.key_id[..]).collect();
+    assert_eq!(newest, want);
+    let ended = AT + HOUR + millis(limits::REENROLL_GRACE);
+    record
+        .keys
+        .extend(keys(&[Role::Worker; 2]).into_iter().map(|key| NodeKey {
+            not_after: ended + HOUR,
+            ..key
+        }));
+    // The two `keys` calls use different roots but the same role.
+    let last = id(record.keys.last().expect("there"));
+    mark_key_in_use(&mut record, last, ended);
+    assert!(
+        record.superseded.iter().all(|key| key.until > ended),
+        "{record:?}"
+    );
+}
+
+#[test]
+fn only_connection_opened_after_grace_period_is_clone() {
+    let grace = millis(limits::SUPERSEDED_GRACE);
+    let key = SupersededKey {
+        at: AT,
+        ..Default::default()
+    };
+    for (opened, clone, what) in [
+        (AT - HOUR, false, "opened earlier"),
+        (
+            AT + grace,
+            false,
+            "opened at about the same time, by another manager's clock",
+        ),
+        (AT + grace + 1, true, "later"),
+    ] {
+        assert_eq!(is_clone(&key, opened), clone, "{what}");
+    }
+}
+
+/// Returns a node whose key was superseded at `AT`, and a report of that key's use well after that.
+fn cloned(role: WireRole) -> (State, CloneReport) {
+    let listed = keys(&[Role::Worker; 2]);
+    let mut record = Node {
+        id: NODE.to_wire(),
+        name: "five".into(),
+        keys: listed.clone(),
+        envelope_key: vec![1; if role == WireRole::Manager { 32 } else { 0 }],
+        ..Default::default()
+    };
+    record.set_role(role);
+    record.set_status(NodeStatus::Ready);
+    record.set_availability(Availability::Active);
+    record.superseded.push(SupersededKey {
+        key_id: listed[0].key_id.clone(),
+        at: AT,
+        until: AT + HOUR,
+    });
+    let mut founded = InitialCluster::new(AT);
+    apply(&mut founded.state, 9, vec![create(record)]);
+    let report = CloneReport {
+        node: NODE,
+        key: id(&listed[0]),
+        address: Some([10, 0, 0, 9].into()),
+        opened_ms: AT + 2 * millis(limits::SUPERSEDED_GRACE),
+    };
+    (founded.state, report)
+}
+
+#[test]
+fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
+    for (role, quarantined) in [
+        (WireRole::Worker, true),
+        (WireRole::Standby, true),
+        (WireRole::Manager, false),
+    ] {
+        let (mut state, report) = cloned(role);
+        let before = state.node(NODE).expect("there").clone();
+        let step = alarm(&state, &report, AT + HOUR).expect("a clone");
+        apply(&mut state, 10, step.changes);
+        let after = state.node(NODE).expect("the record stays");
+        let recorded = after.clone_seen.as_ref().expect("the clone is recorded");
+        assert_eq!(
+            (recorded.at, recorded.address.as_str(), recorded.key_id.as_slice()),
+            (AT + HOUR, "10.0.0.9", &report.key.as_bytes()[..])
+        );
+        assert_eq!(after.quarantined_at != 0, quarantined, "{role:?}");
+        assert_eq!(after.keys.is_empty(), quarantined, "{role:?}");
+        if !quarantined {
+            assert_eq!(
+                (&after.keys, &after.envelope_key),
+                (&before.keys, &before.envelope_key)
+            );
+        }
+        // Further requests from any address produce no second record for the node.
+        let elsewhere = CloneReport {
+            address: Some([10, 0, 0, 10].into()),
+            opened_ms: report.opened_ms + HOUR,
+            ..report
+        };
+        assert_eq!(alarm(&state, &elsewhere, AT + 2 * HOUR), None, "{role:?}");
+    }
+}
+
+#[test]
+fn non_clone_raises_no_alarm() {
+    let (state, report) = cloned(WireRole::Worker);
+    let ask = |state: &State, report: CloneReport| alarm(state, &report, AT + HOUR).is_some();
+    assert!(ask(&state, report.clone()));
+    for (what, report) in [
+        (
+            "an earlier connection",
+            CloneReport {
+                opened_ms: AT,
+                ..report.clone()
+            },
+        ),
+        (
+            "a key that is in use",
+            CloneReport {
+                key: id(&state.node(NODE).expect("there").keys[1]),
+                ..report.clone()
+            },
+        ),
+        (
+            "an unknown key",
+            CloneReport {
+                key: KeyId::from_bytes([1; 32]),
+                ..report.clone()
+            },
+        ),
+        (
+            "a removed node",
+            CloneReport {
+                node: NodeId::from_bytes([6; 16]),
+                ..report.clone()
+            },
+        ),
+    ] {
+        assert!(!ask(&state, report), "{what}");
+    }
+    let (state, report) = cloned(WireRole::Operator);
+    assert!(!ask(&state, report), "an operator's");
+}

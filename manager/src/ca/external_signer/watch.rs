@@ -1,0 +1,59 @@
+//! Probes the external signers: each manager periodically requests a throwaway certificate. Operators thus
+//! learn of a failing signer before nodes need it, and a rotation that waits for a signer resumes once it
+//! recovers.
+
+use std::time::Duration;
+
+use bulkhead_proto::KeyId;
+use bulkhead_proto::wire::{Cluster, ExternalSigner, RotationPhase};
+use bulkhead_raft::Replica;
+use tokio_util::sync::CancellationToken;
+
+use super::Urgency;
+use crate::ca::{Ca, trust};
+use crate::ticker::Ticker;
+
+/// Interval between checks for new signers and due probes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Probes the signers until `stop` is cancelled.
+pub(crate) async fn watch(replica: Replica, ca: Ca, stop: CancellationToken) {
+    let signers = ca.signers();
+    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    while ticker.next().await {
+        let state = replica.state();
+        let Some(cluster) = state.cluster() else { continue };
+        let all = external_signers(cluster);
+        let now = signers.now_ms();
+        signers.retain_roots(&all.iter().map(|(root, ..)| *root).collect::<Vec<_>>());
+        for (id, root, signer) in all {
+            let need = need(cluster, root);
+            if signers
+                .health()
+                .get(&id)
+                .is_none_or(|health| health.is_due(need, now))
+            {
+                // The signer client records and logs the result.
+                let _noted = stop.run_until_cancelled(ca.probe(root, signer)).await;
+            }
+        }
+    }
+}
+
+/// Returns how soon the signer of this root will be needed.
+fn need(cluster: &Cluster, root: &[u8]) -> Urgency {
+    let rotation = cluster.rotation.as_ref();
+    match rotation.is_some_and(|rotation| rotation.phase() == RotationPhase::Bundle && rotation.root == root)
+    {
+        true => Urgency::Soon,
+        false => Urgency::Later,
+    }
+}
+
+/// Returns the external signers of the current root and of a rotation's new root, with their roots.
+pub(crate) fn external_signers(cluster: &Cluster) -> Vec<(KeyId, &[u8], &ExternalSigner)> {
+    let next = cluster.rotation.as_ref().map(trust::next_root);
+    let all = [Some(trust::current_root(cluster)), next].into_iter().flatten();
+    all.filter_map(|by| Some((trust::key_id(by.root).ok()?, by.root, by.external_signer?)))
+        .collect()
+}

@@ -1,0 +1,368 @@
+//! Validates a root certificate that an operator supplies, before the cluster stores any part of it.
+
+use bulkhead_identity::x509::authority::{Authority, IssueError};
+use bulkhead_identity::x509::bundle::{Root, RootError};
+use bulkhead_identity::x509::certificate::ProfileError;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{Cluster, PreviousRoot};
+
+use super::{backdated, millis, trust};
+
+/// The reason why an imported root is rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportRootError {
+    /// The certificate does not match the root profile.
+    #[error(transparent)]
+    Root(#[from] RootError),
+    /// The certificate is for another cluster.
+    #[error("the certificate's O= names cluster {given}, but this is cluster {own}")]
+    Cluster {
+        /// The cluster id in the certificate.
+        given: String,
+        /// This cluster's id.
+        own: String,
+    },
+    /// The certificate is not valid yet.
+    #[error("the certificate is not valid yet")]
+    NotYetValid,
+    /// The certificate has expired or expires too soon.
+    #[error(
+        "the certificate is valid for {days} more days, but it has to outlast certificates that are valid for \
+     a year"
+    )]
+    ExpiresTooSoon {
+        /// The remaining validity.
+        days: i64,
+    },
+    /// The certificate is already the current root.
+    #[error("the certificate is already the cluster's root")]
+    AlreadyCurrent,
+    /// Another root has the same subject.
+    #[error("the cluster already has a root certificate with this subject but a different key")]
+    Name,
+    /// The root was rotated out because its key was compromised.
+    #[error("this root was rotated out as compromised")]
+    Compromised,
+    /// An attacker with the current root's key could use its cross-certificate to build a chain to this root.
+    #[error("this root cross-certified the current root, which is compromised, or one of its predecessors")]
+    Certified,
+    /// The private key is invalid or does not match the certificate.
+    #[error("the key is not a P-256 key in PKCS#8 format, or does not match the certificate")]
+    Key,
+    /// The root cannot issue the certificates that the cluster needs.
+    #[error("this root cannot sign the cluster's certificates")]
+    Sign(#[source] IssueError),
+}
+
+impl ImportRootError {
+    /// Returns a hint on what to do next.
+    pub(crate) fn hint(&self) -> &'static str {
+        match self {
+            ImportRootError::Root(RootError::Profile(ProfileError::Signature | ProfileError::Key)) => {
+                "create it with a P-256 key and SHA-256: no other algorithm is supported"
+            }
+            ImportRootError::Root(_) => "create it as described in docs/operations/rotate-the-root.md",
+            ImportRootError::Cluster { .. } => "create it with the subject '/O=<cluster id>/CN=<name>'",
+            ImportRootError::NotYetValid => "check the certificate's start date and the managers' clocks",
+            ImportRootError::ExpiresTooSoon { .. } => {
+                "create one that is valid for at least 366 days; ten years is typical"
+            }
+            ImportRootError::AlreadyCurrent => "there is nothing to rotate: supply a different root",
+            ImportRootError::Name => "create it with a different CN=",
+            ImportRootError::Compromised | ImportRootError::Certified => "create a new root with a new key",
+            ImportRootError::Key => "supply the private key that belongs to this certificate",
+            ImportRootError::Sign(_) => "encode its O= and CN= as UTF-8 strings, as openssl does by default",
+        }
+    }
+}
+
+/// Validates an imported root and its private key, and returns the authority.
+///
+/// # Errors
+/// Returns an [`ImportRootError`] for the first failed check.
+pub(crate) fn import_root(
+    cluster: &Cluster,
+    root: &[u8],
+    pkcs8: &[u8],
+    now_ms: i64,
+) -> Result<Authority, ImportRootError> {
+    let given = validate_root(cluster, root, now_ms)?;
+    let authority = Authority::from_parts(root, pkcs8).map_err(|error| match error {
+        IssueError::Key => ImportRootError::Key,
+        other => ImportRootError::Sign(other),
+    })?;
+    // Names are compared byte by byte, so the authority must be able to reproduce its own subject.
+    authority
+        .cross_sign(&given, backdated(now_ms))
+        .map_err(ImportRootError::Sign)?;
+    Ok(authority)
+}
+
+/// Rejects replacing a compromised root with one of its predecessors, whose cross-certificate stays valid as
+/// long as that predecessor does.
+///
+/// # Errors
+/// Returns [`ImportRootError::Certified`] for such a root.
+pub(crate) fn check_not_predecessor(cluster: &Cluster, root: &[u8]) -> Result<(), ImportRootError> {
+    let given = Root::from_der(root)?.key_id();
+    let led = |former: &PreviousRoot| trust::key_id(&former.root) == Ok(given) && !former.cross.is_empty();
+    match cluster.previous_roots.iter().any(led) {
+        true => Err(ImportRootError::Certified),
+        false => Ok(()),
+    }
+}
+
+/// Validates an imported root without its private key.
+///
+/// # Errors
+/// Returns an [`ImportRootError`] for the first failed check.
+pub(crate) fn validate_root(cluster: &Cluster, root: &[u8], now_ms: i64) -> Result<Root, ImportRootError> {
+    let given = Root::from_der(root)?;
+    let present = Root::from_der(&cluster.root_certificate)?;
+    if given.cluster() != present.cluster() {
+        return Err(ImportRootError::Cluster {
+            given: given.cluster().to_string(),
+            own: present.cluster().to_string(),
+        });
+    }
+    if given.not_before_ms() > now_ms {
+        return Err(ImportRootError::NotYetValid);
+    }
+    let left = given.not_after_ms().saturating_sub(now_ms);
+    if left < millis(limits::MIN_IMPORTED_ROOT_VALIDITY) {
+        return Err(ImportRootError::ExpiresTooSoon {
+            days: left.max(0) / 86_400_000,
+        });
+    }
+    if given.key_id() == present.key_id() {
+        return Err(ImportRootError::AlreadyCurrent);
+    }
+    let root_of = |former: &PreviousRoot| Root::from_der(&former.root).ok();
+    let mut compromised = cluster
+        .previous_roots
+        .iter()
+        .filter(|previous| previous.cross.is_empty());
+    if compromised.any(|previous| root_of(previous).is_some_and(|old| old.key_id() == given.key_id())) {
+        return Err(ImportRootError::Compromised);
+    }
+    let mut known = cluster.previous_roots.iter().filter_map(root_of).chain([present]);
+    if known.any(|other| other.has_same_subject(&given) && other.key_id() != given.key_id()) {
+        return Err(ImportRootError::Name);
+    }
+    Ok(given)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::Key;
+    use bulkhead_proto::ClusterId;
+    use rcgen::{
+        BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
+        PKCS_ED25519, SerialNumber, date_time_ymd,
+    };
+
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId::from_bytes([9; 16]);
+    /// In 2026.
+    const NOW: i64 = 1_780_000_000_000;
+
+    fn cluster() -> Cluster {
+        let present = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        Cluster {
+            id: CLUSTER.as_bytes().to_vec(),
+            root_certificate: present.root_der().to_vec(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the parameters of the openssl command in docs/operations/rotate-the-root.md.
+    fn good() -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, CLUSTER.to_string());
+        params.distinguished_name.push(DnType::CommonName, "our root");
+        params.serial_number = Some(SerialNumber::from_slice(&[0x40; 20]));
+        params.not_before = date_time_ymd(2026, 1, 1);
+        params.not_after = date_time_ymd(2036, 1, 1);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params
+    }
+
+    fn generate_root(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, Vec<u8>) {
+        let (key, mut params) = (Key::generate().expect("a key"), good());
+        change(&mut params);
+        let root = params.self_signed(&key).expect("signed").der().to_vec();
+        (root, key.pkcs8().to_vec())
+    }
+
+    fn import_error(cluster: &Cluster, (root, key): &(Vec<u8>, Vec<u8>)) -> ImportRootError {
+        let error = import_root(cluster, root, key, NOW).expect_err("refused");
+        assert!(!error.hint().is_empty());
+        error
+    }
+
+    #[test]
+    fn valid_root_is_accepted() {
+        for levels in [BasicConstraints::Constrained(1), BasicConstraints::Unconstrained] {
+            let (root, key) = generate_root(|params| params.is_ca = IsCa::Ca(levels));
+            let authority = import_root(&cluster(), &root, &key, NOW).expect("good");
+            assert_eq!(authority.root_der(), root);
+        }
+    }
+
+    #[test]
+    fn invalid_roots_are_rejected_with_specific_errors() {
+        use ImportRootError as E;
+        let cluster = cluster();
+        let of = |change: fn(&mut CertificateParams)| import_error(&cluster, &generate_root(change));
+        let root = |error| E::Root(error).to_string();
+        let message = |error: E| error.to_string();
+
+        let expired = of(|params| params.not_after = date_time_ymd(2026, 2, 1));
+        assert!(matches!(expired, E::ExpiresTooSoon { days: 0 }), "{expired}");
+        let soon = of(|params| params.not_after = date_time_ymd(2027, 1, 1));
+        assert!(matches!(soon, E::ExpiresTooSoon { days: 1.. }), "{soon}");
+        let early = of(|params| params.not_before = date_time_ymd(2030, 1, 1));
+        assert!(matches!(early, E::NotYetValid), "{early}");
+        let no_ca = of(|params| params.is_ca = IsCa::ExplicitNoCa);
+        assert_eq!(message(no_ca), root(RootError::Authority));
+        let silent = of(|params| params.is_ca = IsCa::NoCa);
+        assert_eq!(message(silent), root(RootError::Authority));
+        let short = of(|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
+        assert_eq!(message(short), root(RootError::PathLength));
+        let more = of(|params| params.key_usages.push(KeyUsagePurpose::DigitalSignature));
+        assert_eq!(message(more), root(RootError::KeyUsage));
+        let none = of(|params| params.key_usages.clear());
+        assert_eq!(message(none), root(RootError::KeyUsage));
+        let name = of(|params| {
+            params
+                .distinguished_name
+                .push(DnType::OrganizationalUnitName, "more");
+        });
+        assert_eq!(message(name), root(RootError::Name));
+        let foreign = of(|params| {
+            let other = ClusterId::from_bytes([8; 16]);
+            params.distinguished_name = rcgen::DistinguishedName::new();
+            params
+                .distinguished_name
+                .push(DnType::OrganizationName, other.to_string());
+            params.distinguished_name.push(DnType::CommonName, "our root");
+        });
+        assert!(matches!(foreign, E::Cluster { .. }), "{foreign}");
+
+        let (mut forged, key) = generate_root(|_| {});
+        *forged.last_mut().expect("bytes") ^= 1;
+        assert_eq!(
+            message(import_error(&cluster, &(forged, key))),
+            root(RootError::Signature)
+        );
+        let (good_root, _) = generate_root(|_| {});
+        let (_, others) = generate_root(|_| {});
+        assert!(matches!(
+            import_error(&cluster, &(good_root.clone(), others)),
+            E::Key
+        ));
+        assert!(matches!(
+            import_error(&cluster, &(good_root.clone(), b"no key".to_vec())),
+            E::Key
+        ));
+        let long = vec![0x30; 1 << 20];
+        assert_eq!(
+            message(import_error(&cluster, &(long, Vec::new()))),
+            root(ProfileError::TooLarge.into())
+        );
+        let two = [good_root.clone(), good_root].concat();
+        assert_eq!(
+            message(import_error(&cluster, &(two, Vec::new()))),
+            root(ProfileError::Encoding.into())
+        );
+    }
+
+    #[test]
+    fn other_key_types_and_weak_signatures_are_rejected() {
+        let cluster = cluster();
+        for (algorithm, want) in [
+            (&PKCS_ECDSA_P384_SHA384, ProfileError::Signature),
+            (&PKCS_ED25519, ProfileError::Signature),
+        ] {
+            let key = KeyPair::generate_for(algorithm).expect("a key");
+            let root = good().self_signed(&key).expect("signed").der().to_vec();
+            let error = import_error(&cluster, &(root, key.serialize_der()));
+            assert_eq!(error.to_string(), want.to_string());
+            assert!(error.hint().contains("P-256"), "{}", error.hint());
+        }
+        // Replace ecdsa-with-SHA256 with ecdsa-with-SHA1, as `openssl req -x509 -sha1` would write.
+        let (strong, key) = generate_root(|_| {});
+        let sha256 = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
+        let sha1 = [0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01];
+        let error = import_error(&cluster, &(with_algorithm(&strong, &sha256, &sha1), key));
+        assert_eq!(error.to_string(), ProfileError::Signature.to_string());
+    }
+
+    /// Replaces both algorithm identifiers of a certificate and adjusts the lengths.
+    fn with_algorithm(der: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
+        let mut new = Vec::new();
+        let mut rest = der;
+        while let Some(at) = rest.windows(from.len()).position(|window| window == from) {
+            new.extend_from_slice(&rest[..at - 1]);
+            new.push(u8::try_from(to.len()).expect("short")); // length of the enclosing SEQUENCE
+            new.extend_from_slice(to);
+            rest = &rest[at + from.len()..];
+        }
+        new.extend_from_slice(rest);
+        // The lengths of the certificate and of the TBSCertificate, two bytes each.
+        let less = u16::try_from(from.len() - to.len()).expect("short");
+        for (at, times) in [(2, 2), (6, 1)] {
+            let length = u16::from_be_bytes([new[at], new[at + 1]]) - times * less;
+            new[at..at + 2].copy_from_slice(&length.to_be_bytes());
+        }
+        new
+    }
+
+    #[test]
+    fn previous_root_can_be_reused_only_if_not_compromised() {
+        let mut cluster = cluster();
+        let present = Authority::generate(CLUSTER, NOW - 1_000).expect("a root");
+        cluster.root_certificate = present.root_der().to_vec();
+        let again = (present.root_der().to_vec(), present.key_pkcs8().to_vec());
+        assert!(matches!(
+            import_error(&cluster, &again),
+            ImportRootError::AlreadyCurrent
+        ));
+
+        let (former, key) = generate_root(|_| {});
+        let other = PreviousRoot {
+            root: Authority::generate(CLUSTER, NOW - 1_000)
+                .expect("a root")
+                .root_der()
+                .to_vec(),
+            cross: b"cross".to_vec(),
+            until: NOW + 1_000,
+        };
+        let wanted = PreviousRoot {
+            root: former.clone(),
+            ..other.clone()
+        };
+        cluster.previous_roots = vec![other, wanted];
+        import_root(&cluster, &former, &key, NOW).expect("a previous root can be reused");
+        assert!(matches!(
+            import_error(&cluster, &generate_root(|_| {})),
+            ImportRootError::Name
+        ));
+        assert!(matches!(
+            check_not_predecessor(&cluster, &former),
+            Err(ImportRootError::Certified)
+        ));
+        check_not_predecessor(&cluster, &generate_root(|_| {}).0).expect("another one");
+        cluster.previous_roots[1].cross.clear();
+        let back = (former, key);
+        assert!(matches!(
+            import_error(&cluster, &back),
+            ImportRootError::Compromised
+        ));
+    }
+}

@@ -1,0 +1,148 @@
+//! Chooses the root of a restored cluster, which has to sign a certificate for the new manager. An external
+//! signer only serves managers that have a certificate, and the new one has none yet, so a root with an
+//! external signer has to be replaced.
+
+use bulkhead_proto::wire::{Cluster, RotationPhase};
+
+use super::{CaError, new_root, trust};
+use crate::keys::key_ring::KeyRing;
+
+/// Returns the cluster with an issuing root whose key is stored in the cluster.
+///
+/// A root that nodes already trust is preferred: the old root of a rotation to an external signer, or the new
+/// root of a rotation away from one. Otherwise a new root is generated, and every node has to rejoin.
+///
+/// # Errors
+/// See [`CaError`].
+pub(crate) fn with_local_root(cluster: &Cluster, ring: &KeyRing, now_ms: i64) -> Result<Cluster, CaError> {
+    let signs_here = |cluster: &Cluster| trust::issuer(cluster).external_signer.is_none();
+    let mut new = cluster.clone();
+    if !signs_here(cluster)
+        && let Some(rotation) = &mut new.rotation
+    {
+        rotation.set_phase(match rotation.phase() {
+            // Nodes that only trust the old root verify the new one through the cross-certificate.
+            RotationPhase::Bundle | RotationPhase::Unspecified => RotationPhase::Issue,
+            RotationPhase::Issue => RotationPhase::Bundle,
+        });
+    }
+    if signs_here(&new) {
+        return Ok(new);
+    }
+    let root = new_root(cluster, now_ms)?;
+    Ok(Cluster {
+        root_certificate: root.root_der().to_vec(),
+        root_key: Some(ring.seal_in_cluster(cluster, root.key_pkcs8())?),
+        external_signer: None,
+        rotation: None,
+        // The old root has no cross-certificate. It is only kept to explain the failure to clients with an
+        // old join token.
+        previous_roots: vec![trust::retired(cluster, Vec::new(), now_ms)],
+        ..new
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::x509::authority::Authority;
+    use bulkhead_identity::x509::bundle::Root;
+    use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::{ExternalSigner, Rotation};
+
+    use super::*;
+    use crate::keys::key_ring::cluster_object_key;
+    use crate::testing::InitialCluster;
+
+    const NOW: i64 = 1_700_000_000_000;
+
+    /// Returns a cluster with a local root, and an external root.
+    fn founded() -> (InitialCluster, Cluster, Authority) {
+        let founded = InitialCluster::new(NOW);
+        let cluster = founded.state.cluster().expect("begun").clone();
+        let id = ClusterId::try_from(cluster.id.as_slice()).expect("its id");
+        let outside = Authority::generate(id, NOW).expect("a root");
+        (founded, cluster, outside)
+    }
+
+    fn signer() -> Option<ExternalSigner> {
+        Some(ExternalSigner {
+            url: "https://signer.example:8443".into(),
+            ca: vec![1],
+        })
+    }
+
+    /// Returns the issuing root, after checking that its key can be decrypted.
+    fn issuer(founded: &InitialCluster, cluster: &Cluster) -> Vec<u8> {
+        let issuer = trust::issuer(cluster);
+        let place = cluster_object_key(cluster).expect("its id");
+        let pkcs8 = founded.ring.open(cluster, place, issuer.key.expect("a key"));
+        Authority::from_parts(issuer.root, &pkcs8.expect("it opens")).expect("its own key");
+        issuer.root.to_vec()
+    }
+
+    #[test]
+    fn local_root_is_kept() {
+        let (founded, cluster, outside) = founded();
+        let refounded = |cluster: &Cluster| with_local_root(cluster, &founded.ring, NOW).expect("a root");
+        assert_eq!(refounded(&cluster), cluster);
+        let leads_outside = |phase: RotationPhase| Cluster {
+            rotation: Some(Rotation {
+                phase: phase.into(),
+                root: outside.root_der().to_vec(),
+                external_signer: signer(),
+                ..Default::default()
+            }),
+            ..cluster.clone()
+        };
+        for phase in [RotationPhase::Bundle, RotationPhase::Issue] {
+            let back = refounded(&leads_outside(phase));
+            assert_eq!(issuer(&founded, &back), cluster.root_certificate, "{phase:?}");
+            assert_eq!(back, leads_outside(RotationPhase::Bundle), "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn rotation_away_from_external_signer_continues_with_new_root() {
+        let (founded, cluster, outside) = founded();
+        let away = Cluster {
+            root_certificate: outside.root_der().to_vec(),
+            root_key: None,
+            external_signer: signer(),
+            rotation: Some(Rotation {
+                phase: RotationPhase::Bundle.into(),
+                root: cluster.root_certificate.clone(),
+                root_key: cluster.root_key.clone(),
+                cross: vec![1],
+                ..Default::default()
+            }),
+            ..cluster.clone()
+        };
+        let on = with_local_root(&away, &founded.ring, NOW).expect("a root");
+        assert_eq!(on.root_certificate, away.root_certificate);
+        assert_eq!(issuer(&founded, &on), cluster.root_certificate);
+    }
+
+    #[test]
+    fn new_root_is_generated_if_all_keys_are_external() {
+        let (founded, cluster, outside) = founded();
+        let all_outside = Cluster {
+            root_certificate: outside.root_der().to_vec(),
+            root_key: None,
+            external_signer: signer(),
+            ..cluster.clone()
+        };
+        let new = with_local_root(&all_outside, &founded.ring, NOW).expect("a root");
+        assert_ne!(new.root_certificate, all_outside.root_certificate);
+        let root = issuer(&founded, &new);
+        assert_eq!(
+            Root::from_der(&root).expect("a root").cluster(),
+            outside.cluster()
+        );
+        assert_ne!(root, outside.root_der());
+        assert_eq!(
+            trust::latest_previous_root(&new),
+            None,
+            "the old root has no cross-certificate"
+        );
+    }
+}

@@ -1,0 +1,223 @@
+//! The leader loop: it wakes up, reads the latest state, and commits the resulting plans.
+//!
+//! A wake-up carries no data, so restart, failover and normal operation share one code path. A plan is
+//! committed only in the term in which it was made. If it is rejected or its outcome is unknown, the loop
+//! plans again from the current state. All decisions are made in [`crate::controllers::orchestrator`] and
+//! [`crate::controllers::scheduler`].
+
+mod batch;
+mod heartbeats;
+mod maintenance;
+mod work_queue;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::blocking;
+use bulkhead_proto::wire::{NodeStatus, RejectionCode, Role};
+use bulkhead_proto::{NodeId, limits};
+use bulkhead_raft::state::State;
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::sync::CancellationToken;
+
+pub use batch::pack;
+pub use heartbeats::WorkerHeartbeats;
+pub(crate) use maintenance::run_maintenance;
+pub use work_queue::WorkQueue;
+
+use crate::context::Context;
+use crate::controllers::orchestrator::liveness::{FailureDetector, LivenessVerdict};
+use crate::controllers::orchestrator::{self, Plan, Step};
+use crate::queries;
+use crate::replication::proposer::ProposeError;
+
+/// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum sleep until a plan's deadline, because the wall clock may be changed in the meantime.
+const MAX_SLEEP: Duration = Duration::from_secs(5);
+/// Delay between passes. Changes that arrive in this time are planned together.
+const PASS_DELAY: Duration = Duration::from_millis(5);
+/// Maximum number of a plan's transactions in flight. Pipelining lets replicas write one while they apply
+/// another, but client writes queue behind them.
+const MAX_IN_FLIGHT: usize = 4;
+/// Initial and maximum delay of the exponential backoff after a rejected or failed proposal.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// Runs until `stop` is canceled. Acts only while this manager is the leader.
+pub async fn run(context: Arc<Context>, stop: CancellationToken) {
+    let mut leadership = context.replica.leadership();
+    loop {
+        let leading = leadership.borrow_and_update().leading;
+        let lead = async {
+            let Some(term) = leading else {
+                return std::future::pending().await;
+            };
+            tracing::info!(raft.term = term, "planning as leader");
+            let context = &*context;
+            let leader = Leader { context, term };
+            // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
+            // returns only if the replica stops.
+            tokio::select! {
+                biased; // keeps simulations deterministic
+                () = leader.run_liveness_loop() => {}
+                () = leader.run_planning_loop() => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            // Dropping `lead` abandons proposals in flight. The next leader plans from whatever they
+            // committed.
+            changed = leadership.wait_for(|now| now.leading != leading) => if changed.is_err() { return },
+            () = lead => return,
+        }
+    }
+}
+
+struct Leader<'a> {
+    context: &'a Context,
+    term: u64,
+}
+
+/// A proposal failed or was rejected, so the plan must be retried after a delay.
+struct RetryLater;
+
+impl Leader<'_> {
+    /// Periodically commits which workers are ready or down.
+    async fn run_liveness_loop(&self) {
+        let context = self.context;
+        // A stale manager closes its streams after this grace period, so after a longer outage no worker has
+        // a session.
+        let served = context.fresh.stale_duration() <= limits::STREAM_GRACE;
+        let ready = ready_workers(&context.replica.state());
+        let timeout = queries::timeouts(&context.replica.state()).node;
+        let mut liveness = FailureDetector::for_new_leader(ready, context.clock.monotonic(), served, timeout);
+        let mut was_frozen = false;
+        let mut ticks = interval(LIVENESS_CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let now = context.clock.monotonic();
+            let state = context.replica.state();
+            liveness.timeout = queries::timeouts(&state).node;
+            context.heartbeats.feed(&mut liveness, now);
+            let alive = context.heartbeats.alive(now, liveness.timeout);
+            liveness.retain(|node| {
+                // Raft tracks the liveness of a standby that was promoted to manager.
+                let tracked = state.node(node).filter(|record| record.role() != Role::Manager);
+                tracked.is_some_and(|record| record.status() != NodeStatus::Down || alive.contains(&node))
+            });
+            let verdict = liveness.verdict(now);
+            if let (LivenessVerdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
+                tracing::warn!(
+                    ?silent,
+                    "many workers missed their heartbeats at the same time; none is marked as down until \
+                     most of them reconnect"
+                );
+            }
+            was_frozen = matches!(verdict, LivenessVerdict::Frozen { .. });
+            let plan = orchestrator::plan_node_status(&state, &alive, &verdict, context.now_ms());
+            drop(state);
+            // The next tick retries anything that was not committed.
+            let _again = self.propose(plan).await;
+        }
+    }
+
+    async fn run_planning_loop(&self) {
+        let mut applied = self.context.replica.applied();
+        // The first pass scans the whole state, and must not block the new leader's heartbeats.
+        let state = self.context.replica.state();
+        let Ok(mut queue) = blocking(move || WorkQueue::new(&state)).await else {
+            return; // the process is shutting down
+        };
+        let mut retry = RETRY_BACKOFF.0;
+        loop {
+            match self.pass(&mut queue).await {
+                Ok(()) => {
+                    retry = RETRY_BACKOFF.0;
+                    sleep(PASS_DELAY).await;
+                }
+                Err(RetryLater) => {
+                    queue.requeue();
+                    sleep(retry).await;
+                    retry = (retry * 2).min(RETRY_BACKOFF.1);
+                }
+            }
+            if queue.is_done() {
+                let wait = u64::try_from(queue.next_at_ms() - self.context.now_ms()).unwrap_or(0);
+                tokio::select! {
+                    biased;
+                    changed = applied.changed() => if changed.is_err() { return },
+                    () = sleep(Duration::from_millis(wait).min(MAX_SLEEP)) => {}
+                }
+            }
+        }
+    }
+
+    /// Runs one pass: reconciles the services' tasks, then schedules them.
+    async fn pass(&self, queue: &mut WorkQueue) -> Result<(), RetryLater> {
+        queue.follow(&self.context.replica.state());
+        self.propose(queue.plan(self.context.now_ms())).await?;
+        // Schedule the newly created tasks immediately.
+        queue.follow(&self.context.replica.state());
+        self.propose(queue.schedule(self.context.now_ms())).await
+    }
+
+    /// Commits a plan with several transactions in flight. Each step has its own preconditions, so it is safe
+    /// even if an earlier one is rejected. After a rejection no more are started, because most would be
+    /// rejected too.
+    async fn propose(&self, plan: Plan) -> Result<(), RetryLater> {
+        let mut steps = pack(plan.steps).into_iter();
+        let mut in_flight = FuturesOrdered::new();
+        let mut outcome = Ok(());
+        loop {
+            if outcome.is_ok() {
+                let next = steps.by_ref().take(MAX_IN_FLIGHT - in_flight.len());
+                in_flight.extend(next.map(|step| self.commit(step)));
+            }
+            match in_flight.next().await {
+                Some(committed) => outcome = outcome.and(committed),
+                None => return outcome,
+            }
+        }
+    }
+
+    async fn commit(&self, step: Step) -> Result<(), RetryLater> {
+        let changes = step.changes.len();
+        let proposed = self.context.proposer.propose_in_term(self.term, step).await;
+        let outcome = proposed.map_err(|error| {
+            if matches!(error, ProposeError::Full | ProposeError::TooLarge { .. }) {
+                tracing::warn!(%error, "failed to propose a plan; will retry");
+            } else {
+                tracing::debug!(%error, "failed to propose a plan; will retry");
+            }
+            RetryLater
+        })?;
+        self.context.replica.wait_applied(outcome.index).await;
+        let Some(rejection) = outcome.rejection else {
+            tracing::debug!(changes, index = outcome.index, "plan committed");
+            return Ok(());
+        };
+        match rejection.code() {
+            // Expected: the state changed between planning and commit, and a precondition caught it.
+            RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
+                tracing::debug!(detail = rejection.detail, "a plan was out of date");
+            }
+            code => tracing::warn!(detail = rejection.detail, ?code, "a plan was rejected"),
+        }
+        Err(RetryLater)
+    }
+}
+
+fn ready_workers(state: &State) -> Vec<NodeId> {
+    let tracked = state
+        .nodes()
+        .filter(|node| matches!(node.role(), Role::Worker | Role::Standby));
+    let ready = tracked.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
+    ready.filter_map(|node| node.id[..].try_into().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,63 @@
+//! The leader's maintenance loop. Commits the next step of a root rotation, an unlock key change or a key
+//! ring rotation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::api::status_error::format_error_chain;
+use crate::ca::Ca;
+use crate::ca::rotation::{self, SignerReadiness};
+use crate::context::Context;
+use crate::keys::{autolock, key_ring};
+use crate::ticker::Ticker;
+
+/// Poll interval while idle. Steps that are due run back to back.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Runs until `stop` is canceled. Acts only while this manager is the leader.
+pub(crate) async fn run_maintenance(context: Arc<Context>, ca: Ca, stop: CancellationToken) {
+    let mut ticker = Ticker::new(POLL_INTERVAL, &stop);
+    while ticker.next().await {
+        while step(&context, &ca).await && !stop.is_cancelled() {}
+    }
+}
+
+/// Commits the next step that is due. Returns `false` if there is none or it was not committed.
+async fn step(context: &Context, ca: &Ca) -> bool {
+    let Some(term) = context.leading() else {
+        return false;
+    };
+    let (state, now) = (context.replica.state(), context.now_ms());
+    let signer = SignerReadiness::of(&state, ca.signers());
+    let planned = rotation::plan(&state, signer, now).or_else(|| autolock::plan(&state));
+    let planned = match planned {
+        Some(planned) => Ok(Some(planned)),
+        None => key_ring::next_step(&context.key_ring, &state, now),
+    };
+    let (step, what) = match planned {
+        Ok(Some(planned)) => planned,
+        Ok(None) => return false,
+        Err(error) => {
+            tracing::warn!(
+                error = format_error_chain(&error),
+                "cannot rotate the key ring on this manager"
+            );
+            return false;
+        }
+    };
+    match context.proposer.propose_in_term(term, step).await {
+        Ok(outcome) if outcome.rejection.is_none() => {
+            tracing::info!(target: "audit", index = outcome.index, "{what}");
+            context.replica.wait_applied(outcome.index).await;
+            true
+        }
+        // A conflict or a lost leadership. The step is planned again.
+        Ok(_) => false,
+        Err(error) => {
+            tracing::debug!(%error, "failed to propose a maintenance step; will retry");
+            false
+        }
+    }
+}

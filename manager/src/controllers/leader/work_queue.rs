@@ -1,0 +1,440 @@
+//! The leader's work queue: the services that must be reconciled, and whether pending tasks should be
+//! scheduled again.
+//!
+//! Work is derived from the difference between two states, so the cost is proportional to what changed. The
+//! leader loop feeds in states and commits the plans. Anything that was not committed is planned again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bulkhead_proto::grant::HostAccess;
+use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
+use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
+
+use crate::controllers::orchestrator::update::{is_in_progress, policy};
+use crate::controllers::orchestrator::{self, DirtySlots, Plan};
+use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
+
+/// A pass starts no further service once its plan has this many steps. Bounds the memory of a plan and the
+/// time for which it blocks the loop.
+const MAX_STEPS_PER_PASS: usize = 4_096;
+/// Maximum number of services per pass. Needed when a new leader checks all services, most of which yield no
+/// step.
+const MAX_SERVICES_PER_PASS: usize = 256;
+/// Interval between sweeps for expired objects. It can be coarse, because expired join tokens are kept for a
+/// day.
+const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
+
+/// The leader's pending work, and the scheduler cache that plans are based on.
+#[derive(Debug, Default)]
+pub struct WorkQueue {
+    cache: SchedulerCache,
+    changes: PendingChanges,
+    /// The services in the last plan.
+    planned: BTreeSet<Key>,
+    /// The last service planned. The next plan starts after it, so that a large service cannot starve others.
+    last: Option<Key>,
+    /// Times at which services must be reconciled again, in Unix milliseconds.
+    wake_times: BTreeMap<Key, i64>,
+    next_sweep_ms: i64,
+}
+
+/// Changes that have not been processed yet.
+#[derive(Debug, Default)]
+struct PendingChanges {
+    /// The services to reconcile, with their dirty slots.
+    services: BTreeMap<Key, DirtySlots>,
+    /// There are pending tasks that the scheduler has not tried to place yet.
+    has_new_pending: bool,
+    /// A task that did not fit before may fit now.
+    capacity_changed: bool,
+    /// A network may have lost its last service.
+    networks_changed: bool,
+    /// A grant was added or removed.
+    grants_changed: bool,
+    /// Secrets and configs that have been replaced.
+    replaced_values: BTreeSet<Key>,
+    /// A replaced secret or config, or one of its users, changed.
+    rotation_due: bool,
+}
+
+impl WorkQueue {
+    /// Creates a queue in which every object of `state` counts as changed.
+    pub fn new(state: &State) -> Self {
+        let mut queue = Self::default();
+        queue.follow(state);
+        queue
+    }
+
+    /// Advances to a newer state, and records the differences.
+    pub fn follow(&mut self, state: &State) {
+        let changes = &mut self.changes;
+        self.cache
+            .follow(state.clone(), |difference| changes.record(state, difference));
+    }
+
+    /// Reconciles the dirty services, and returns the changes to commit.
+    pub fn plan(&mut self, now_ms: i64) -> Plan {
+        let due = self.wake_times.extract_if(.., |_, at| *at <= now_ms);
+        self.changes.mark_services_dirty(due.map(|(service, _)| service));
+        self.planned.clear();
+        let state = self.cache.state();
+        let mut plan = Plan::default();
+        // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
+        let is_later = (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
+        if std::mem::take(&mut self.changes.grants_changed) || !is_later {
+            plan = orchestrator::delete_expired(state, now_ms);
+            let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
+            self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
+        }
+        if std::mem::take(&mut self.changes.networks_changed) {
+            plan.append(orchestrator::delete_unused_networks(state));
+        }
+        if std::mem::take(&mut self.changes.rotation_due) {
+            let old = self.changes.replaced_values.iter().copied();
+            plan.append(orchestrator::succession(state, old, now_ms));
+        }
+        let mut rest = Vec::new();
+        while plan.steps.len() < MAX_STEPS_PER_PASS
+            && self.planned.len() < MAX_SERVICES_PER_PASS
+            && let Some((key, mut dirty)) = self.changes.next_service(self.last)
+        {
+            let Some(service) = state.one::<Service>(key) else {
+                continue; // the service was deleted
+            };
+            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, now_ms);
+            plan.steps.extend(service_plan.steps);
+            if !dirty.is_empty() {
+                rest.push((key, dirty));
+            }
+            // A partial pass does not see the deadlines of the other slots, so keep the earlier time.
+            if let Some(at) = service_plan.wake_at_ms {
+                let known = self.wake_times.entry(key).or_insert(at);
+                *known = at.min(*known);
+            }
+            self.planned.insert(key);
+            self.last = Some(key);
+        }
+        self.changes.services.extend(rest);
+        plan
+    }
+
+    /// Schedules pending tasks, if there are new ones or the capacity has changed.
+    pub fn schedule(&mut self, now_ms: i64) -> Plan {
+        let capacity_changed = std::mem::take(&mut self.changes.capacity_changed);
+        if !std::mem::take(&mut self.changes.has_new_pending) && !capacity_changed {
+            return Plan::default();
+        }
+        let plan = scheduler::plan(&self.cache, now_ms);
+        self.changes.has_new_pending = plan.is_partial;
+        plan
+    }
+
+    /// Requeues the last plan after it was not committed, or only partly.
+    pub fn requeue(&mut self) {
+        self.changes
+            .mark_services_dirty(std::mem::take(&mut self.planned));
+        self.changes.has_new_pending = true;
+        self.changes.networks_changed = true;
+        self.changes.grants_changed = true;
+        self.changes.rotation_due = true;
+    }
+
+    /// Returns whether there is no work to do immediately.
+    pub fn is_done(&self) -> bool {
+        self.changes.services.is_empty() && !self.changes.has_new_pending
+    }
+
+    /// Returns the next time at which work is due without a state change, in Unix milliseconds.
+    pub fn next_at_ms(&self) -> i64 {
+        let times = self.wake_times.values().copied();
+        times.fold(self.next_sweep_ms, i64::min)
+    }
+
+    /// Returns the scheduler cache.
+    #[cfg(test)]
+    pub(crate) fn cache(&self) -> &SchedulerCache {
+        &self.cache
+    }
+}
+
+impl PendingChanges {
+    /// Removes and returns the next dirty service after `last`, wrapping around.
+    fn next_service(&mut self, last: Option<Key>) -> Option<(Key, DirtySlots)> {
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.services.range((from, Bound::Unbounded)).next();
+        let (next, _) = after.or(self.services.first_key_value())?;
+        let next = *next;
+        self.services.remove_entry(&next)
+    }
+
+    /// Marks a task's slot as dirty. For a task with an old spec, marks all slots, because they all determine
+    /// whether that spec is still needed.
+    fn mark_slot_dirty(&mut self, state: &State, task: &Task) {
+        let Some(key) = Key::parse(Kind::Service, &task.service_id) else {
+            return;
+        };
+        let newest = state
+            .one::<Service>(key)
+            .and_then(|service| service.versions.last());
+        match newest.is_some_and(|newest| newest.number == task.spec_version) {
+            true => self.services.entry(key).or_default().add(task.slot),
+            false => self.mark_services_dirty(Some(key)),
+        }
+    }
+
+    /// Tracks replaced secrets and configs, and the service updates and task exits that release them.
+    fn track_replaced_values(&mut self, state: &State, difference: &Difference<'_>) {
+        let object = difference.new.or(difference.old);
+        let key = object.and_then(|stored| stored.object.as_ref()?.key());
+        if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
+            self.rotation_due |= match orchestrator::is_replaced(state, key) {
+                true => self.replaced_values.insert(key),
+                false => self.replaced_values.remove(&key),
+            };
+        } else if !self.replaced_values.is_empty() {
+            let task = difference.of::<Task>();
+            let ended = task
+                .is_some_and(|(old, new)| old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live));
+            self.rotation_due |= ended || difference.of::<Service>().is_some();
+        }
+    }
+
+    fn mark_services_dirty(&mut self, services: impl IntoIterator<Item = Key>) {
+        let services = services.into_iter();
+        self.services
+            .extend(services.map(|service| (service, DirtySlots::all())));
+    }
+
+    fn mark_matching_dirty(&mut self, state: &State, predicate: impl Fn(&&Service) -> bool) {
+        self.mark_services_dirty(
+            state
+                .services()
+                .filter(predicate)
+                .filter_map(|service| service.key()),
+        );
+    }
+
+    fn record<'a>(&mut self, state: &State, difference: &Difference<'a>) {
+        self.track_replaced_values(state, difference);
+        if let Some((old, new)) = difference.of::<Task>() {
+            let quiet = old
+                .zip(new)
+                .is_some_and(|(old, new)| is_routine_progress(state, old, new));
+            if let Some(task) = new.or(old).filter(|_| !quiet) {
+                self.mark_slot_dirty(state, task);
+            }
+            self.has_new_pending |= new.is_some_and(needs_node) && !old.is_some_and(needs_node);
+            self.capacity_changed |= old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live);
+        } else if let Some((old, new)) = difference.of::<Node>() {
+            if !old
+                .zip(new)
+                .is_some_and(|(old, new)| is_equivalent_for_scheduling(old, new))
+            {
+                let tasks = old.or(new).into_iter().flat_map(|node| state.users_of(node));
+                tasks.for_each(|task| self.mark_slot_dirty(state, task));
+                self.mark_matching_dirty(state, |service| {
+                    current_spec(service).is_some_and(|spec| spec.global)
+                });
+                self.capacity_changed = true;
+            }
+        } else if let Some((old, new)) = difference.of::<Service>() {
+            self.mark_services_dirty(old.or(new).and_then(|service| service.key()));
+            self.capacity_changed = true; // the service may request fewer resources
+            let networks =
+                |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
+            self.networks_changed |= networks(old) != networks(new);
+        } else if difference.of::<Volume>().is_some() {
+            self.capacity_changed = true;
+        } else if difference.of::<Grant>().is_some() {
+            // Tasks of an older spec may still use a grant that the latest spec does not need.
+            self.mark_matching_dirty(state, |service| {
+                let mut specs = service.versions.iter().flat_map(|version| &version.spec);
+                specs.any(|spec| HostAccess::of(spec).next().is_some())
+            });
+            (self.grants_changed, self.capacity_changed) = (true, true);
+        } else if let Some((old, new)) = difference.of::<Cluster>() {
+            let history = |cluster: &Cluster| cluster.settings.as_ref().map(|settings| settings.task_history);
+            if old.map(history) != new.map(history) {
+                self.mark_matching_dirty(state, |_| true);
+            }
+        }
+    }
+}
+
+/// Returns whether a task change is only progress toward running. That needs no reconciliation unless the
+/// service is being updated or another task may be waiting for this one.
+fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
+    let service = state.by_id::<Service>(&new.service_id);
+    let starts_first =
+        |candidate: &Service| current_spec(candidate).is_some_and(|spec| policy(candidate, spec).start_first);
+    let follows = new.attempt > 1 && service.is_some_and(starts_first);
+    let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
+    old.is_live() && new.is_live() && is_same && !follows && !service.is_some_and(is_in_progress)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{
+        Availability, Change, Image, Secret, ServiceSpec, ServiceVersion, TaskState, TaskStatus, UpdateState,
+        UpdateStatus,
+    };
+    use bulkhead_raft::state::{create, delete, replace};
+
+    use super::*;
+    use crate::testing::commit;
+
+    /// Returns services 1 to 3, each with one task on the node of the same number. Service 3 is being
+    /// updated.
+    fn fixture() -> State {
+        let image = Image {
+            id: vec![7; 16],
+            name: "web:1".into(),
+            ..Default::default()
+        };
+        let mut changes = vec![create(image)];
+        for n in 1..=3 {
+            changes.extend([create(node(n)), create(service(n)), create(task(n))]);
+        }
+        let mut state = State::default();
+        commit(&mut state, changes);
+        state
+    }
+
+    fn node(n: u8) -> Node {
+        Node {
+            id: vec![n; 16],
+            name: format!("n{n}"),
+            ..Default::default()
+        }
+    }
+
+    fn service(n: u8) -> Service {
+        let spec = ServiceSpec {
+            name: format!("s{n}"),
+            image_id: vec![7; 16],
+            ..Default::default()
+        };
+        let version = ServiceVersion {
+            number: 1,
+            spec: Some(spec),
+            created_at: 0,
+        };
+        let update = UpdateStatus {
+            state: UpdateState::Updating.into(),
+            ..Default::default()
+        };
+        Service {
+            id: vec![10 + n; 16],
+            versions: vec![version],
+            update: (n == 3).then_some(update),
+            ..Default::default()
+        }
+    }
+
+    fn task(n: u8) -> Task {
+        Task {
+            id: vec![20 + n; 16],
+            service_id: vec![10 + n; 16],
+            node_id: vec![n; 16],
+            spec_version: 1,
+            ..Default::default()
+        }
+    }
+
+    fn observed(n: u8, state: TaskState) -> Change {
+        let report = bulkhead_proto::wire::TaskObserved {
+            task_id: task(n).id,
+            node_id: task(n).node_id,
+            status: Some(TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+        };
+        let change = Some(bulkhead_proto::wire::change::Change::TaskObserved(report));
+        Change { change }
+    }
+
+    /// Returns the services that are dirty after `changes`, and whether the scheduler must run.
+    fn work_after(changes: Vec<Change>) -> (Vec<u8>, bool) {
+        let mut state = fixture();
+        let mut queue = WorkQueue::new(&state);
+        queue.changes = PendingChanges::default();
+        commit(&mut state, changes);
+        queue.follow(&state);
+        let services = queue.changes.services.keys().map(|key| key.id()[0]).collect();
+        (
+            services,
+            queue.changes.has_new_pending || queue.changes.capacity_changed,
+        )
+    }
+
+    #[test]
+    fn large_service_does_not_starve_others() {
+        let mut state = fixture();
+        let mut large = service(1);
+        let spec = large.versions[0].spec.as_mut().expect("one");
+        spec.replicas = 100_000;
+        commit(&mut state, vec![replace(large)]);
+        let mut queue = WorkQueue::new(&state);
+        let mut planned = || {
+            queue.plan(0);
+            let planned = queue.planned.iter().map(|key| key.id()[0]).collect::<Vec<_>>();
+            queue.requeue(); // nothing was committed: all of it is still to be done
+            planned
+        };
+        assert_eq!([planned(), planned()], [vec![11], vec![11, 12, 13]]);
+    }
+
+    #[test]
+    fn change_marks_only_affected_services_dirty() {
+        let drained = Node {
+            availability: Availability::Drain.into(),
+            ..node(2)
+        };
+        let moved = Node {
+            address: "10.0.0.2".into(),
+            ..node(2)
+        };
+        let waiting = Task {
+            id: vec![30; 16],
+            node_id: Vec::new(),
+            desired: bulkhead_proto::wire::DesiredState::Running.into(),
+            ..task(1)
+        };
+        let secret = Secret {
+            id: vec![8; 16],
+            name: "s".into(),
+            ..Default::default()
+        };
+        for (what, changes, services, places) in [
+            (
+                "a task runs",
+                vec![observed(1, TaskState::Running)],
+                &[][..],
+                false,
+            ),
+            (
+                "a task of an update runs",
+                vec![observed(3, TaskState::Running)],
+                &[13],
+                false,
+            ),
+            ("a task failed", vec![observed(1, TaskState::Failed)], &[11], true),
+            ("a task is new", vec![create(waiting)], &[11], true),
+            (
+                "a task is deleted",
+                vec![observed(2, TaskState::Failed), delete(&task(2))],
+                &[12],
+                true,
+            ),
+            ("a service changed", vec![replace(service(1))], &[11], true),
+            ("a node is drained", vec![replace(drained)], &[12], true),
+            ("a node has another address", vec![replace(moved)], &[], false),
+            ("a node is new", vec![create(node(4))], &[], true),
+            ("a secret is new", vec![create(secret)], &[], false),
+        ] {
+            assert_eq!(work_after(changes), (services.to_vec(), places), "{what}");
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Decides which tasks should exist. Its plans are pure functions of a state and a time.
+//!
+//! Each slot of a service has a sequence of attempts, and each attempt is a task. Only the latest attempt is
+//! meant to run. Unless the update policy starts replacements first, it is created only when the previous one
+//! cannot be running: it terminated, its node is down, or it was never assigned.
+
+mod cleanup;
+pub(crate) mod cron;
+mod desired_slots;
+mod dirty_slots;
+mod enforcer;
+pub(crate) mod liveness;
+mod plan;
+pub(crate) mod removal;
+mod replicated;
+mod restart;
+pub mod revision;
+mod secret_rotation;
+pub(crate) mod task;
+pub(crate) mod update;
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub(crate) use cleanup::{delete_expired, delete_unused_networks};
+pub(crate) use dirty_slots::DirtySlots;
+pub(crate) use liveness::plan_node_status;
+pub use plan::{Plan, Step};
+pub(crate) use replicated::{can_overlap_when_moved, plan};
+pub(crate) use secret_rotation::{is_replaced, plan as succession};

@@ -1,0 +1,209 @@
+//! Computes which slots of a service should have a task.
+
+use std::collections::BTreeSet;
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    Availability, DependencyState, NodeStatus, Role, Service, ServiceSpec, Task, TaskState,
+};
+use bulkhead_raft::state::State;
+
+use super::DirtySlots;
+use super::replicated::Slots;
+use crate::controllers::scheduler::PlacementRequest;
+
+/// The slots of a service that should have a task.
+#[derive(Debug, PartialEq)]
+pub(super) enum DesiredSlots {
+    /// Slots 1 to the replica count.
+    Replicated(u32),
+    /// The slots of a global service. Its existing tasks determine which slot belongs to which node.
+    Global(BTreeSet<u32>),
+}
+
+impl DesiredSlots {
+    pub(super) fn of(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
+        match spec.global {
+            _ if service.removing => DesiredSlots::Replicated(0),
+            true => DesiredSlots::Global(global_slots(state, service, spec, slots)),
+            false => DesiredSlots::Replicated(spec.replicas),
+        }
+    }
+
+    /// Returns the number of slots.
+    pub(super) fn count(&self) -> u32 {
+        match self {
+            DesiredSlots::Replicated(count) => *count,
+            DesiredSlots::Global(slots) => u32::try_from(slots.len()).unwrap_or(u32::MAX),
+        }
+    }
+
+    pub(super) fn contains(&self, slot: u32) -> bool {
+        match self {
+            DesiredSlots::Replicated(count) => slot <= *count,
+            DesiredSlots::Global(slots) => slots.contains(&slot),
+        }
+    }
+
+    /// Iterates over the slots in ascending order.
+    pub(super) fn iter(&self) -> Box<dyn Iterator<Item = u32> + '_> {
+        match self {
+            DesiredSlots::Replicated(count) => Box::new(1..=*count),
+            DesiredSlots::Global(slots) => Box::new(slots.iter().copied()),
+        }
+    }
+
+    /// Removes and returns the next desired slot that must be reconciled.
+    pub(super) fn next(&mut self, dirty: &mut DirtySlots) -> Option<u32> {
+        match self {
+            DesiredSlots::Replicated(count) => dirty.next(*count),
+            DesiredSlots::Global(slots) => {
+                let next = slots.pop_first();
+                if next.is_none() {
+                    *dirty = DirtySlots::default();
+                }
+                next
+            }
+        }
+    }
+}
+
+/// Returns one slot for each node that can run a global service. A slot stays on its node while the node is
+/// eligible. A terminated task's replacement lands on the same node, because no other node is free.
+fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> BTreeSet<u32> {
+    let Some(request) = PlacementRequest::new(state, &service.id, spec) else {
+        return BTreeSet::new();
+    };
+    let workers = state.nodes().filter(|node| node.role() == Role::Worker);
+    let up = workers.filter(|node| node.status() == NodeStatus::Ready && request.suits(node));
+    let (mut free, mut paused) = (BTreeSet::new(), BTreeSet::new());
+    for node in up {
+        match node.availability() {
+            Availability::Active => drop(free.insert(&*node.id)),
+            Availability::Pause => drop(paused.insert(&*node.id)),
+            Availability::Drain | Availability::Unspecified => {}
+        }
+    }
+    let mut desired = BTreeSet::new();
+    let mut waiting = Vec::new();
+    for (slot, tasks) in slots {
+        let Some(head) = tasks.last() else { continue };
+        let is_placed = !head.node_id.is_empty();
+        if is_placed && (free.remove(&*head.node_id) || (head.is_live() && paused.remove(&*head.node_id))) {
+            desired.insert(*slot);
+        } else if !is_placed && head.is_live() {
+            waiting.push(*slot);
+        }
+    }
+    let unused = (1..).filter(|slot| !slots.contains_key(slot));
+    desired.extend(waiting.into_iter().chain(unused).take(free.len()));
+    desired
+}
+
+/// If a new service must wait for its dependencies, returns the time of the next check in Unix milliseconds.
+pub(super) fn next_dependency_check(
+    state: &State,
+    service: &Service,
+    spec: &ServiceSpec,
+    now_ms: i64,
+) -> Option<i64> {
+    let created = service.meta.as_ref().map_or(now_ms, |meta| meta.created_at);
+    let longest = millis(limits::DEPENDENCY_TIMEOUT);
+    let end = created.saturating_add(longest);
+    let is_satisfied = |task: &Task, condition| {
+        task.state() == TaskState::Complete || condition == DependencyState::Unspecified && task.is_serving()
+    };
+    let is_missing = |name: &str, condition| {
+        // Do not wait for a service that no longer exists.
+        let service = state.named::<Service>(name);
+        service.is_some_and(|dependency| {
+            !state
+                .users_of(dependency)
+                .any(|task| is_satisfied(task, condition))
+        })
+    };
+    let mut others = spec.depends_on.iter();
+    let waits = now_ms < end && others.any(|dependency| is_missing(&dependency.service, dependency.state()));
+    let poll_interval = millis(limits::DEPENDENCY_POLL_INTERVAL);
+    waits.then(|| end.min(now_ms.saturating_add(poll_interval)))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Dependency, DesiredState, Meta, ServiceVersion, TaskStatus};
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::testing::state;
+
+    fn service(n: u8, name: &str) -> Service {
+        let spec = ServiceSpec {
+            name: name.into(),
+            ..Default::default()
+        };
+        Service {
+            id: vec![n; 16],
+            versions: vec![ServiceVersion {
+                number: 1,
+                spec: Some(spec),
+                created_at: 0,
+            }],
+            ..Default::default()
+        }
+    }
+
+    fn task(n: u8, service: u8, state: TaskState) -> Task {
+        Task {
+            id: vec![n; 16],
+            service_id: vec![service; 16],
+            desired: DesiredState::Running.into(),
+            status: Some(TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn first_tasks_wait_for_dependencies_until_timeout() {
+        let state = state([
+            create(service(1, "db")),
+            create(service(2, "job")),
+            create(service(3, "new")),
+            create(task(11, 1, TaskState::Running)),
+            create(task(12, 2, TaskState::Running)),
+            create(task(13, 2, TaskState::Complete)),
+        ]);
+        let web = Service {
+            meta: Some(Meta {
+                created_at: 1_000,
+                ..Default::default()
+            }),
+            ..service(9, "web")
+        };
+        let waits = |name: &str, condition: DependencyState, now_ms| {
+            let spec = ServiceSpec {
+                depends_on: vec![Dependency {
+                    service: name.into(),
+                    state: condition.into(),
+                }],
+                ..Default::default()
+            };
+            next_dependency_check(&state, &web, &spec, now_ms).is_some()
+        };
+        use DependencyState::{Completed, Unspecified};
+        for (name, condition, expected) in [
+            ("db", Unspecified, false),
+            ("db", Completed, true),
+            ("job", Completed, false),
+            ("new", Unspecified, true),
+            ("gone", Unspecified, false),
+        ] {
+            assert_eq!(waits(name, condition, 2_000), expected, "{name} {condition:?}");
+        }
+        let late = i64::try_from(limits::DEPENDENCY_TIMEOUT.as_millis()).expect("small") + 1_000;
+        assert!(waits("new", Unspecified, late - 1) && !waits("new", Unspecified, late));
+    }
+}

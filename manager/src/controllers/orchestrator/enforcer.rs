@@ -1,0 +1,50 @@
+//! Decides which tasks must be evicted from their nodes.
+
+use bulkhead_proto::wire::{Availability, DesiredState, Node, Service, Task};
+use bulkhead_raft::state::State;
+
+use crate::controllers::scheduler::PlacementRequest;
+
+/// Whether and how a task must leave its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Eviction {
+    /// The task may stay.
+    No,
+    /// The task must move. Its service's policy decides whether the replacement starts first.
+    Graceful,
+    /// The task is no longer allowed on the node, and must stop immediately.
+    Immediate,
+}
+
+/// The node requirements of each spec version of a service, parsed once for all of its tasks.
+#[derive(Debug)]
+pub(super) struct PlacementRules<'a>(Vec<(u64, PlacementRequest<'a>)>);
+
+impl<'a> PlacementRules<'a> {
+    /// Parses the requirements of every spec version.
+    pub(super) fn of(state: &State, service: &'a Service) -> Self {
+        let rules = service.versions.iter().filter_map(|version| {
+            let request = PlacementRequest::new(state, &service.id, version.spec.as_ref()?)?;
+            Some((version.number, request))
+        });
+        Self(rules.collect())
+    }
+
+    /// Returns whether a task must leave its node: gracefully if the node is drained or the task is marked
+    /// for eviction, and immediately if the node no longer satisfies its constraints or host access.
+    pub(super) fn eviction(&self, state: &State, task: &Task) -> Eviction {
+        let Some(node) = state.by_id::<Node>(&task.node_id) else {
+            return Eviction::No;
+        };
+        let rule = self.0.iter().find(|(number, _)| *number == task.spec_version);
+        match rule.is_none_or(|(_, rule)| rule.allows(node)) {
+            false => Eviction::Immediate,
+            // The task is already shutting down.
+            true if task.desired() >= DesiredState::Shutdown => Eviction::No,
+            true if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() => {
+                Eviction::Graceful
+            }
+            true => Eviction::No,
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The leader's failure detector for workers, based on the age of the last heartbeat that each manager
+//! received.
+//!
+//! Managers report ages rather than timestamps, so no two clocks are compared. Uncertainty is resolved in the
+//! worker's favor: a new leader, or one that lost a reporting manager, waits an extra
+//! [`bulkhead_proto::limits::LIVENESS_EXTENSION`], because the worker may be moving to another manager. If many workers time
+//! out together, the fault is more likely on the managers' side, and no worker is marked as down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bulkhead_proto::ids::NodeId;
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{self, NodeStatus, Role};
+use bulkhead_raft::state::State;
+
+use super::plan::{Plan, Step};
+
+/// Workers whose deadlines fall within this window count as failing together. Half of the default node
+/// timeout: every deadline lies within the full timeout, so a longer window would also count healthy workers.
+const FREEZE_WINDOW: Duration = Duration::from_millis(1_250);
+/// Number of workers that may always fail together, because one rack is a large share of a small cluster.
+const FREEZE_THRESHOLD_COUNT: usize = 3;
+/// Share of live workers that may fail together, in percent. Evictions freeze above both thresholds.
+const FREEZE_THRESHOLD_PERCENT: usize = 20;
+
+/// The heartbeat deadlines of the workers, on the leader's monotonic clock.
+#[derive(Debug)]
+pub(crate) struct FailureDetector {
+    /// The cluster's node timeout. A change applies to each worker from its next heartbeat on.
+    pub(crate) timeout: Duration,
+    deadlines: BTreeMap<NodeId, Duration>,
+    /// Workers from which this leader has not seen a heartbeat yet.
+    awaited: BTreeSet<NodeId>,
+    /// End of the period in which other managers may still be reporting to the previous leader.
+    grace_until: Duration,
+}
+
+/// The result of a liveness check.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum LivenessVerdict {
+    /// These workers are down. Usually none.
+    Down(BTreeSet<NodeId>),
+    /// Too many workers are timing out together, so none is marked as down. The caller should report this.
+    Frozen {
+        /// Number of live workers that have timed out or soon will.
+        expiring: usize,
+        /// Number of live workers.
+        live: usize,
+        /// The workers that have timed out.
+        silent: BTreeSet<NodeId>,
+    },
+}
+
+impl FailureDetector {
+    /// Creates the detector for a newly elected leader. `live` are the workers that are not recorded as down.
+    /// If `served` is false, the cluster was unavailable, so the workers lost their sessions and need time to
+    /// reconnect.
+    pub(crate) fn for_new_leader(
+        live: impl IntoIterator<Item = NodeId>,
+        now: Duration,
+        served: bool,
+        timeout: Duration,
+    ) -> Self {
+        let known_by = now + timeout + limits::LIVENESS_EXTENSION;
+        let deadline = match served {
+            true => known_by,
+            false => known_by.max(now + limits::WORKER_RECONNECT_GRACE),
+        };
+        let deadlines: BTreeMap<NodeId, Duration> = live.into_iter().map(|node| (node, deadline)).collect();
+        Self {
+            timeout,
+            awaited: deadlines.keys().copied().collect(),
+            deadlines,
+            grace_until: known_by,
+        }
+    }
+
+    /// Records a heartbeat that a manager received `age` before `now`. This revives a worker that was down.
+    ///
+    /// An older heartbeat never shortens a deadline set by a newer one or by an extension.
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, age: Duration, now: Duration) {
+        // Saturates, because an age may exceed this clock's uptime.
+        let deadline = (now + self.timeout).saturating_sub(age);
+        if deadline <= now {
+            return;
+        }
+        if self.awaited.remove(&node) {
+            // The worker has reconnected, so its extra time to find a manager ends.
+            self.deadlines.insert(node, deadline.max(self.grace_until));
+            return;
+        }
+        let known = self.deadlines.entry(node).or_insert(deadline);
+        *known = (*known).max(deadline);
+    }
+
+    /// Extends the deadlines of workers whose reporting manager was lost, so that they can reconnect to
+    /// another one.
+    ///
+    /// The extension counts from now and does not add up, so a flapping manager cannot keep a dead worker alive
+    /// for longer than it flaps.
+    pub(crate) fn reporter_lost(&mut self, nodes: impl IntoIterator<Item = NodeId>, now: Duration) {
+        for node in nodes {
+            if let Some(known) = self.deadlines.get_mut(&node) {
+                *known = (*known).max(now + limits::LIVENESS_EXTENSION);
+            }
+        }
+    }
+
+    /// Stops tracking the nodes for which `expected` is false: removed nodes, and down nodes that are still
+    /// silent.
+    pub(crate) fn retain(&mut self, mut expected: impl FnMut(NodeId) -> bool) {
+        self.deadlines.retain(|node, _| expected(*node));
+        self.awaited.retain(|node| self.deadlines.contains_key(node));
+    }
+
+    /// Returns the workers that are down at `now`. Has no side effects, so a failed commit yields the same
+    /// verdict again. After the commit, the caller drops the node with [`retain`](Self::retain).
+    pub(crate) fn verdict(&self, now: Duration) -> LivenessVerdict {
+        let live = self.deadlines.len();
+        let silent_by = |at: Duration| {
+            self.deadlines
+                .iter()
+                .filter(move |(_, deadline)| **deadline <= at)
+        };
+        let down: BTreeSet<_> = silent_by(now).map(|(node, _)| *node).collect();
+        let expiring = silent_by(now + FREEZE_WINDOW).count();
+        if !down.is_empty() && expiring > FREEZE_THRESHOLD_COUNT.max(live * FREEZE_THRESHOLD_PERCENT / 100) {
+            return LivenessVerdict::Frozen {
+                expiring,
+                live,
+                silent: down,
+            };
+        }
+        LivenessVerdict::Down(down)
+    }
+}
+
+/// Plans the status updates of workers and standbys from the set of live nodes and the verdict.
+pub(crate) fn plan_node_status(
+    state: &State,
+    alive: &BTreeSet<NodeId>,
+    verdict: &LivenessVerdict,
+    now_ms: i64,
+) -> Plan {
+    let mut plan = Plan::default();
+    let is_tracked = |node: &&wire::Node| matches!(node.role(), Role::Worker | Role::Standby);
+    for node in state.nodes().filter(is_tracked) {
+        let Ok(id) = NodeId::try_from(&node.id[..]) else {
+            continue;
+        };
+        let (status, reason) = match verdict {
+            _ if alive.contains(&id) => status_of_connected(node),
+            LivenessVerdict::Down(down) if down.contains(&id) => (
+                NodeStatus::Down,
+                "no manager receives heartbeats from it".to_owned(),
+            ),
+            LivenessVerdict::Frozen { silent, .. } if silent.contains(&id) => {
+                let reason = "no heartbeats, but not marked as down: many workers timed out together, so the fault is \
+                 more likely in the network between them and the managers";
+                (node.status(), reason.to_owned())
+            }
+            LivenessVerdict::Down(_) | LivenessVerdict::Frozen { .. } => continue,
+        };
+        if node.status() != status || node.status_reason != reason {
+            let new = wire::Node {
+                status: status.into(),
+                status_reason: reason,
+                status_since: match node.status() == status {
+                    true => node.status_since,
+                    false => now_ms,
+                },
+                ..node.clone()
+            };
+            plan.steps.push(Step::replacing(node, new));
+        }
+    }
+    plan
+}
+
+/// Returns the status of a node that sends heartbeats. A worker is ready only if its test sandbox started.
+fn status_of_connected(node: &wire::Node) -> (NodeStatus, String) {
+    match node
+        .description
+        .as_ref()
+        .map_or("", |description| &description.sandbox_error)
+    {
+        "" => (NodeStatus::Ready, String::new()),
+        error => (NodeStatus::NotReady, error.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(2_500);
+    const START: Duration = Duration::from_secs(100);
+
+    fn id(number: u8) -> NodeId {
+        NodeId::from_bytes([number; 16])
+    }
+
+    fn millis(after_start: u64) -> Duration {
+        START + Duration::from_millis(after_start)
+    }
+
+    /// Returns a long-running leader's detector, with `count` workers that sent a heartbeat at `START`.
+    fn with_workers(count: u8) -> FailureDetector {
+        let mut liveness = FailureDetector::for_new_leader([], Duration::ZERO, true, TIMEOUT);
+        (0..count).for_each(|number| liveness.record_heartbeat(id(number), Duration::ZERO, START));
+        liveness
+    }
+
+    #[track_caller]
+    fn check(liveness: &FailureDetector, after_ms: u64, down: &[u8]) {
+        let expected = LivenessVerdict::Down(down.iter().map(|&number| id(number)).collect());
+        assert_eq!(
+            liveness.verdict(millis(after_ms)),
+            expected,
+            "{after_ms} ms after the start"
+        );
+    }
+
+    #[track_caller]
+    fn check_frozen(liveness: &FailureDetector, expiring: usize, live: usize, silent: &[u8]) {
+        let expected = LivenessVerdict::Frozen {
+            expiring,
+            live,
+            silent: silent.iter().map(|&number| id(number)).collect(),
+        };
+        assert_eq!(liveness.verdict(millis(2_500)), expected);
+    }
+
+    #[test]
+    fn silent_worker_is_down_after_timeout() {
+        check(&with_workers(1), 2_499, &[]);
+        check(&with_workers(1), 2_500, &[0]);
+    }
+
+    #[test]
+    fn deadline_follows_latest_heartbeat() {
+        let mut liveness = with_workers(1);
+        liveness.record_heartbeat(id(0), Duration::from_millis(400), millis(1_000));
+        liveness.record_heartbeat(id(0), Duration::from_millis(2_000), millis(1_000));
+        check(&liveness, 3_099, &[]);
+        check(&liveness, 3_100, &[0]);
+    }
+
+    #[test]
+    fn silent_worker_is_down_only_after_the_configured_timeout() {
+        let mut liveness = with_workers(1);
+        liveness.timeout = Duration::from_secs(15);
+        liveness.record_heartbeat(id(0), Duration::ZERO, START);
+        check(&liveness, 14_999, &[]);
+        check(&liveness, 15_000, &[0]);
+    }
+
+    #[test]
+    fn connected_worker_without_a_working_sandbox_is_not_ready() {
+        let worker = wire::Node {
+            id: id(1).to_wire(),
+            name: "worker".into(),
+            role: Role::Worker.into(),
+            description: Some(wire::NodeDescription {
+                sandbox_error: "cannot mount".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let mut state = State::default();
+        crate::testing::commit(&mut state, vec![bulkhead_raft::state::create(worker)]);
+        for step in plan_node_status(
+            &state,
+            &[id(1)].into(),
+            &LivenessVerdict::Down(BTreeSet::new()),
+            0,
+        )
+        .steps
+        {
+            crate::testing::commit(&mut state, step.changes);
+        }
+        let record = state.node(id(1)).expect("listed");
+        assert_eq!(
+            (record.status(), &*record.status_reason),
+            (NodeStatus::NotReady, "cannot mount")
+        );
+    }
+
+    #[test]
+    fn stale_report_does_not_revive_worker() {
+        let mut liveness = with_workers(1);
+        liveness.retain(|node| node != id(0));
+        liveness.record_heartbeat(id(0), Duration::from_secs(3), millis(4_000));
+        check(&liveness, 4_000, &[]);
+        liveness.record_heartbeat(id(0), Duration::ZERO, millis(4_000));
+        check(&liveness, 6_500, &[0]);
+    }
+
+    #[test]
+    fn new_leader_extends_deadlines() {
+        let liveness = FailureDetector::for_new_leader([id(0)], START, true, TIMEOUT);
+        check(&liveness, 4_499, &[]);
+        check(&liveness, 4_500, &[0]);
+    }
+
+    /// A worker that could not reach any manager for minutes tries each in turn, seconds apart.
+    #[test]
+    fn grace_after_outage_ends_with_first_heartbeat() {
+        let mut liveness = FailureDetector::for_new_leader([id(0), id(1)], START, false, TIMEOUT);
+        check(&liveness, 29_999, &[]);
+        liveness.record_heartbeat(id(0), Duration::ZERO, millis(3_000));
+        check(&liveness, 5_499, &[]);
+        check(&liveness, 5_500, &[0]);
+        check(&liveness, 30_000, &[0, 1]);
+    }
+
+    #[test]
+    fn lost_reporter_extensions_do_not_accumulate() {
+        let mut liveness = with_workers(2);
+        liveness.reporter_lost([id(0)], millis(2_000));
+        liveness.reporter_lost([id(0)], millis(2_000));
+        check(&liveness, 3_999, &[1]);
+        check(&liveness, 4_000, &[0, 1]);
+    }
+
+    #[test]
+    fn mass_timeout_freezes_evictions() {
+        check(&with_workers(3), 2_500, &[0, 1, 2]);
+        check_frozen(&with_workers(4), 4, 4, &[0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn freeze_uses_percentage_and_counts_imminent_timeouts() {
+        let with_silent = |silent: u8| {
+            let mut liveness = with_workers(30);
+            (silent..30)
+                .for_each(|number| liveness.record_heartbeat(id(number), Duration::ZERO, millis(2_500)));
+            liveness
+        };
+        check(&with_silent(6), 2_500, &[0, 1, 2, 3, 4, 5]);
+        check_frozen(&with_silent(7), 7, 30, &[0, 1, 2, 3, 4, 5, 6]);
+        let mut staggered = with_workers(1);
+        (1..4).for_each(|number| staggered.record_heartbeat(id(number), Duration::ZERO, millis(900)));
+        check_frozen(&staggered, 4, 4, &[0]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Builds the changes that remove or quarantine a node, covering its record, keys and tasks.
+
+use bulkhead_proto::NodeId;
+use bulkhead_proto::wire::{self, change::Change};
+use bulkhead_raft::state::{Key, State, replace};
+
+use super::task;
+use crate::queries;
+
+/// Returns the changes that remove a node: mark its tasks as lost and delete its record, which revokes its
+/// keys.
+pub(crate) fn remove_node(state: &State, id: NodeId, now_ms: i64) -> Vec<wire::Change> {
+    let gone = Change::Delete(Key::new(wire::Kind::Node, *id.as_bytes()).to_wire());
+    lost_tasks(state, id, now_ms).chain([gone.into()]).collect()
+}
+
+/// Returns the changes that quarantine a node: revoke its keys, mark its tasks as lost, and drain it. The
+/// node's record is kept, with the time of the quarantine.
+pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i64) -> Vec<wire::Change> {
+    let kept = wire::Node {
+        keys: Vec::new(),
+        quarantined_at: now_ms,
+        // A quarantined manager receives no new key ring epochs.
+        envelope_key: Vec::new(),
+        opened_epoch: 0,
+        availability: wire::Availability::Drain.into(),
+        ..node.clone()
+    };
+    lost_tasks(state, id, now_ms).chain([replace(kept)]).collect()
+}
+
+/// Returns the changes that mark the node's live tasks as lost. They must share a transaction with the node's
+/// deletion, which is rejected while the node has live tasks.
+pub(super) fn lost_tasks(state: &State, node: NodeId, now_ms: i64) -> impl Iterator<Item = wire::Change> {
+    let live = queries::tasks_of(state, node).filter(|task| task.is_live());
+    live.map(move |task| replace(task::lost(task, "its node was removed from the cluster", now_ms)))
+}

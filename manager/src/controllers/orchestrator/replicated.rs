@@ -1,0 +1,533 @@
+//! Reconciles the desired slots of each service with the tasks that fill them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::limits;
+use bulkhead_proto::object::{self, current_spec, with_task_template};
+use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
+use bulkhead_raft::state::{State, replace, unchanged};
+
+use super::DirtySlots;
+use super::cron::DueRuns;
+use super::desired_slots::{DesiredSlots, next_dependency_check};
+use super::enforcer::{Eviction, PlacementRules};
+use super::plan::{Plan, Step};
+use super::restart::{self, RestartDecision};
+use super::{revision, task, update};
+use crate::controllers::scheduler::SchedulerCache;
+use crate::queries::find_port_conflict;
+
+/// The tasks of a service by slot, oldest attempt first.
+pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
+
+/// Tasks to delete, by id.
+type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
+
+/// Maximum number of slots of one service to change per pass.
+const MAX_SLOTS_PER_PASS: usize = 4_096;
+/// Maximum number of tasks of surplus slots to delete per pass. They share one step, because the service is
+/// updated with them.
+const MAX_DELETIONS_PER_PASS: usize = 500;
+
+/// Returns the tasks of the dirty and surplus slots. Marks all slots as dirty for a service that is global,
+/// updating or being removed, because each slot then depends on the others.
+fn collect_slots<'a>(
+    cache: &'a SchedulerCache,
+    service: &wire::Service,
+    dirty: &mut DirtySlots,
+) -> Slots<'a> {
+    let updating = update::is_in_progress(service);
+    let latest = current_spec(service);
+    if service.removing || updating || latest.is_some_and(|spec| spec.global) {
+        *dirty = DirtySlots::all();
+    }
+    let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
+    let from = dirty.from().map_or(surplus, |from| from.min(surplus));
+    let mut slots = Slots::new();
+    let single = dirty.single().filter(|slot| *slot < from);
+    let single = single.flat_map(|slot| cache.tasks_of(service, slot..=slot));
+    for task in single.chain(cache.tasks_of(service, from..=u32::MAX)) {
+        slots.entry(task.slot).or_default().push(task);
+    }
+    slots
+}
+
+/// Reconciles one service at `now_ms` (Unix milliseconds): fills, replaces, empties and cleans up its dirty
+/// slots. Placement is left to the scheduler. On return, `dirty` holds the slots that did not fit in this
+/// plan.
+pub(crate) fn plan(
+    cache: &SchedulerCache,
+    service: &wire::Service,
+    dirty: &mut DirtySlots,
+    now_ms: i64,
+) -> Plan {
+    let state = cache.state();
+    let slots = collect_slots(cache, service, dirty);
+    let tasks = slots.values().flatten();
+    let mut plan: Plan = tasks.filter_map(|task| mark_lost(state, task, now_ms)).collect();
+    match ReconcilePass::new(state, service, now_ms) {
+        Some(pass) => plan.append(pass.run(&slots, dirty)),
+        None => *dirty = DirtySlots::default(), // the service has no spec
+    }
+    plan
+}
+
+/// Marks a live task as lost if its node is down, so that its slot is refilled elsewhere.
+fn mark_lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
+    let node = task
+        .is_live()
+        .then(|| state.by_id::<wire::Node>(&task.node_id))??;
+    (node.status() == wire::NodeStatus::Down).then(|| {
+        let why = format!("node {} is down: {}", node.name, node.status_reason);
+        Step {
+            // Do not apply if the node has reconnected in the meantime.
+            preconditions: vec![unchanged(node)],
+            changes: vec![replace(task::lost(task, &why, now_ms))],
+        }
+    })
+}
+
+/// One reconciliation pass over one service.
+struct ReconcilePass<'a> {
+    state: &'a State,
+    service: &'a wire::Service,
+    /// Version number of the latest spec.
+    latest_version: u64,
+    spec: &'a wire::ServiceSpec,
+    /// The effective update policy.
+    policy: wire::UpdatePolicy,
+    rules: PlacementRules<'a>,
+    now_ms: i64,
+    /// Number of terminated tasks to keep per slot.
+    history: usize,
+}
+
+impl<'a> ReconcilePass<'a> {
+    fn new(state: &'a State, service: &'a wire::Service, now_ms: i64) -> Option<Self> {
+        let newest = service.versions.last()?;
+        let settings = state.cluster().and_then(|cluster| cluster.settings.as_ref());
+        let history = settings.map_or(0, |settings| settings.task_history);
+        let spec = newest.spec.as_ref()?;
+        Some(Self {
+            state,
+            service,
+            latest_version: newest.number,
+            spec,
+            policy: update::policy(service, spec),
+            rules: PlacementRules::of(state, service),
+            now_ms,
+            history: match usize::try_from(history).unwrap_or(usize::MAX) {
+                0 => limits::TASK_HISTORY,
+                configured => configured,
+            },
+        })
+    }
+
+    fn run(&self, slots: &Slots<'_>, dirty: &mut DirtySlots) -> Plan {
+        let mut plan = Plan::default();
+        if self.service.removing && slots.is_empty() {
+            plan.steps.push(Step::deleting(self.service));
+            *dirty = DirtySlots::default();
+            return plan;
+        }
+        let is_new = slots.is_empty() && self.service.attempt_floor == 0;
+        if is_new
+            && !self.service.removing
+            && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
+        {
+            plan.wake_at(at);
+            *dirty = DirtySlots::default();
+            return plan;
+        }
+        let mut desired = DesiredSlots::of(self.state, self.service, self.spec, slots);
+        let schedule = self.spec.schedule.as_ref().filter(|_| !self.service.removing);
+        let due = schedule.map(|schedule| DueRuns::of(schedule, self.service, self.now_ms));
+        let update = match &due {
+            _ if self.service.removing => update::UpdateDecision::default(),
+            Some(due) => update::plan_scheduled(self.service, due, slots, self.now_ms),
+            None => update::plan(
+                self.service,
+                self.latest_version,
+                self.spec,
+                &desired,
+                slots,
+                self.now_ms,
+            ),
+        };
+        let wakes = [update.wake_at_ms, self.takes_over_at(slots)];
+        wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
+        // Handle surplus slots first, to free resources for the desired ones.
+        let surplus = || {
+            let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
+            surplus.map(|(_, tasks)| tasks)
+        };
+        let kept = match self.service.removing {
+            true => 0,
+            false => limits::MAX_RETAINED_SLOTS,
+        };
+        let to_delete = deletable_tasks(surplus(), kept);
+        let retired = surplus().filter_map(|tasks| self.retire_slot(tasks, &to_delete));
+        plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
+        let kept = dirty
+            .is_all()
+            .then(|| kept_versions(self.service, self.latest_version, slots));
+        // Store a global service's slot count as its replica count, so that other components need no special
+        // case.
+        let replicas = self.spec.global.then(|| desired.count());
+        let replicas = replicas.filter(|count| !self.service.removing && *count != self.spec.replicas);
+        let (status, back) = match (update.status, update.roll_back.then(|| self.rollback_spec())) {
+            (status, None) => (status, None),
+            (status, Some(Ok(back))) => (status, Some(back)),
+            (status, Some(Err(why))) => (status.map(|status| update::rollback_failed(status, &why)), None),
+        };
+        let rolls_back = back.is_some(); // further planning for this spec would be obsolete
+        plan.steps
+            .extend(self.update_service(kept, &to_delete, status, replicas, back));
+        if rolls_back {
+            return plan;
+        }
+        while plan.steps.len() < MAX_SLOTS_PER_PASS
+            && let Some(slot) = desired.next(dirty)
+        {
+            plan.steps.extend(match slots.get(&slot) {
+                Some(tasks) => self.reconcile_slot(tasks, update.renew.contains(&slot)),
+                None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
+                None => Some(self.fill(slot)),
+            });
+        }
+        plan
+    }
+
+    /// Returns the spec to roll back to. Fails if there is none, or if another service now publishes one of
+    /// its ports.
+    fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
+        let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
+        let back = with_task_template(self.spec, older.ok_or("there is no previous spec")?);
+        let others = self.state.services().filter_map(current_spec);
+        let others = others.filter(|other| other.name != self.spec.name);
+        match find_port_conflict(others, &back, &self.spec.ports) {
+            None => Ok(back),
+            Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
+        }
+    }
+
+    /// Returns an empty step that requires the service to be unchanged.
+    fn step(&self) -> Step {
+        let mut step = Step::default();
+        step.unless_changed(self.service);
+        step
+    }
+
+    /// Creates the first attempt for an empty slot.
+    fn fill(&self, slot: u32) -> Step {
+        let mut step = self.step();
+        step.create(self.task(slot, self.service.attempt_floor + 1, self.latest_version));
+        step
+    }
+
+    /// Builds a new task.
+    fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
+        wire::Task {
+            id: task::id(&self.service.id, slot, attempt),
+            slot,
+            attempt,
+            service_id: self.service.id.clone(),
+            spec_version,
+            desired: DesiredState::Running.into(),
+            desired_since: self.now_ms,
+            // The earliest index at which the task can be committed, so later tasks get higher fences.
+            fence: self.state.index() + 1,
+            ..Default::default()
+        }
+    }
+
+    /// Marks the tasks of a surplus slot for removal. The latest one is marked even if it has terminated, so
+    /// that the slot is refilled like a new one if it is needed again.
+    fn retire_slot(&self, tasks: &[&wire::Task], to_delete: &TasksToDelete<'_>) -> Option<Step> {
+        let mut step = self.step();
+        let (newest, older) = tasks.split_last()?;
+        let live = older.iter().filter(|task| !task::is_over(task));
+        for task in live.chain([newest]) {
+            if task.desired() < DesiredState::Remove && !to_delete.contains_key(&task.id[..]) {
+                step.replace(task::with_desired_state(task, DesiredState::Remove, self.now_ms));
+            }
+        }
+        step.if_any()
+    }
+
+    /// Reconciles a desired slot: keeps, stops or replaces its latest task, and trims its history.
+    fn reconcile_slot(&self, tasks: &[&wire::Task], renew: bool) -> Option<Step> {
+        let (head, older) = tasks.split_last()?;
+        let mut step = self.step();
+        let eviction = self.rules.eviction(self.state, head);
+        let moves = renew || (eviction == Eviction::Graceful && can_overlap_when_moved(self.spec));
+        let (before, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
+            older.iter().rev().partition(|old| !task::is_over(old));
+        // Keep the first replacement of an evicted task: it records when the wait began.
+        let first = before
+            .iter()
+            .filter_map(|old| first_after(tasks, old))
+            .min_by_key(|task| task.attempt);
+        for old in history.into_iter().skip(self.history) {
+            if first.is_none_or(|first| first.id != old.id) {
+                step.delete(old);
+            }
+        }
+        if !before.is_empty() {
+            self.reconcile_overlapping(head, tasks, &before, renew, &mut step);
+        } else if !head.is_live() {
+            let survivor = older.iter().rev().copied().find(|old| outlived(old, head));
+            // If the failed replacement never took over, restart from the task that was serving.
+            let like = survivor.filter(|_| self.is_paused() && !renew && update::has_failed(head, self.spec));
+            self.replace_terminated(head, like.unwrap_or(head), renew, &mut step);
+        } else if moves && head.state() == TaskState::Running && starts_first(self.spec, &self.policy) {
+            let number = if renew {
+                self.latest_version
+            } else {
+                head.spec_version
+            };
+            step.create(self.next(head, number));
+        } else if renew && task::is_over(head) {
+            // The task was unassigned when it was read, but the scheduler may have assigned it since.
+            step.unless_changed(*head);
+            self.shut_down(head, &mut step);
+            step.create(self.next(head, self.latest_version));
+        } else if renew || eviction != Eviction::No {
+            self.shut_down(head, &mut step);
+        }
+        step.if_any()
+    }
+
+    /// Reconciles a slot whose latest task was started while its predecessors were still running.
+    fn reconcile_overlapping(
+        &self,
+        head: &wire::Task,
+        tasks: &[&wire::Task],
+        before: &[&wire::Task],
+        renew: bool,
+        step: &mut Step,
+    ) {
+        let predecessor_runs = before.iter().any(|old| old.desired() < DesiredState::Shutdown);
+        let starts_first = starts_first(self.spec, &self.policy);
+        // A task that is only being moved is restarted normally.
+        let is_update = before.iter().any(|old| old.spec_version != head.spec_version);
+        let failed = update::has_failed(head, self.spec) && !renew && is_update;
+        let is_ready = self.is_ready_at(head).is_some_and(|at| at <= self.now_ms);
+        let mut stop_predecessors = is_ready && !renew;
+        if head.is_live() {
+            // If the latest task is already the only one serving, keep it until its predecessors have
+            // stopped. Its own replacement then starts alongside it.
+            let works = starts_first && !predecessor_runs && head.state() == TaskState::Running;
+            let eviction = self.rules.eviction(self.state, head);
+            if ((renew || eviction == Eviction::Graceful) && !works) || eviction == Eviction::Immediate {
+                self.shut_down(head, step);
+            }
+        } else if failed && (predecessor_runs || self.is_paused()) {
+            // The predecessor keeps serving, unless the update policy continues on failure.
+            stop_predecessors |= update::continues_on_failure(&self.policy);
+        } else if starts_first {
+            self.replace_terminated(head, head, renew, step);
+        } else {
+            stop_predecessors = true; // they must stop before the next attempt
+        }
+        for old in before {
+            let is_evicted = match self.rules.eviction(self.state, old) {
+                Eviction::No => false,
+                Eviction::Graceful => !starts_first || eviction_deadline(tasks, old) <= self.now_ms,
+                Eviction::Immediate => true,
+            };
+            if stop_predecessors || is_evicted {
+                self.shut_down(old, step);
+            }
+        }
+    }
+
+    fn is_paused(&self) -> bool {
+        self.service.update_state() == UpdateState::Paused
+    }
+
+    fn shut_down(&self, task: &wire::Task, step: &mut Step) {
+        if task.desired() < DesiredState::Shutdown {
+            step.replace(task::with_desired_state(
+                task,
+                DesiredState::Shutdown,
+                self.now_ms,
+            ));
+        }
+    }
+
+    /// Returns the time at which a serving task has been up long enough to take over.
+    fn is_ready_at(&self, head: &wire::Task) -> Option<i64> {
+        head.is_serving()
+            .then(|| update::monitor_deadline(head, &self.policy))
+    }
+
+    /// Returns the next time at which a replacement takes over from its predecessor, or an evicted task stops
+    /// waiting for its replacement.
+    fn takes_over_at(&self, slots: &Slots<'_>) -> Option<i64> {
+        let deadlines = slots.values().flat_map(|tasks| {
+            let (head, older) = tasks.split_last()?;
+            let mut before = older.iter().filter(|old| !task::is_over(old)).peekable();
+            before.peek()?;
+            let mut leaving = before.filter(|old| self.rules.eviction(self.state, old) == Eviction::Graceful);
+            Some([
+                self.is_ready_at(head),
+                leaving.next().map(|old| eviction_deadline(tasks, old)),
+            ])
+        });
+        let deadlines = deadlines.flatten().flatten();
+        deadlines.filter(|at| *at > self.now_ms).min()
+    }
+
+    /// Creates the successor of a terminated task. `like` is the task that determines its spec version and
+    /// restart count.
+    fn replace_terminated(&self, head: &wire::Task, like: &wire::Task, renew: bool, step: &mut Step) {
+        let mut next = self.next(head, self.latest_version);
+        if !renew && head.desired() != DesiredState::Remove {
+            // Only the updater moves a slot to another spec, unless the old spec no longer exists.
+            if self
+                .service
+                .versions
+                .iter()
+                .any(|version| version.number == like.spec_version)
+            {
+                next.spec_version = like.spec_version;
+            }
+            match restart::decide(like, self.spec) {
+                RestartDecision::Refill => next.restarts = like.restarts,
+                RestartDecision::Restart { delay_ms, restarts } => {
+                    next.start_after = self.now_ms.saturating_add(delay_ms);
+                    next.restarts = restarts;
+                }
+                RestartDecision::Nothing => return,
+            }
+        }
+        self.shut_down(head, step);
+        step.create(next);
+    }
+
+    /// Builds the attempt that follows `head`.
+    fn next(&self, head: &wire::Task, spec_version: u64) -> wire::Task {
+        self.task(head.slot, head.attempt + 1, spec_version)
+    }
+
+    /// Returns the step that updates the service itself and deletes the tasks of retired slots. `kept` lists
+    /// the spec versions to keep, and is known only after a pass over all slots.
+    fn update_service(
+        &self,
+        kept: Option<BTreeSet<u64>>,
+        gone: &TasksToDelete<'_>,
+        status: Option<wire::UpdateStatus>,
+        replicas: Option<u32>,
+        back: Option<wire::ServiceSpec>,
+    ) -> Option<Step> {
+        // Never reuse an attempt number, because workers remember task ids.
+        let used = gone.values().map(|task| task.attempt).max().unwrap_or(0);
+        let floor = used.max(self.service.attempt_floor);
+        let is_kept =
+            |version: &wire::ServiceVersion| kept.as_ref().is_none_or(|kept| kept.contains(&version.number));
+        let same = self.service.versions.iter().all(is_kept) && floor == self.service.attempt_floor;
+        if same && status.is_none() && gone.is_empty() && replicas.is_none() {
+            return None;
+        }
+        let mut step = self.step();
+        for task in gone.values() {
+            if task.is_live() {
+                step.unless_changed(*task); // the task was unassigned when it was read
+            }
+            step.delete(*task);
+        }
+        let mut service = self.service.clone();
+        service.versions.retain(is_kept);
+        service.attempt_floor = floor;
+        let newest = service
+            .versions
+            .last_mut()
+            .and_then(|version| version.spec.as_mut());
+        if let Some((spec, replicas)) = newest.zip(replicas) {
+            spec.replicas = replicas;
+        }
+        service.update = status.or(service.update);
+        let back = back.map(|spec| revision::version(self.latest_version + 1, spec, self.now_ms));
+        service.versions.extend(back);
+        step.replace(service);
+        Some(step)
+    }
+}
+
+/// Returns whether `old`, a task of another spec, was still serving when its replacement failed, or exited on
+/// its own while the replacement existed. Compares log indexes, because the managers' clocks differ.
+fn outlived(old: &wire::Task, head: &wire::Task) -> bool {
+    let (Some(old_meta), Some(meta)) = (&old.meta, &head.meta) else {
+        return false;
+    };
+    let by_itself = old.desired() < DesiredState::Shutdown && old_meta.version > meta.created_index;
+    old.spec_version != head.spec_version && (by_itself || old_meta.version > meta.version)
+}
+
+/// Returns the time until which an evicted task waits for a replacement, regardless of how often the
+/// replacement restarts.
+fn eviction_deadline(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
+    let longest = millis(limits::MOVE_TIMEOUT);
+    first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(longest))
+}
+
+/// Returns the first known attempt after `old`.
+fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wire::Task> {
+    tasks.iter().copied().find(|task| task.attempt > old.attempt)
+}
+
+/// Returns whether a task may briefly run twice while it moves. False for jobs, whose work would be done
+/// twice.
+pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
+    let restart = spec.restart.unwrap_or_default();
+    let ends = bulkhead_proto::restart::condition(&restart) != wire::RestartCondition::Any;
+    !ends && !restart.once && spec.schedule.is_none()
+}
+
+/// Returns whether a new task may run alongside the one that it replaces. Two writers would corrupt a volume,
+/// and a per-node replica limit may not allow both.
+fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
+    let mut volumes = spec.volumes.iter();
+    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
+    policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
+}
+
+/// Returns the tasks to delete from surplus slots in which nothing can be running. Keeps the last task of the
+/// `kept` most recently terminated slots, so that their logs stay readable.
+fn deletable_tasks<'t, 'a: 't>(
+    surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
+    kept: usize,
+) -> TasksToDelete<'a> {
+    let over = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
+    let over: Vec<_> = over.collect();
+    let heads = over.iter().filter_map(|tasks| tasks.last().copied());
+    let mut heads: Vec<&wire::Task> = heads.filter(|task| !task.node_id.is_empty()).collect();
+    heads.sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
+    let kept: BTreeSet<&[u8]> = heads.iter().take(kept).map(|task| &task.id[..]).collect();
+    let gone = over.into_iter().flatten().map(|task| (&task.id[..], *task));
+    gone.filter(|(id, _)| !kept.contains(id))
+        .take(MAX_DELETIONS_PER_PASS)
+        .collect()
+}
+
+/// Returns the spec versions to keep: the latest, the rollback target, those of live tasks and of each slot's
+/// latest task, and as many versions of historical tasks as leave space for one more. The last task of a
+/// retired slot counts as history.
+fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
+    let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
+    let heads = slots.values().filter_map(|tasks| tasks.last());
+    let heads = heads.filter(|task| task.is_live() || task.desired() < DesiredState::Remove);
+    let live = slots.values().flatten().filter(|task| task.is_live());
+    let mut kept: BTreeSet<u64> = heads.chain(live).map(|task| task.spec_version).collect();
+    kept.insert(newest);
+    kept.extend(object::rollback_target(service).map(|version| version.number));
+    let history: BTreeSet<u64> = slots.values().flatten().map(|task| task.spec_version).collect();
+    for number in history.into_iter().rev() {
+        if kept.len() + 1 < limits::MAX_SPEC_VERSIONS {
+            kept.insert(number);
+        }
+    }
+    kept.intersection(&known).copied().collect()
+}

@@ -1,0 +1,207 @@
+//! Decides whether and when a terminated task is replaced.
+//!
+//! The restart policy covers only exits of the application. If the node was lost or the cluster stopped the
+//! task, the slot is refilled immediately regardless of the restart condition, and no attempt is counted. The
+//! same holds for a task that its host stopped during a shutdown.
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::wire::{self, DesiredState, TaskState};
+use bulkhead_proto::{limits, restart};
+
+/// Minimum restart delay, so that an application that exits immediately cannot flood the Raft log.
+const MIN_DELAY_MS: i64 = 100;
+
+/// The action to take after a task terminates.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RestartDecision {
+    /// Replace the task immediately, without counting a restart.
+    Refill,
+    /// Replace the task after `delay_ms`. `restarts` is the slot's new restart count.
+    Restart { delay_ms: i64, restarts: u32 },
+    /// Do not replace the task: it has completed, or the policy allows no more restarts.
+    Nothing,
+}
+
+/// Decides what follows a task that [cannot be running](super::task::is_over).
+pub(super) fn decide(ended: &wire::Task, spec: &wire::ServiceSpec) -> RestartDecision {
+    let state = ended.state();
+    let policy = spec.restart.unwrap_or_default();
+    let by_cluster = state == TaskState::Shutdown && ended.desired() >= DesiredState::Shutdown;
+    if by_cluster || state == TaskState::Lost {
+        return if policy.once {
+            RestartDecision::Nothing
+        } else {
+            RestartDecision::Refill
+        };
+    }
+    if state == TaskState::Shutdown {
+        // Its host stopped it. The delay keeps a worker that reports this repeatedly from filling the log.
+        let replacement = RestartDecision::Restart {
+            delay_ms: MIN_DELAY_MS,
+            restarts: ended.restarts,
+        };
+        return if policy.once {
+            RestartDecision::Nothing
+        } else {
+            replacement
+        };
+    }
+    if ended.is_live() {
+        return RestartDecision::Refill; // never assigned, so it did not exit on its own
+    }
+    let restarts = match outlasted_window(ended, policy.window_ms) {
+        true => 0,
+        false => ended.restarts,
+    };
+    if !restart::should_restart(state, restarts, &policy) {
+        return RestartDecision::Nothing;
+    }
+    let delay = match spec.restart {
+        Some(policy) => i64::try_from(policy.delay_ms).unwrap_or(i64::MAX),
+        None => millis(limits::RESTART_DELAY),
+    };
+    RestartDecision::Restart {
+        delay_ms: delay.max(MIN_DELAY_MS),
+        restarts: restarts + 1,
+    }
+}
+
+/// Returns whether the task ran for at least the policy's window, which resets the restart count.
+fn outlasted_window(ended: &wire::Task, window_ms: u64) -> bool {
+    let began = ended.desired_since.max(ended.start_after);
+    let ran = ended.meta.as_ref().map_or(0, |meta| meta.updated_at - began);
+    window_ms > 0 && u64::try_from(ran).is_ok_and(|ran| ran >= window_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::RestartCondition;
+
+    use super::*;
+
+    const DELAY: RestartDecision = RestartDecision::Restart {
+        delay_ms: 7_000,
+        restarts: 1,
+    };
+
+    #[track_caller]
+    fn check(
+        condition: RestartCondition,
+        max: u32,
+        state: TaskState,
+        shutdown_requested: bool,
+        restarts: u32,
+        next: RestartDecision,
+    ) {
+        let desired = if shutdown_requested {
+            DesiredState::Shutdown
+        } else {
+            DesiredState::Running
+        };
+        let ended = wire::Task {
+            node_id: vec![1; 16],
+            desired: desired.into(),
+            restarts,
+            status: Some(wire::TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let spec = wire::ServiceSpec {
+            restart: Some(wire::RestartPolicy {
+                condition: condition.into(),
+                delay_ms: 7_000,
+                max_attempts: max,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        assert_eq!(
+            super::decide(&ended, &spec),
+            next,
+            "{condition:?} {max} {state:?} {shutdown_requested} {restarts}"
+        );
+    }
+
+    #[test]
+    fn restart_condition_applies_only_to_application_exits() {
+        use RestartCondition::{Any, None, OnFailure, Unspecified};
+        use TaskState::{Complete, Failed, Lost, Rejected, Shutdown};
+        for (condition, state, expected) in [
+            (Unspecified, Complete, DELAY),
+            (Any, Complete, DELAY),
+            (Any, Failed, DELAY),
+            (OnFailure, Complete, RestartDecision::Nothing),
+            (OnFailure, Failed, DELAY),
+            (OnFailure, Rejected, DELAY),
+            (None, Complete, RestartDecision::Nothing),
+            (None, Failed, RestartDecision::Nothing),
+            (None, Lost, RestartDecision::Refill),
+        ] {
+            check(condition, 0, state, false, 0, expected);
+        }
+        check(None, 0, Shutdown, true, 0, RestartDecision::Refill);
+        check(None, 0, Complete, true, 0, RestartDecision::Nothing);
+    }
+
+    #[test]
+    fn task_stopped_by_its_host_is_replaced_under_any_condition_without_counting_an_attempt() {
+        for condition in [
+            RestartCondition::Any,
+            RestartCondition::OnFailure,
+            RestartCondition::None,
+        ] {
+            let replacement = RestartDecision::Restart {
+                delay_ms: MIN_DELAY_MS,
+                restarts: 2,
+            };
+            check(condition, 2, TaskState::Shutdown, false, 2, replacement);
+        }
+    }
+
+    #[test]
+    fn lost_node_does_not_count_as_attempt() {
+        use RestartCondition::Any;
+        let second = RestartDecision::Restart {
+            delay_ms: 7_000,
+            restarts: 2,
+        };
+        check(Any, 2, TaskState::Failed, false, 1, second);
+        check(Any, 2, TaskState::Failed, false, 2, RestartDecision::Nothing);
+        check(Any, 2, TaskState::Lost, false, 2, RestartDecision::Refill);
+    }
+
+    #[test]
+    fn window_resets_restart_count_and_run_once_task_is_not_replaced() {
+        let ended = |state: TaskState, ran_ms: i64| wire::Task {
+            node_id: vec![1; 16],
+            restarts: 2,
+            desired_since: 1_000,
+            meta: Some(wire::Meta {
+                updated_at: 1_000 + ran_ms,
+                ..Default::default()
+            }),
+            status: Some(wire::TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let policy = |once| wire::ServiceSpec {
+            restart: Some(wire::RestartPolicy {
+                delay_ms: 7_000,
+                max_attempts: 2,
+                window_ms: 5_000,
+                once,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let next = |state, ran_ms, once| super::decide(&ended(state, ran_ms), &policy(once));
+        assert_eq!(next(TaskState::Failed, 4_999, false), RestartDecision::Nothing);
+        assert_eq!(next(TaskState::Failed, 5_000, false), DELAY);
+        assert_eq!(next(TaskState::Lost, 0, false), RestartDecision::Refill);
+        assert_eq!(next(TaskState::Lost, 0, true), RestartDecision::Nothing);
+    }
+}

@@ -1,0 +1,188 @@
+//! Property test: for any sequence of events, the invariants of [`super::world`] hold after each commit, and
+//! once the faults stop the cluster converges to the desired state.
+
+use bulkhead_proto::wire::{
+    Availability, DesiredState, RestartCondition, RestartPolicy, Task, TaskState, UpdatePolicy, UpdateState,
+};
+use proptest::prelude::*;
+
+use super::world::World;
+use crate::controllers::leader::{WorkQueue, pack};
+use crate::controllers::orchestrator::Step;
+use crate::controllers::scheduler::{self, SchedulerCache};
+
+#[derive(Debug, Clone)]
+enum Event {
+    Scale(u32),
+    Update(u8),
+    UpdateToBad,
+    Drain(u8),
+    Pause(u8),
+    Activate(u8),
+    Lose(u8),
+    Regain(u8),
+    Fail(usize),
+    Complete(usize),
+    Wait(i64),
+    Work,
+    Pass,
+    /// A leader commits half of its plan and then fails.
+    HalfPass,
+    Place,
+    /// A task is marked for eviction.
+    Move(usize),
+    /// A leader proposes a plan and gets no response.
+    Propose,
+    /// The delayed proposal is committed, unless its preconditions no longer hold.
+    Commit,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let node = 1u8..=4;
+    prop_oneof![
+        1 => (0u32..6).prop_map(Event::Scale),
+        1 => any::<u8>().prop_map(Event::Update),
+        1 => Just(Event::UpdateToBad),
+        1 => node.clone().prop_map(Event::Drain),
+        1 => node.clone().prop_map(Event::Pause),
+        1 => node.clone().prop_map(Event::Activate),
+        1 => node.clone().prop_map(Event::Lose),
+        1 => node.prop_map(Event::Regain),
+        1 => (0usize..8).prop_map(Event::Move),
+        2 => (0usize..8).prop_map(Event::Fail),
+        1 => (0usize..8).prop_map(Event::Complete),
+        2 => (0i64..8_000).prop_map(Event::Wait),
+        6 => Just(Event::Work),
+        6 => Just(Event::Pass),
+        2 => Just(Event::HalfPass),
+        1 => Just(Event::Place),
+        2 => Just(Event::Propose),
+        2 => Just(Event::Commit),
+    ]
+}
+
+fn spec(replicas: u32, user: &str, start_first: bool) -> bulkhead_proto::wire::ServiceSpec {
+    let mut spec = World::spec(replicas, user);
+    spec.restart = Some(RestartPolicy {
+        condition: RestartCondition::Any.into(),
+        delay_ms: 500,
+        max_attempts: 0,
+        ..Default::default()
+    });
+    spec.update = Some(UpdatePolicy {
+        parallelism: 2,
+        monitor_ms: 1_000,
+        start_first,
+        ..Default::default()
+    });
+    spec
+}
+
+fn terminate(world: &mut World, pick: usize, state: TaskState) {
+    let live: Vec<_> = world
+        .tasks()
+        .into_iter()
+        .filter(|task| task.is_live() && !task.node_id.is_empty())
+        .collect();
+    if let Some(task) = live.get(pick) {
+        world.observe(task, state);
+    }
+}
+
+/// The most recently requested spec, and the proposals that are still in flight.
+struct Scenario {
+    replicas: u32,
+    user: String,
+    start_first: bool,
+    in_flight: Vec<Step>,
+}
+
+fn apply_event(world: &mut World, event: &Event, scenario: &mut Scenario) {
+    match event {
+        Event::Scale(count) => scenario.replicas = *count,
+        Event::Update(number) => scenario.user = format!("good-{number}"),
+        Event::UpdateToBad => scenario.user = "bad".into(),
+        _ => {}
+    }
+    match event {
+        Event::Scale(_) | Event::Update(_) | Event::UpdateToBad => {
+            world.revise(spec(scenario.replicas, &scenario.user, scenario.start_first));
+        }
+        Event::Drain(node) => world.change_node(*node, |node| node.availability = Availability::Drain.into()),
+        Event::Pause(node) => world.change_node(*node, |node| node.availability = Availability::Pause.into()),
+        Event::Activate(node) => {
+            world.change_node(*node, |node| node.availability = Availability::Active.into());
+        }
+        Event::Lose(node) => world.lose(*node),
+        Event::Regain(node) => world.regain(*node),
+        Event::Move(pick) => {
+            let runs =
+                |task: &Task| task.state() == TaskState::Running && task.desired() == DesiredState::Running;
+            let running = world.tasks().into_iter().filter(runs).nth(*pick);
+            if let Some(mut moved) = running {
+                moved.eviction_reason = "evicted by the test".into();
+                world.commit(|step| step.replace(moved));
+            }
+        }
+        Event::Fail(pick) => terminate(world, *pick, TaskState::Failed),
+        Event::Complete(pick) => terminate(world, *pick, TaskState::Complete),
+        Event::Wait(ms) => world.now_ms += ms,
+        Event::Work => world.work(),
+        Event::Pass => {
+            world.pass();
+        }
+        Event::HalfPass => {
+            let mut steps = world.plan();
+            steps.truncate(steps.len().div_ceil(2));
+            for batch in pack(steps) {
+                assert_eq!(world.apply(batch), None);
+            }
+            world.queue = WorkQueue::default();
+        }
+        Event::Place => {
+            world.place();
+        }
+        Event::Propose => {
+            scenario.in_flight = world.plan();
+            let board = SchedulerCache::of(world.state.clone());
+            scenario
+                .in_flight
+                .extend(scheduler::plan(&board, world.now_ms).steps);
+        }
+        Event::Commit => {
+            // Apply each step separately, so that a rejected one does not mask the others.
+            for step in scenario.in_flight.drain(..) {
+                for batch in pack(vec![step]) {
+                    let _may_be_rejected = world.apply(batch);
+                }
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
+        let mut scenario = Scenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
+        let mut world = World::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
+        for event in &events {
+            apply_event(&mut world, event, &mut scenario);
+        }
+        let replicas = scenario.replicas;
+        (1..=4).for_each(|node| world.regain(node));
+        // Finally deploy a working spec. Retry, because the version limit may reject it at first.
+        for _ in 0..20 {
+            world.run(10);
+            world.revise(spec(replicas, "last", start_first));
+        }
+        world.run(60);
+        let service = world.service().expect("never removed");
+        let newest = service.versions.last().expect("one").number;
+        let expected: Vec<_> = (1..=replicas).map(|slot| (slot, newest)).collect();
+        prop_assert_eq!(world.running(), expected);
+        prop_assert!(service.update.is_none_or(|update| update.state() == UpdateState::Completed));
+        prop_assert_eq!(&world.plan()[..], &[]);
+    }
+}

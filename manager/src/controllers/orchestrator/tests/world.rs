@@ -1,0 +1,314 @@
+//! An in-memory cluster: the state machine, the leader's planning, and well-behaved workers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{self, DesiredState, TaskState, change::Change as Step_, object::Object as Any};
+use bulkhead_proto::{NodeId, ServiceId, limits};
+use bulkhead_raft::state::{Key, State, Stored as _};
+use prost::Message as _;
+
+use super::super::{plan, revision, task};
+use crate::controllers::leader::{WorkQueue, pack};
+use crate::controllers::orchestrator::{DirtySlots, Step};
+use crate::controllers::scheduler::SchedulerCache;
+use crate::queries::spec_of;
+
+pub(super) const SERVICE: [u8; 16] = [9; 16];
+
+pub(super) fn update_state(world: &World) -> Option<wire::UpdateState> {
+    let status = world.service().expect("there").update?;
+    Some(status.state())
+}
+
+pub(super) struct World {
+    pub(super) state: State,
+    pub(super) now_ms: i64,
+    pub(super) queue: WorkQueue,
+    /// Nodes that act on their assignments.
+    pub(super) reachable: BTreeSet<u8>,
+    created: BTreeSet<Vec<u8>>,
+}
+
+impl World {
+    /// Creates a cluster with ready workers 1 to `nodes`.
+    pub(super) fn new(nodes: u8) -> Self {
+        let mut world = Self {
+            state: State::default(),
+            now_ms: 1_000_000,
+            queue: WorkQueue::default(),
+            reachable: (1..=nodes).collect(),
+            created: BTreeSet::new(),
+        };
+        for node in 1..=nodes {
+            let node = wire::Node {
+                id: vec![node; 16],
+                name: format!("n{node}"),
+                role: wire::Role::Worker.into(),
+                status: wire::NodeStatus::Ready.into(),
+                availability: wire::Availability::Active.into(),
+                ..Default::default()
+            };
+            world.commit(|step| step.create(node));
+        }
+        world
+    }
+
+    pub(super) fn spec(replicas: u32, user: &str) -> wire::ServiceSpec {
+        wire::ServiceSpec {
+            name: "web".into(),
+            replicas,
+            user: user.into(),
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn with_service(nodes: u8, spec: wire::ServiceSpec) -> Self {
+        let mut world = Self::new(nodes);
+        let service = revision::create(ServiceId::from_bytes(SERVICE), spec, world.now_ms);
+        world.commit(|step| step.create(service));
+        world
+    }
+
+    /// Commits a step, and asserts that it is accepted.
+    #[track_caller]
+    pub(super) fn commit(&mut self, fill: impl FnOnce(&mut Step)) {
+        let mut step = Step::default();
+        fill(&mut step);
+        assert_eq!(self.apply(step), None);
+    }
+
+    pub(super) fn apply(&mut self, batch: Step) -> Option<wire::Rejection> {
+        let index = self.state.index() + 1;
+        let creates = batch.changes.iter().filter_map(|change| match &change.change {
+            Some(Step_::Create(wire::Object {
+                object: Some(Any::Task(task)),
+            })) => Some(task.id.clone()),
+            _ => None,
+        });
+        let creates: Vec<_> = creates.collect();
+        let transaction = wire::Transaction {
+            feature_version: 1,
+            request_id: u128::from(index).to_be_bytes().to_vec(),
+            at: self.now_ms,
+            preconditions: batch.preconditions,
+            changes: batch.changes,
+            ..Default::default()
+        };
+        let applied = self.state.apply(index, 1, &transaction.encode_to_vec());
+        let rejection = applied.expect("a supported feature version").outcome.rejection;
+        if rejection.is_none() {
+            let used_once = creates.into_iter().all(|id| self.created.insert(id));
+            assert!(used_once, "an id is used once");
+        }
+        self.check_invariants();
+        rejection
+    }
+
+    /// Returns the steps of a full reconciliation of every service.
+    pub(super) fn plan(&self) -> Vec<Step> {
+        let board = SchedulerCache::of(self.state.clone());
+        let services = self.state.services();
+        let plans = services.map(|service| plan(&board, service, &mut DirtySlots::all(), self.now_ms));
+        plans.flat_map(|plan| plan.steps).collect()
+    }
+
+    /// Runs one pass like the real leader, and returns the number of committed changes.
+    #[track_caller]
+    pub(super) fn pass(&mut self) -> usize {
+        self.queue.follow(&self.state);
+        let decided = self.queue.plan(self.now_ms);
+        self.commit_all(decided.steps) + self.place()
+    }
+
+    #[track_caller]
+    pub(super) fn place(&mut self) -> usize {
+        self.queue.follow(&self.state);
+        let rebuilt = SchedulerCache::of(self.state.clone());
+        assert!(
+            *self.queue.cache() == rebuilt,
+            "the incrementally updated cache equals a rebuilt one"
+        );
+        let placed = self.queue.schedule(self.now_ms);
+        self.commit_all(placed.steps)
+    }
+
+    #[track_caller]
+    fn commit_all(&mut self, steps: Vec<Step>) -> usize {
+        let mut count = 0;
+        for batch in pack(steps) {
+            count += batch.changes.len();
+            assert_eq!(
+                self.apply(batch),
+                None,
+                "a plan from the latest state is accepted"
+            );
+        }
+        count
+    }
+
+    /// Runs passes until there is nothing to do.
+    #[track_caller]
+    pub(super) fn settle(&mut self) {
+        for _ in 0..50 {
+            if self.pass() == 0 {
+                return;
+            }
+        }
+        panic!("planning does not converge: {:?}", self.plan());
+    }
+
+    pub(super) fn tasks(&self) -> Vec<wire::Task> {
+        let mut tasks: Vec<_> = self.state.tasks().cloned().collect();
+        tasks.sort_by_key(|task| (task.slot, task.attempt));
+        tasks
+    }
+
+    pub(super) fn head(&self, slot: u32) -> wire::Task {
+        let tasks = self.tasks();
+        tasks
+            .into_iter()
+            .rfind(|task| task.slot == slot)
+            .expect("the slot has a task")
+    }
+
+    pub(super) fn service(&self) -> Option<wire::Service> {
+        let object = self.state.get(Key::new(wire::Kind::Service, SERVICE))?;
+        wire::Service::of(object).cloned()
+    }
+
+    pub(super) fn revise(&mut self, spec: wire::ServiceSpec) {
+        let service = self.service().expect("the service is there");
+        if let Ok(revised) = revision::revise(&service, spec, self.now_ms) {
+            self.commit(|step| step.replace(revised));
+        }
+    }
+
+    pub(super) fn change_node(&mut self, node: u8, change: impl FnOnce(&mut wire::Node)) {
+        let Some(mut changed) = self.state.node(NodeId::from_bytes([node; 16])).cloned() else {
+            return;
+        };
+        change(&mut changed);
+        self.commit(|step| step.replace(changed));
+    }
+
+    /// Makes a node unreachable and marks it as down.
+    pub(super) fn lose(&mut self, node: u8) {
+        self.reachable.remove(&node);
+        self.change_node(node, |node| node.status = wire::NodeStatus::Down.into());
+    }
+
+    pub(super) fn regain(&mut self, node: u8) {
+        self.reachable.insert(node);
+        self.change_node(node, |node| {
+            node.status = wire::NodeStatus::Ready.into();
+            node.availability = wire::Availability::Active.into();
+        });
+    }
+
+    pub(super) fn observe(&mut self, task: &wire::Task, state: TaskState) {
+        let report = wire::TaskObserved {
+            task_id: task.id.clone(),
+            node_id: task.node_id.clone(),
+            status: Some(wire::TaskStatus {
+                state: state.into(),
+                at: self.now_ms,
+                exit_code: (state == TaskState::Failed).then_some(1),
+                ..Default::default()
+            }),
+        };
+        let rejection = self.apply(Step {
+            preconditions: Vec::new(),
+            changes: vec![wire::Change {
+                change: Some(Step_::TaskObserved(report)),
+            }],
+        });
+        assert_eq!(rejection, None);
+    }
+
+    /// Advances each task on a reachable worker by one state. Tasks whose user is "bad" fail.
+    pub(super) fn work(&mut self) {
+        let mut reports = Vec::new();
+        for task in self.state.tasks().filter(|task| task.is_live()) {
+            let Some(node) = task.node_id.first().filter(|node| self.reachable.contains(node)) else {
+                continue;
+            };
+            let bad = spec_of(&self.state, task).is_some_and(|spec| spec.user == "bad");
+            let next = match task.state() {
+                _ if task.desired() >= DesiredState::Shutdown => TaskState::Shutdown,
+                TaskState::Assigned if task.start_after > self.now_ms => continue,
+                TaskState::Assigned if bad && node % 2 == 0 => TaskState::Rejected,
+                TaskState::Assigned => TaskState::Starting,
+                TaskState::Starting => TaskState::Running,
+                TaskState::Running if bad => TaskState::Failed,
+                _ => continue,
+            };
+            reports.push((task.clone(), next));
+        }
+        for (task, next) in reports {
+            self.observe(&task, next);
+        }
+    }
+
+    /// Runs the leader and the workers for `rounds` rounds. Advances the clock by a second after each round
+    /// without changes.
+    #[track_caller]
+    pub(super) fn run(&mut self, rounds: usize) {
+        for _ in 0..rounds {
+            let before = self.state.digest();
+            self.settle();
+            self.work();
+            if self.state.digest() == before {
+                self.now_ms += 1_000;
+            }
+        }
+        self.settle();
+    }
+
+    /// Returns (slot, spec version) of every task whose desired and observed states are running.
+    pub(super) fn running(&self) -> Vec<(u32, u64)> {
+        let running = self
+            .tasks()
+            .into_iter()
+            .filter(|task| task.state() == TaskState::Running && task.desired() == DesiredState::Running);
+        running.map(|task| (task.slot, task.spec_version)).collect()
+    }
+
+    fn check_invariants(&self) {
+        let mut slots: BTreeMap<u32, Vec<wire::Task>> = BTreeMap::new();
+        for task in self.tasks() {
+            slots.entry(task.slot).or_default().push(task);
+        }
+        let service = self.service().unwrap_or_default();
+        let updates = service
+            .versions
+            .iter()
+            .filter_map(|version| version.spec.as_ref()?.update);
+        // With start-first, a replacement runs alongside its predecessor.
+        let most = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
+        for (slot, tasks) in slots {
+            let may_run = tasks.iter().filter(|task| !task::is_over(task)).count();
+            let wanted = tasks
+                .iter()
+                .filter(|task| task.is_live() && task.desired() == DesiredState::Running)
+                .count();
+            assert!(
+                may_run <= most && wanted <= most,
+                "one task in slot {slot}: {tasks:?}"
+            );
+            // In addition to the history: two running tasks, one that just terminated, and the older one's
+            // first replacement.
+            assert!(
+                tasks.len() <= limits::TASK_HISTORY + 4,
+                "slot {slot} keeps {}",
+                tasks.len()
+            );
+            assert!(
+                tasks
+                    .iter()
+                    .all(|task| task.id == task::id(&SERVICE, slot, task.attempt)),
+                "ids derive from service, slot and attempt"
+            );
+        }
+        assert!(service.versions.len() <= limits::MAX_SPEC_VERSIONS);
+    }
+}

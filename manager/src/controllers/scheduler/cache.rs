@@ -1,0 +1,203 @@
+//! The scheduler cache: the free resources of every node and the pending tasks, updated incrementally from
+//! one state to the next.
+//!
+//! The cache is derived from the state alone, so it is never replicated. Its owner builds it once and then
+//! updates it from the difference between two states, so no change can be missed and the cost is proportional
+//! to what changed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
+use bulkhead_raft::state::{Difference, Key, State, Stored as _};
+use imbl::OrdMap;
+
+use super::node_info::{Adjustment, Id};
+use super::node_set::NodeSet;
+use crate::queries::spec_of;
+
+/// A state, with the indexes that the scheduler needs.
+#[derive(Debug, Default)]
+pub(crate) struct SchedulerCache {
+    state: State,
+    pub(super) nodes: NodeSet,
+    /// The pending tasks. Holds the objects themselves, because each is read again and a lookup would cost
+    /// more.
+    pending: BTreeMap<PendingTask, Arc<Object>>,
+    /// Assigned tasks that wait for preempted tasks on their node to stop.
+    preempting: BTreeMap<Id, Arc<Object>>,
+    /// The tasks of a service by slot and attempt.
+    slots: OrdMap<(Id, u32, u32), Id>,
+}
+
+/// Sort key of a task that needs a node: highest priority first, then the one that has waited longest.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PendingTask {
+    priority: Reverse<i32>,
+    since_ms: i64,
+    service: Id,
+    slot: u32,
+    task: Id,
+}
+
+impl PendingTask {
+    /// Returns the key of a task that needs a node. It is stable, because the priority of a spec version
+    /// never changes.
+    fn of(state: &State, task: &Task) -> Option<Self> {
+        if !needs_node(task) {
+            return None;
+        }
+        Some(Self {
+            priority: Reverse(spec_of(state, task).map_or(0, |spec| spec.priority)),
+            since_ms: task.desired_since,
+            service: id(&task.service_id)?,
+            slot: task.slot,
+            task: id(&task.id)?,
+        })
+    }
+}
+
+/// Two caches for the same index are equal, regardless of how they were built.
+#[cfg(test)]
+impl PartialEq for SchedulerCache {
+    fn eq(&self, other: &Self) -> bool {
+        let of = |cache: &Self| cache.state.index();
+        let same = of(self) == of(other) && self.slots == other.slots;
+        let waiting = self.pending.keys().eq(other.pending.keys())
+            && self.preempting.keys().eq(other.preempting.keys());
+        same && self.nodes == other.nodes && waiting
+    }
+}
+
+impl SchedulerCache {
+    /// Builds the cache by scanning the whole state.
+    pub(crate) fn of(state: State) -> Self {
+        let mut cache = Self::default();
+        cache.follow(state, |_| {});
+        cache
+    }
+
+    /// Advances to a newer state, and calls `on_change` for each difference.
+    pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&Difference<'_>)) {
+        let older = std::mem::replace(&mut self.state, state.clone());
+        for difference in state.since(&older) {
+            if let Some((old, new)) = difference.of::<Task>() {
+                if let Some(task) = old {
+                    self.count(&older, task, Adjustment::Remove);
+                    self.untrack(&older, task);
+                }
+                if let Some((task, object)) = new.zip(difference.new) {
+                    self.count(&state, task, Adjustment::Add);
+                    self.track(&state, task, object);
+                }
+                self.update_slot_index(old, new);
+            }
+            if let Some((old, new)) = difference.of::<Node>()
+                && let Some(id) = old.or(new).and_then(|node| id(&node.id))
+                && (old.is_none() || !is_injected(Bug::BoardMissesNodes))
+            {
+                self.nodes.set(id, difference.new.cloned());
+            }
+            on_change(&difference);
+        }
+    }
+
+    /// Returns the state that the cache reflects.
+    pub(crate) fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Returns whether any task is waiting for a node or for preempted tasks.
+    pub(crate) fn has_pending_tasks(&self) -> bool {
+        !self.pending.is_empty() || !self.preempting.is_empty()
+    }
+
+    /// Returns the assigned tasks that wait for preempted tasks to stop.
+    pub(super) fn preempting_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.preempting.values().filter_map(|task| Task::of(task))
+    }
+
+    /// Returns the tasks that need a node, in scheduling order.
+    pub(super) fn pending_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.pending.values().filter_map(|task| Task::of(task))
+    }
+
+    /// Returns the tasks in a range of a service's slots, oldest attempt first in each slot.
+    pub(crate) fn tasks_of(
+        &self,
+        service: &Service,
+        slots: RangeInclusive<u32>,
+    ) -> impl Iterator<Item = &Task> {
+        let ranges = id(&service.id).map(|id| (id, *slots.start(), 0)..=(id, *slots.end(), u32::MAX));
+        let tasks = ranges.into_iter().flat_map(|range| self.slots.range(range));
+        tasks.filter_map(|(_, task)| self.state.one(Key::new(Kind::Task, task.to_be_bytes())))
+    }
+
+    /// Adds a new task to the slot index, or removes a deleted one. A task's slot and attempt never change.
+    fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
+        let slot_key = |task: &Task| Some((id(&task.service_id)?, task.slot, task.attempt));
+        match (old, new) {
+            (None, Some(task)) => self.slots.extend(slot_key(task).zip(id(&task.id))),
+            (Some(task), None) => {
+                slot_key(task).and_then(|slot_key| self.slots.remove(&slot_key));
+            }
+            _ => {}
+        }
+    }
+
+    /// Tracks a task if it needs a node or waits for preempted tasks.
+    fn track(&mut self, state: &State, task: &Task, object: &Arc<Object>) {
+        self.pending
+            .extend(PendingTask::of(state, task).map(|key| (key, object.clone())));
+        self.preempting
+            .extend(preempting_id(task).map(|id| (id, object.clone())));
+    }
+
+    /// Undoes [`SchedulerCache::track`] for this version of the task.
+    fn untrack(&mut self, state: &State, task: &Task) {
+        if let Some(key) = PendingTask::of(state, task) {
+            self.pending.remove(&key);
+        }
+        if let Some(id) = preempting_id(task) {
+            self.preempting.remove(&id);
+        }
+    }
+
+    /// Adds or subtracts a task's resources and failures, according to `state`.
+    fn count(&mut self, state: &State, task: &Task, count: Adjustment) {
+        let [Some(task_id), Some(service), Some(node)] =
+            [&task.id, &task.service_id, &task.node_id].map(|bytes| id(bytes))
+        else {
+            return;
+        };
+        if matches!(task.state(), TaskState::Failed | TaskState::Rejected) {
+            let at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
+            self.nodes.adjust_failures(node, service, at, task_id, count);
+        }
+        // A task that is shutting down still holds its resources until it exits.
+        if task.is_live()
+            && let Some(spec) = spec_of(state, task)
+        {
+            self.nodes.adjust(node, service, spec, count);
+        }
+    }
+}
+
+/// Parses an id. Returns `None` if it is empty or malformed.
+pub(super) fn id(bytes: &[u8]) -> Option<Id> {
+    bytes.try_into().ok().map(Id::from_be_bytes)
+}
+
+/// Returns whether the task needs a node and has none.
+pub(crate) fn needs_node(task: &Task) -> bool {
+    let wanted = matches!(task.desired(), DesiredState::Ready | DesiredState::Running);
+    wanted && task.node_id.is_empty() && task.state() <= TaskState::Pending
+}
+
+/// Returns the task's id if it waits for preempted tasks to stop.
+fn preempting_id(task: &Task) -> Option<Id> {
+    id(&task.id).filter(|_| !task.preempted_task_ids.is_empty() && task.is_live())
+}

@@ -1,0 +1,176 @@
+//! Explains why a task has no node: lists the filters that rejected each node, and suggests the smallest fix.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{self, Node, NodeVerdict, Placement};
+use bulkhead_raft::state::State;
+
+use super::filter::filter_reasons;
+use super::filter_reason::Refusal;
+use super::node_info::NodeInfo;
+use super::reservations::Reservations;
+use super::volumes::VolumePlacements;
+use super::{PlacementRequest, SchedulerCache};
+
+/// Maximum number of summary lines in a task's record. Even large clusters have few distinct reasons, and
+/// [`explain`] lists all of them.
+const MAX_SUMMARY_LINES: usize = 8;
+
+/// Marks a summary line whose nodes have different amounts free, of which the best is shown.
+pub(super) const AT_BEST: &str = ", at best";
+
+/// Maximum numbers of eligible nodes and of rejection lines in a dry run's output.
+const MAX_PLACEMENT_NODES: usize = 5;
+const MAX_PLACEMENT_LINES: usize = 4;
+
+/// The explanation of why a task is pending.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Explanation {
+    /// Node names grouped by their rejection reasons. A group without reasons would accept the task.
+    pub(super) groups: Vec<(Vec<Refusal>, Vec<String>)>,
+    /// The smallest change that would let the task be placed now. `None` if a node would accept it, or if
+    /// there is no simple fix.
+    pub(crate) nearest_fix: Option<String>,
+    /// Whether some node could run the task once it is ready, available and empty. If not, waiting will not
+    /// help.
+    pub(crate) schedulable_when_empty: bool,
+}
+
+/// Runs the filters on every worker for a task of this spec, in `slot` if given. Returns `None` if the
+/// service id is malformed.
+pub(crate) fn explain(
+    cache: &SchedulerCache,
+    service: &[u8],
+    spec: &wire::ServiceSpec,
+    slot: Option<u32>,
+) -> Option<Explanation> {
+    let mut request = PlacementRequest::new(cache.state(), service, spec)?;
+    request.volumes = VolumePlacements::new(cache.state()).constraints(spec, slot);
+    let mut reservations = Reservations::of(&cache.nodes);
+    let infos = reservations.node_infos();
+    let ever = |info: &&NodeInfo| {
+        filter_reasons(&info.without_tasks(), &request).all(|refusal| refusal.is_transient())
+    };
+    let groups = group(&infos, &request);
+    Some(Explanation {
+        nearest_fix: nearest_fix(&groups),
+        schedulable_when_empty: infos.iter().any(ever),
+        groups,
+    })
+}
+
+impl Explanation {
+    /// Returns each node with its rejection reasons, for the table of `service explain`.
+    pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
+        let verdict = |reasons: &[Refusal], name: &str| {
+            let words = reasons.iter().map(|reason| reason.words(name));
+            let refusals = words.map(|wording| wire::FilterFailure {
+                filter: wording.filter.to_owned(),
+                reason: wording.reason,
+                fix: wording.advice,
+            });
+            NodeVerdict {
+                node_id: state
+                    .named::<Node>(name)
+                    .map_or_else(Vec::new, |node| node.id.clone()),
+                node_name: name.to_owned(),
+                failures: refusals.collect(),
+            }
+        };
+        let groups = self.groups.iter();
+        let all = groups.flat_map(|(reasons, names)| names.iter().map(|name| verdict(reasons, name)));
+        all.collect()
+    }
+
+    /// Returns a short summary for the dry run of a stack.
+    pub(crate) fn placement(self) -> Placement {
+        let (fitting, others): (Vec<_>, Vec<_>) =
+            self.groups.into_iter().partition(|group| group.0.is_empty());
+        let mut nodes: Vec<String> = fitting.into_iter().flat_map(|(_, names)| names).collect();
+        nodes.sort_unstable();
+        let lines = others
+            .iter()
+            .map(|(reasons, names)| line(names.len(), "", reasons));
+        Placement {
+            fitting: u32::try_from(nodes.len()).unwrap_or(u32::MAX),
+            nodes: nodes.into_iter().take(MAX_PLACEMENT_NODES).collect(),
+            pending_reasons: lines.take(MAX_PLACEMENT_LINES).collect(),
+            nearest_fix: self.nearest_fix.unwrap_or_default(),
+            schedulable_when_empty: self.schedulable_when_empty,
+        }
+    }
+}
+
+/// Formats a line that gives a node count and the reasons why those nodes were rejected.
+fn line(count: usize, at_best: &str, reasons: &[Refusal]) -> String {
+    let reasons: Vec<String> = reasons.iter().map(Refusal::to_string).collect();
+    let noun = if count == 1 { "node" } else { "nodes" };
+    format!("{count} {noun}{at_best}: {}", reasons.join("; "))
+}
+
+/// Summarizes why no node accepts a task, for the task's record. Free resources change with every task that
+/// starts or stops, and thousands of tasks may be pending, so nodes that lack the same resource share one
+/// line with the best value.
+pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<String> {
+    let mut groups: BTreeMap<Vec<Refusal>, (BTreeSet<Vec<Refusal>>, usize)> = BTreeMap::new();
+    for info in infos {
+        let reasons: Vec<_> = filter_reasons(info, request).collect();
+        let kind = reasons.iter().map(Refusal::kind).collect();
+        let (all, count) = groups.entry(kind).or_default();
+        all.insert(reasons);
+        *count += 1;
+    }
+    if groups.is_empty() {
+        return vec!["the cluster has no worker".to_owned()];
+    }
+    let mut groups: Vec<_> = groups.into_values().collect();
+    groups.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let lines = groups.iter().map(|(all, count)| {
+        let at_best = if all.len() > 1 { AT_BEST } else { "" };
+        line(*count, at_best, all.last().map_or(&[], Vec::as_slice))
+    });
+    lines.take(MAX_SUMMARY_LINES).collect()
+}
+
+/// Groups the nodes by rejection reasons. Sorted by group size, then by reasons, so the order does not depend
+/// on how the state was built.
+fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<Refusal>, Vec<String>)> {
+    let mut groups: BTreeMap<Vec<Refusal>, Vec<String>> = BTreeMap::new();
+    for info in infos {
+        let nodes = groups.entry(filter_reasons(info, request).collect()).or_default();
+        nodes.push(info.node().name.clone());
+    }
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
+    groups
+}
+
+/// Returns the smallest change that would let some node accept the task now.
+fn nearest_fix(groups: &[(Vec<Refusal>, Vec<String>)]) -> Option<String> {
+    if groups.is_empty() {
+        return Some(
+            "would fit once a worker has joined: bulkhead cluster join-token create --role worker".to_owned(),
+        );
+    }
+    if groups.iter().any(|(reasons, _)| reasons.is_empty()) {
+        return None;
+    }
+    let fixes = groups.iter().filter_map(|(reasons, nodes)| {
+        let node = nodes.first()?;
+        let fixes = reasons.iter().map(|reason| reason.words(node).fix);
+        fixes.collect::<Option<Vec<_>>>()
+    });
+    let nearest = fixes.min_by_key(|steps| {
+        let effort: u32 = steps.iter().map(|fix| fix.effort).sum();
+        let left = steps.iter().map(|fix| fix.spec_change.unwrap_or(0)).max();
+        (effort, std::cmp::Reverse(left))
+    })?;
+    let join_steps = |asks: bool| {
+        let steps = nearest.iter().filter(|fix| fix.spec_change.is_some() == asks);
+        steps.map(|fix| &fix.text[..]).collect::<Vec<_>>().join(" and ")
+    };
+    let parts = [("if ", join_steps(true)), ("after ", join_steps(false))];
+    let parts = parts.iter().filter(|(_, text)| !text.is_empty());
+    let parts: Vec<_> = parts.map(|(word, text)| format!("{word}{text}")).collect();
+    Some(format!("would fit {}", parts.join(", ")))
+}

@@ -1,0 +1,258 @@
+//! The scheduler's filters. Each returns why a node cannot run a task, and all of them run, so that the user
+//! sees every reason.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bulkhead_proto::constraint::{Attribute, Constraint, SecretExposure};
+use bulkhead_proto::{policy, wire};
+use bulkhead_raft::state::State;
+
+use super::cache;
+use super::filter_reason::Refusal;
+use super::grants::{self, HostAccessRequest};
+use super::node_info::{Id, NodeClass, NodeInfo};
+use super::volumes::VolumeConstraint;
+
+/// The requirements that a service's task places on a node.
+#[derive(Debug, Clone)]
+pub(crate) struct PlacementRequest<'a> {
+    pub(super) service: Id,
+    pub(super) spec: &'a wire::ServiceSpec,
+    /// The task's volumes that already exist.
+    pub(super) volumes: Vec<VolumeConstraint>,
+    conditions: Vec<ParsedConstraint>,
+    guards: SecretExposure,
+    host_access: Vec<HostAccessRequest<'a>>,
+}
+
+/// A constraint, parsed once for all nodes.
+#[derive(Debug, Clone)]
+struct ParsedConstraint {
+    text: Arc<str>,
+    constraint: Option<Constraint>,
+}
+
+impl<'a> PlacementRequest<'a> {
+    /// Builds the request for a task of this service. Returns `None` if the service id is malformed.
+    pub(crate) fn new(state: &State, service: &[u8], spec: &'a wire::ServiceSpec) -> Option<Self> {
+        let guards = match spec.secrets.is_empty() {
+            true => SecretExposure::NoSecrets,
+            false => SecretExposure::HasSecrets,
+        };
+        Some(Self {
+            service: cache::id(service)?,
+            spec,
+            volumes: Vec::new(),
+            conditions: spec.constraints.iter().map(ParsedConstraint::of).collect(),
+            guards,
+            host_access: grants::host_access_requests(state, spec),
+        })
+    }
+
+    /// Returns the node that hosts one of the task's volumes, which is the only node that can run it.
+    pub(super) fn volume_node(&self) -> Option<Id> {
+        self.volumes.iter().find_map(|volume| cache::id(&volume.node))
+    }
+
+    /// Returns whether a constraint or a grant distinguishes between nodes of the same class.
+    fn is_node_specific(&self) -> bool {
+        let mut constraints = self
+            .conditions
+            .iter()
+            .filter_map(|condition| condition.constraint.as_ref());
+        constraints.any(|constraint| matches!(constraint.attribute, Attribute::Id | Attribute::Hostname))
+            || self.host_access.iter().any(HostAccessRequest::is_node_specific)
+    }
+
+    /// Returns whether the node can run the service, regardless of its current load.
+    pub(crate) fn suits(&self, node: &wire::Node) -> bool {
+        static_reasons(node, self).next().is_none()
+    }
+
+    /// Returns whether the constraints and grants allow the node.
+    pub(crate) fn allows(&self, node: &wire::Node) -> bool {
+        let mut conditions = self.conditions.iter();
+        conditions.all(|condition| condition.check(node, self.guards).is_none())
+            && self
+                .host_access
+                .iter()
+                .all(|access| access.filter_reason(node).is_none())
+    }
+}
+
+impl ParsedConstraint {
+    /// Parses a constraint. An invalid one matches no node, because it was meant to exclude some node.
+    fn of(wire: &wire::Constraint) -> Self {
+        let read = Constraint::try_from(wire);
+        let text = read
+            .as_ref()
+            .map_or_else(ToString::to_string, ToString::to_string);
+        Self {
+            text: text.into(),
+            constraint: read.ok(),
+        }
+    }
+
+    fn check(&self, node: &wire::Node, guards: SecretExposure) -> Option<Refusal> {
+        let holds = |guards| {
+            self.constraint
+                .as_ref()
+                .is_some_and(|constraint| constraint.is_satisfied_by(node, guards))
+        };
+        if holds(guards) {
+            return None;
+        }
+        let text = self.text.clone();
+        Some(match holds(SecretExposure::NoSecrets) {
+            true => Refusal::SelfReported { text },
+            false => Refusal::Constraint { text },
+        })
+    }
+}
+
+/// Returns whether two versions of a node record are equivalent for every filter. If not, the leader
+/// reconciles the node's tasks and the pending tasks again. Most changes of a record affect only its keys.
+pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -> bool {
+    (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
+        && old.companion_role == new.companion_role
+        && (&old.labels, &old.description) == (&new.labels, &new.description)
+}
+
+/// Returns whether the node can run the task. `suits` caches the result of the static filters per node class.
+pub(super) fn fits(
+    info: &NodeInfo,
+    request: &PlacementRequest<'_>,
+    suits: &mut BTreeMap<NodeClass, bool>,
+) -> bool {
+    let check_static = || request.suits(info.node());
+    dynamic_reasons(info, request).next().is_none()
+        && match request.is_node_specific() {
+            true => check_static(),
+            false => *suits.entry(info.summary().class).or_insert_with(check_static),
+        }
+}
+
+/// Returns every reason why the node cannot run the task. Empty if it can.
+pub(super) fn filter_reasons<'r>(
+    info: &'r NodeInfo,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
+    dynamic_reasons(info, request).chain(static_reasons(info.node(), request))
+}
+
+/// Returns the reasons from the dynamic filters, such as free resources, availability and ports. Evaluated
+/// lazily.
+pub(super) fn dynamic_reasons<'r>(
+    info: &'r NodeInfo,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
+    let spec = request.spec;
+    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(Refusal::NotReady);
+    let unavailable = match info.summary().availability {
+        wire::Availability::Active => None,
+        // A node with unspecified availability accepts no tasks.
+        wire::Availability::Unspecified | wire::Availability::Pause => Some(Refusal::Paused),
+        wire::Availability::Drain => Some(Refusal::Draining),
+    };
+    let reserved = spec.reservation.unwrap_or_default();
+    let wanted = reserved.cpu_millis;
+    let free = info.free_cpu_millis();
+    let cpu = (wanted > free).then_some(Refusal::Cpu { wanted, free });
+    let wanted = reserved.memory_bytes;
+    let free = info.free_memory_bytes();
+    let memory = (wanted > free).then_some(Refusal::Memory { wanted, free });
+    let counted = spec.resources.iter().filter_map(|resource| {
+        let free = info.free(&resource.name);
+        (resource.amount > free).then(|| Refusal::Resource {
+            name: resource.name.clone(),
+            wanted: resource.amount,
+            free,
+        })
+    });
+    let most = if spec.global {
+        1
+    } else {
+        spec.max_replicas_per_node
+    };
+    let enough =
+        (most > 0 && info.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough { most });
+    let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
+    let taken = ports.filter(|port| info.port_taken(*port, request.service));
+    let volumes = request.volumes.iter();
+    [unready, unavailable, cpu, memory, enough]
+        .into_iter()
+        .flatten()
+        .chain(counted)
+        .chain(taken.map(|port| Refusal::HostPort { port }))
+        .chain(volumes.filter_map(|held| check_volume(held, info.node())))
+}
+
+/// Returns the reasons from the static filters, which depend only on the node's record and the spec. The
+/// result holds for the node's whole class (same labels and description), unless the request names individual
+/// nodes.
+fn static_reasons<'r>(
+    node: &'r wire::Node,
+    request: &'r PlacementRequest<'_>,
+) -> impl Iterator<Item = Refusal> + 'r {
+    let conditions = request.conditions.iter();
+    conditions
+        .filter_map(|condition| condition.check(node, request.guards))
+        .chain(
+            request
+                .host_access
+                .iter()
+                .filter_map(|access| access.filter_reason(node)),
+        )
+        .chain(missing_features(node, request.spec))
+}
+
+/// Returns the features that the service needs and that a rootless worker lacks. Limits that the service did
+/// not request are not applied on such a worker.
+fn missing_features<'r>(
+    node: &'r wire::Node,
+    spec: &'r wire::ServiceSpec,
+) -> impl Iterator<Item = Refusal> + 'r {
+    let descriptions = node.description.iter();
+    descriptions.flat_map(|description| {
+        let limit = spec.limit.unwrap_or_default();
+        let limits = [
+            ("cpu", description.no_cpu_limit && limit.cpu_millis > 0),
+            ("memory", description.no_memory_limit && limit.memory_bytes > 0),
+            ("pids", description.no_pids_limit && limit.pids > 0),
+        ];
+        let limits = limits.into_iter().filter(|(_, lacks)| *lacks);
+        let has_clients = policy::callers(spec).next().is_some();
+        let uses_mesh = !spec.upstreams.is_empty() || has_clients || !spec.networks.is_empty();
+        let needs_proxy = uses_mesh || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
+        let first = description.min_published_port;
+        let low = spec
+            .ports
+            .iter()
+            .map(|published| published.host)
+            .filter(move |port| *port < first);
+        low.map(move |port| Refusal::LowPort { port, first })
+            .chain(limits.map(|(limited, _)| Refusal::NoLimit { limited }))
+            .chain((description.no_mesh && needs_proxy).then_some(Refusal::NoCalls))
+    })
+}
+
+fn check_volume(held: &VolumeConstraint, node: &wire::Node) -> Option<Refusal> {
+    let volume = held.volume.clone();
+    match &held.node_name {
+        _ if held.removing => Some(Refusal::VolumeRemoving { volume }),
+        _ if held.node == node.id => None,
+        _ if held.node.is_empty() => {
+            let sizeless = node
+                .description
+                .as_ref()
+                .is_some_and(|description| description.no_volume_size);
+            sizeless.then_some(Refusal::NoVolumeSize { volume })
+        }
+        Some(home) => Some(Refusal::VolumeElsewhere {
+            volume,
+            home: home.clone(),
+        }),
+        None => Some(Refusal::VolumeLost { volume }),
+    }
+}

@@ -1,0 +1,117 @@
+//! Filter for services that use a host directory, a host device or the host network. The resource must be in
+//! the node's allowlist, and a grant must allow its use on that node.
+
+use std::path::Path;
+
+use bulkhead_proto::grant::{HostAccess, covers, is_device};
+use bulkhead_proto::wire::{Grant, Node, ServiceSpec};
+use bulkhead_raft::state::State;
+
+use super::filter_reason::Refusal;
+
+/// A host resource that a service requests, and the nodes on which it is granted.
+#[derive(Debug, Clone)]
+pub(super) struct HostAccessRequest<'a> {
+    resource: HostAccess<'a>,
+    /// Node ids. An empty id matches all nodes.
+    granted_on: Vec<Vec<u8>>,
+}
+
+/// Returns the host resources that `spec` requests.
+pub(super) fn host_access_requests<'a>(state: &State, spec: &'a ServiceSpec) -> Vec<HostAccessRequest<'a>> {
+    let to_request = |resource: HostAccess<'a>| {
+        let grants = state.all::<Grant>().filter(|grant| covers(grant, spec, resource));
+        let granted_on = grants.map(|grant| grant.node_id.clone()).collect();
+        HostAccessRequest { resource, granted_on }
+    };
+    HostAccess::of(spec).map(to_request).collect()
+}
+
+impl HostAccessRequest<'_> {
+    /// Returns whether any grant is restricted to a specific node.
+    pub(super) fn is_node_specific(&self) -> bool {
+        self.granted_on.iter().any(|id| !id.is_empty())
+    }
+
+    /// Returns the reason why `node` cannot provide the resource, if any.
+    pub(super) fn filter_reason(&self, node: &Node) -> Option<Refusal> {
+        let what = || self.resource.to_string();
+        let mut granted = self.granted_on.iter();
+        if !granted.any(|id| id.is_empty() || *id == node.id) {
+            return Some(Refusal::NotGranted { what: what() });
+        }
+        let reported = node.description.as_ref();
+        let offers = match self.resource {
+            HostAccess::Network => reported.is_some_and(|description| description.allows_host_network),
+            HostAccess::Path(directory) => reported
+                .into_iter()
+                .flat_map(|description| &description.allowed_paths)
+                .any(|offer| {
+                    let is_enough = directory.read_only || !offer.read_only;
+                    let is_alike = is_device(&directory.source) == is_device(&offer.path);
+                    Path::new(&directory.source).starts_with(&offer.path) && is_enough && is_alike
+                }),
+        };
+        (!offers).then(|| Refusal::NotOffered { what: what() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{AllowedPath, BindMount, NodeDescription};
+
+    use super::*;
+
+    fn node(id: u8, path: &str, read_only: bool) -> Node {
+        Node {
+            id: vec![id; 16],
+            description: Some(NodeDescription {
+                allowed_paths: vec![AllowedPath {
+                    path: path.into(),
+                    read_only,
+                }],
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn host_path_requires_grant_and_allowlist_entry() {
+        let directory = BindMount {
+            source: "/srv/media/films".into(),
+            ..Default::default()
+        };
+        let request = |granted_on: Vec<Vec<u8>>| HostAccessRequest {
+            resource: HostAccess::Path(&directory),
+            granted_on,
+        };
+        let what = "host path /srv/media/films".to_owned();
+        let (none, lacks) = (
+            Some(Refusal::NotGranted { what: what.clone() }),
+            Some(Refusal::NotOffered { what }),
+        );
+        for (granted_on, node, refusal) in [
+            (vec![vec![]], node(1, "/srv/media", false), None),
+            (vec![vec![1; 16]], node(1, "/", false), None),
+            (vec![vec![1; 16]], node(2, "/srv/media", false), none.clone()),
+            (vec![], node(1, "/srv/media", false), none),
+            (vec![vec![]], node(1, "/srv/media", true), lacks.clone()),
+            (vec![vec![]], node(1, "/srv/med", false), lacks),
+        ] {
+            assert_eq!(request(granted_on).filter_reason(&node), refusal);
+        }
+    }
+
+    #[test]
+    fn allowlisted_directory_does_not_allow_host_network() {
+        let request = HostAccessRequest {
+            resource: HostAccess::Network,
+            granted_on: vec![vec![]],
+        };
+        let mut node = node(1, "/", false);
+        assert!(request.filter_reason(&node).is_some());
+        node.description.get_or_insert_default().allows_host_network = true;
+        assert_eq!(request.filter_reason(&node), None);
+    }
+}

@@ -1,0 +1,252 @@
+//! Places each pending task on the least loaded node that passes all filters, unless its service selects
+//! another strategy.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::wire::{self, Kind};
+use bulkhead_raft::state::{Key, unchanged_since};
+
+use super::PlacementRequest;
+use super::cache::{self, SchedulerCache};
+use super::filter::fits;
+use super::node_info::{NodeClass, NodeInfo};
+use super::preemption::{self, Candidate, Preemptor};
+use super::ranking::NodeRanking;
+use super::reservations::{NodeIndex, Reservations};
+use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
+use crate::controllers::orchestrator::{Plan, Step, can_overlap_when_moved};
+use crate::queries::spec_of;
+
+/// Maximum number of tasks that one pass changes, in several transactions. The next pass handles the rest
+/// with fresh state.
+pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
+
+/// Maximum number of tasks whose pending reasons one pass updates. The rest of the pass is reserved for
+/// placements.
+const MAX_REASON_UPDATES_PER_PASS: usize = PLACEMENTS_PER_PASS / 4;
+
+/// Maximum number of tasks that one pass considers for a move to a node with free capacity.
+const MAX_MOVES_PER_PASS: usize = 64;
+
+/// Maximum number of node checks that one pass spends on explaining pending tasks. Once the budget is used
+/// up, a task that has reasons keeps them, and a task without reasons waits for the next pass. Half of the
+/// budget is reserved for tasks without reasons.
+const MAX_EXPLAIN_CHECKS: usize = 100_000;
+
+/// Assigns a node to each pending task, highest priority first and then oldest first.
+///
+/// Workers are ordered by load, so the best node is among the first ones checked. The result is the same as
+/// if every task checked every node. A node that is rejected for one task is not checked again for the
+/// following tasks of the same spec.
+pub(crate) fn plan(board: &SchedulerCache, now_ms: i64) -> Plan {
+    let mut plan = Plan::default();
+    if !board.has_pending_tasks() {
+        return plan;
+    }
+    plan.steps
+        .extend(preemption::release_steps(board).take(PLACEMENTS_PER_PASS));
+    plan.is_partial = plan.steps.len() == PLACEMENTS_PER_PASS;
+    let mut priorities = Preemptor::new(board);
+    let (mut check_budget, mut reason_updates) = (MAX_EXPLAIN_CHECKS, 0);
+    let mut draft = Reservations::of(&board.nodes);
+    plan.steps
+        .extend(plan_moves_to_free_nodes(board, &mut draft, now_ms));
+    let mut volumes = VolumePlacements::new(board.state());
+    let mut group: Option<TaskGroup<'_>> = None;
+    for task in board.pending_tasks() {
+        if plan.steps.len() >= PLACEMENTS_PER_PASS {
+            plan.is_partial = true;
+            break;
+        }
+        let group = match &mut group {
+            Some(group) if group.includes(task) => group,
+            other => match TaskGroup::for_task(board, task) {
+                Some(new) => other.insert(new),
+                None => continue,
+            },
+        };
+        if group.has_volumes {
+            group.set_volumes(volumes.constraints(group.request.spec, Some(task.slot)));
+        }
+        let mut step = Step::default();
+        // If the task or the node has changed in the meantime, the step fails and is planned again.
+        step.unless_changed(task);
+        let candidate = group
+            .reserve_node(&mut draft, now_ms)
+            .map(Candidate::without_preemption);
+        let candidate = candidate.or_else(|| group.reserve_by_preemption(&mut draft, &mut priorities));
+        let changed = if let Some(candidate) = candidate {
+            let seat = candidate.seat;
+            let node = draft.id(seat).to_be_bytes();
+            let record = Key::new(Kind::Node, node);
+            let version = draft.node_info(seat).summary().version;
+            step.preconditions
+                .push(unchanged_since(record.to_wire(), version));
+            for victim in &candidate.victims {
+                preemption::preempt_task(group.request.spec, victim, now_ms, &mut step);
+            }
+            wire::Task {
+                volumes: volumes.place(group.request.spec, task, &node, &mut step),
+                preempted_task_ids: candidate.blocking_task_ids(),
+                ..assign_to_node(task, &node, now_ms)
+            }
+        } else {
+            let has_reasons = !task.pending_reasons.is_empty();
+            let reserve = if has_reasons { MAX_EXPLAIN_CHECKS / 2 } else { 0 };
+            match group.explain_pending(&mut draft, &mut check_budget, reserve) {
+                Some(reasons) if are_equivalent_reasons(reasons, &task.pending_reasons) => continue,
+                Some(reasons) if reason_updates < MAX_REASON_UPDATES_PER_PASS => {
+                    reason_updates += 1;
+                    wire::Task {
+                        pending_reasons: reasons.to_vec(),
+                        ..task.clone()
+                    }
+                }
+                None if has_reasons => continue,
+                None | Some(_) => {
+                    plan.is_partial = true;
+                    continue;
+                }
+            }
+        };
+        step.replace(changed);
+        plan.steps.push(step);
+    }
+    plan.is_partial |= priorities.is_partial;
+    plan
+}
+
+/// Evicts tasks that are waiting for preempted tasks to stop if another node now has capacity for them.
+/// Preempted tasks may take a long time to stop.
+fn plan_moves_to_free_nodes(board: &SchedulerCache, draft: &mut Reservations<'_>, now_ms: i64) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let waits = |task: &&wire::Task| {
+        task.desired() == wire::DesiredState::Running
+            && task.eviction_reason.is_empty()
+            && !preemption::victims_have_stopped(board.state(), task)
+    };
+    for task in board.preempting_tasks().filter(waits).take(MAX_MOVES_PER_PASS) {
+        let Some(mut group) = TaskGroup::for_task(board, task) else {
+            continue;
+        };
+        let may_move = can_overlap_when_moved(group.request.spec) && !group.has_volumes;
+        let seat = may_move.then(|| group.reserve_node(draft, now_ms)).flatten();
+        if seat.is_some_and(|seat| cache::id(&task.node_id) != Some(draft.id(seat))) {
+            steps.push(Step::editing(task, |task| {
+                task.eviction_reason = "another node now has capacity for the task".into()
+            }));
+        }
+    }
+    steps
+}
+
+/// Returns whether two lists of reasons differ only in the amounts of free resources. Those change whenever a
+/// task starts or stops, and thousands of tasks may be pending.
+fn are_equivalent_reasons(reasons: &[String], known: &[String]) -> bool {
+    fn words(line: &str) -> impl Iterator<Item = u8> {
+        let parts = line.split(super::explain::AT_BEST);
+        parts.flat_map(str::bytes).filter(|byte| !byte.is_ascii_digit())
+    }
+    reasons.len() == known.len() && reasons.iter().zip(known).all(|(a, b)| words(a).eq(words(b)))
+}
+
+/// Placement state for consecutive pending tasks of the same spec.
+struct TaskGroup<'a> {
+    request: PlacementRequest<'a>,
+    spec_version: u64,
+    has_volumes: bool,
+    /// Cached results of checking the spec against each node class.
+    class_matches: BTreeMap<NodeClass, bool>,
+    choice: Option<NodeRanking>,
+    /// The reasons why no node fits, once computed. They stay valid because no other task is placed in the
+    /// meantime.
+    pending_reasons: Option<Vec<String>>,
+}
+
+impl<'a> TaskGroup<'a> {
+    fn for_task(board: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
+        let spec = spec_of(board.state(), task)?;
+        Some(Self {
+            request: PlacementRequest::new(board.state(), &task.service_id, spec)?,
+            spec_version: task.spec_version,
+            has_volumes: has_volumes(spec),
+            class_matches: BTreeMap::new(),
+            choice: None,
+            pending_reasons: None,
+        })
+    }
+
+    fn includes(&self, task: &wire::Task) -> bool {
+        is_injected(Bug::PlacesAllAlike)
+            || self.spec_version == task.spec_version
+                && Some(self.request.service) == cache::id(&task.service_id)
+    }
+
+    /// Sets the volumes of the next task. They differ between tasks, and are bound to a node once the first
+    /// task that uses them is placed.
+    fn set_volumes(&mut self, held: Vec<VolumeConstraint>) {
+        if held != self.request.volumes {
+            self.request.volumes = held;
+            (self.choice, self.pending_reasons) = (None, None);
+        }
+    }
+
+    /// Reserves the best node for one task.
+    fn reserve_node(&mut self, draft: &mut Reservations<'_>, now_ms: i64) -> Option<NodeIndex> {
+        let (request, suits) = (&self.request, &mut self.class_matches);
+        let mut fits = |room: &NodeInfo| fits(room, request, suits);
+        let seat = match request.volume_node() {
+            Some(holder) => draft.find(holder).filter(|seat| fits(draft.node_info(*seat)))?,
+            None => {
+                let new = || NodeRanking::new(draft, request, now_ms);
+                let choice = self.choice.get_or_insert_with(new);
+                choice.take(draft, request, fits, now_ms)?
+            }
+        };
+        draft.place(seat, request.service, request.spec);
+        Some(seat)
+    }
+
+    /// Reserves a node for one task by preempting tasks of lower priority.
+    fn reserve_by_preemption<'b>(
+        &mut self,
+        draft: &mut Reservations<'_>,
+        priorities: &mut Preemptor<'b>,
+    ) -> Option<Candidate<'b>> {
+        let candidate = priorities.preempt(draft, &self.request, self.spec_version)?;
+        draft.place(candidate.seat, self.request.service, self.request.spec);
+        Some(candidate)
+    }
+
+    /// Returns the reasons why no node fits the task, or `None` if they are not cached and `check_budget` has
+    /// fallen to `reserve`.
+    fn explain_pending(
+        &mut self,
+        draft: &mut Reservations<'_>,
+        check_budget: &mut usize,
+        reserve: usize,
+    ) -> Option<&[String]> {
+        if self.pending_reasons.is_none() {
+            if *check_budget <= reserve {
+                return None;
+            }
+            let rooms = draft.node_infos();
+            *check_budget = check_budget.saturating_sub(rooms.len());
+            self.pending_reasons = Some(super::explain::summary(&rooms, &self.request));
+        }
+        self.pending_reasons.as_deref()
+    }
+}
+
+fn assign_to_node(task: &wire::Task, node: &[u8], now_ms: i64) -> wire::Task {
+    let mut status = task.status.clone().unwrap_or_default();
+    status.state = wire::TaskState::Assigned as i32;
+    status.at = now_ms;
+    wire::Task {
+        node_id: node.to_vec(),
+        status: Some(status),
+        pending_reasons: Vec::new(),
+        ..task.clone()
+    }
+}

@@ -1,0 +1,231 @@
+//! Preemption: if no node has capacity for a task, tasks of lower priority are stopped to free some.
+//!
+//! The task is assigned immediately, so that no other task takes the freed resources, and starts once the
+//! preempted tasks have stopped. The number of victims per task and the number of preemptions per pass are
+//! bounded.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task};
+use bulkhead_raft::state::{State, Stored as _, current_spec};
+
+use super::cache::{SchedulerCache, id};
+use super::filter::{PlacementRequest, dynamic_reasons, filter_reasons};
+use super::node_info::{Adjustment, Id, NodeInfo};
+use super::reservations::{NodeIndex, Reservations};
+use crate::controllers::orchestrator::{Step, task};
+use crate::queries::spec_of;
+
+/// Maximum number of tasks that preempt others in one pass. The next pass continues and sees the results.
+const MAX_PREEMPTIONS_PER_PASS: usize = 16;
+/// Maximum number of tasks that are stopped for one task. Nodes that would need more are skipped.
+const MAX_VICTIMS_PER_TASK: usize = 8;
+/// Maximum number of candidate nodes that are compared for one task.
+const MAX_CANDIDATES: usize = 64;
+/// Maximum number of node checks per pass. Each one scans the node's tasks. Tasks of higher priority use the
+/// budget first.
+const MAX_NODE_CHECKS: usize = 100_000;
+
+/// Returns whether all tasks that `held` waits for have stopped.
+pub(super) fn victims_have_stopped(state: &State, held: &Task) -> bool {
+    let mut others = held.preempted_task_ids.iter().filter_map(|id| state.by_id(id));
+    !others.any(Task::is_live)
+}
+
+/// Returns the steps that release tasks whose victims have all stopped, so that they can start.
+pub(super) fn release_steps(board: &SchedulerCache) -> impl Iterator<Item = Step> {
+    let free = board
+        .preempting_tasks()
+        .filter(|task| victims_have_stopped(board.state(), task));
+    free.map(|held| Step::editing(held, |task| task.preempted_task_ids.clear()))
+}
+
+/// Preemption state of one scheduling pass.
+#[derive(Debug)]
+pub(super) struct Preemptor<'a> {
+    board: &'a SchedulerCache,
+    /// The lowest priority of any service, computed on first use.
+    lowest: Option<i32>,
+    preemptions_left: usize,
+    /// Remaining node checks of this pass.
+    checks_left: usize,
+    /// Tasks that this pass has preempted.
+    victims: BTreeSet<Id>,
+    /// Specs for which preemption failed in this pass, each with the node that holds its volumes. Capacity
+    /// only shrinks during a pass, so they are not retried.
+    failed_specs: BTreeSet<(Id, u64, Option<Id>)>,
+    /// Whether the next pass may be able to preempt more tasks.
+    pub(super) is_partial: bool,
+}
+
+/// A candidate node, and the tasks that must stop to free capacity on it.
+#[derive(Debug, Default)]
+pub(super) struct Candidate<'a> {
+    pub(super) seat: NodeIndex,
+    /// The highest priority among the victims.
+    max_victim_priority: Option<i32>,
+    /// Tasks to preempt.
+    pub(super) victims: Vec<&'a Task>,
+    /// Tasks that are already stopping, for any reason.
+    stopping: Vec<&'a Task>,
+}
+
+impl Candidate<'_> {
+    /// Returns a candidate that needs no preemption.
+    pub(super) fn without_preemption(seat: NodeIndex) -> Self {
+        Self {
+            seat,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the ids of all tasks that must stop first.
+    pub(super) fn blocking_task_ids(&self) -> Vec<Vec<u8>> {
+        let tasks = self.victims.iter().chain(&self.stopping);
+        tasks.map(|task| task.id.clone()).collect()
+    }
+}
+
+impl<'a> Preemptor<'a> {
+    pub(super) fn new(board: &'a SchedulerCache) -> Self {
+        Self {
+            board,
+            lowest: None,
+            preemptions_left: MAX_PREEMPTIONS_PER_PASS,
+            checks_left: MAX_NODE_CHECKS,
+            victims: BTreeSet::new(),
+            failed_specs: BTreeSet::new(),
+            is_partial: false,
+        }
+    }
+
+    /// Finds a node for a task that fits nowhere. Prefers the node whose victims have the lowest priority,
+    /// then the one with the fewest victims.
+    pub(super) fn preempt(
+        &mut self,
+        draft: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
+        spec_version: u64,
+    ) -> Option<Candidate<'a>> {
+        let state = self.board.state();
+        let priorities = || {
+            state
+                .services()
+                .filter_map(current_spec)
+                .map(|spec| spec.priority)
+        };
+        let lowest = *self
+            .lowest
+            .get_or_insert_with(|| priorities().min().unwrap_or(i32::MAX));
+        let kind = (request.service, spec_version, request.volume_node());
+        if request.spec.priority <= lowest || self.checks_left == 0 || self.failed_specs.contains(&kind) {
+            return None;
+        }
+        if self.preemptions_left == 0 {
+            self.is_partial = true;
+            return None;
+        }
+        let seats = draft.all();
+        self.checks_left = self.checks_left.saturating_sub(seats.len());
+        let rooms = seats.into_iter().map(|seat| (seat, draft.node_info(seat)));
+        let rooms = rooms.filter(|(_, room)| lacks_only_capacity(room, request));
+        let places = rooms.filter_map(|(seat, room)| self.select_victims(seat, room, request));
+        let best = places.take(MAX_CANDIDATES).min_by_key(|candidate| {
+            (
+                candidate.max_victim_priority,
+                candidate.victims.len(),
+                candidate.seat,
+            )
+        });
+        // The victims of another task in this pass may free enough for both. That is known only after this
+        // pass is committed.
+        let mut leaving = best.iter().flat_map(|place| &place.stopping);
+        if leaving.any(|task| self.is_victim(task)) {
+            self.is_partial = true;
+        } else if let Some(candidate) = best {
+            self.preemptions_left -= 1;
+            self.victims
+                .extend(candidate.victims.iter().filter_map(|task| id(&task.id)));
+            return Some(candidate);
+        }
+        self.failed_specs.insert(kind);
+        None
+    }
+
+    fn is_victim(&self, task: &Task) -> bool {
+        id(&task.id).is_some_and(|id| self.victims.contains(&id))
+    }
+
+    /// Selects the tasks that would have to stop on one node.
+    fn select_victims(
+        &self,
+        seat: NodeIndex,
+        room: &NodeInfo,
+        request: &PlacementRequest<'_>,
+    ) -> Option<Candidate<'a>> {
+        let state = self.board.state();
+        let node = room.node().key()?;
+        let live = state.users::<Task>(node).filter(|task| task.is_live());
+        let live = live.filter_map(|task| Some((task, spec_of(state, task)?)));
+        let is_leaving = |task: &Task| task.desired() >= DesiredState::Shutdown || self.is_victim(task);
+        let (leaving, mut preemptible): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_leaving(task));
+        preemptible.retain(|(task, spec)| {
+            let is_own = id(&task.service_id) == Some(request.service);
+            // A run-once task would never be restarted.
+            let is_once = spec.restart.is_some_and(|policy| policy.once);
+            spec.priority < request.spec.priority && !is_own && !is_once
+        });
+        // Tasks that are already stopping come first, then the lowest priority, then the most recently
+        // started.
+        preemptible.sort_by_key(|(task, spec)| (spec.priority, std::cmp::Reverse(task.desired_since)));
+        let mut remaining = room.clone();
+        let count = |remaining: &mut NodeInfo, (task, spec): (&Task, &ServiceSpec), count| {
+            remaining.adjust(id(&task.service_id).unwrap_or_default(), spec, count);
+        };
+        let is_enough = |remaining: &NodeInfo| dynamic_reasons(remaining, request).next().is_none();
+        let mut chosen = Vec::new();
+        for one in leaving.into_iter().chain(preemptible) {
+            if is_enough(&remaining) {
+                break;
+            }
+            count(&mut remaining, one, Adjustment::Remove);
+            chosen.push(one);
+        }
+        // Drop the chosen tasks that are too small to make a difference.
+        for number in (0..chosen.len()).rev() {
+            count(&mut remaining, chosen[number], Adjustment::Add);
+            if is_enough(&remaining) {
+                chosen.remove(number);
+            } else {
+                count(&mut remaining, chosen[number], Adjustment::Remove);
+            }
+        }
+        let (leaving, ending): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|(task, _)| is_leaving(task));
+        let worst = ending.iter().map(|(_, spec)| spec.priority).max();
+        let has_any = !leaving.is_empty() || !ending.is_empty();
+        let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
+        let fits = is_enough(&remaining) && has_any && ending.len() <= MAX_VICTIMS_PER_TASK;
+        fits.then(|| Candidate {
+            seat,
+            max_victim_priority: worst,
+            victims: tasks(ending),
+            stopping: tasks(leaving),
+        })
+    }
+}
+
+/// Returns whether the node is rejected only because of resources that its tasks have reserved.
+fn lacks_only_capacity(room: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
+    filter_reasons(room, request).all(|refusal| refusal.is_capacity_shortage())
+        && dynamic_reasons(&room.without_tasks(), request).next().is_none()
+}
+
+/// Adds a change to `step` that stops `victim` and records the service that preempts it.
+pub(super) fn preempt_task(spec: &ServiceSpec, victim: &Task, now_ms: i64, step: &mut Step) {
+    step.unless_changed(victim);
+    let reason = format!("preempted by {} (priority {})", spec.name, spec.priority);
+    step.replace(Task {
+        eviction_reason: reason,
+        ..task::with_desired_state(victim, DesiredState::Shutdown, now_ms)
+    });
+}

@@ -1,0 +1,153 @@
+//! The order in which nodes are tried for the tasks of one spec: least loaded first, spread over labels, or
+//! fullest first.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use super::PlacementRequest;
+use super::node_info::NodeInfo;
+use super::reservations::{NodeIndex, Rank, Reservations};
+
+/// The candidate nodes for one spec, built once for consecutive tasks of that spec. A node that does not fit
+/// is not tried again.
+pub(super) enum NodeRanking {
+    /// The least loaded node first.
+    LeastLoaded {
+        /// Nodes that are ranked by more than their load, because the service has replicas or failures there.
+        known: BinaryHeap<Reverse<Rank>>,
+        /// The initial members of `known`, which are skipped when iterating over all nodes by load.
+        passed_over: BTreeSet<NodeIndex>,
+    },
+    /// The zone or rack with the fewest replicas first.
+    Spread(Spread),
+    /// Bin packing: fills one node at a time, so that the others stay empty. The fullest node is last.
+    Packed(Vec<NodeIndex>),
+}
+
+impl NodeRanking {
+    pub(super) fn new(
+        reservations: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
+        now_ms: i64,
+    ) -> Self {
+        reservations.restart();
+        if !request.spec.spread.is_empty() {
+            return Self::Spread(Spread::new(reservations, request, now_ms));
+        }
+        if request.spec.pack {
+            let mut seats: Vec<NodeIndex> = std::iter::from_fn(|| reservations.least_loaded()).collect();
+            // The nodes are ordered by task count, which the stable sort keeps as a tiebreaker.
+            seats.sort_by_cached_key(|seat| {
+                let fails = reservations.rank(*seat, request.service, now_ms).fails;
+                (!fails, reservations.node_info(*seat).reserved_permille())
+            });
+            return Self::Packed(seats);
+        }
+        let known = reservations.known(request.service, now_ms);
+        Self::LeastLoaded {
+            passed_over: known.iter().map(|rank| rank.index).collect(),
+            known: known.into_iter().map(Reverse).collect(),
+        }
+    }
+
+    /// Returns the best node for one more task among those that `fits` accepts.
+    pub(super) fn take(
+        &mut self,
+        reservations: &mut Reservations<'_>,
+        request: &PlacementRequest<'_>,
+        mut fits: impl FnMut(&NodeInfo) -> bool,
+        now_ms: i64,
+    ) -> Option<NodeIndex> {
+        match self {
+            Self::Spread(spread) => spread.take(reservations, fits),
+            // The chosen node only gets fuller, so it stays the first candidate.
+            Self::Packed(seats) => {
+                while seats
+                    .pop_if(|seat| !fits(reservations.node_info(*seat)))
+                    .is_some()
+                {}
+                seats.last().copied()
+            }
+            // Prefer the least loaded node without replicas or failures, and otherwise the best of the known
+            // nodes.
+            Self::LeastLoaded { known, passed_over } => {
+                let rank = loop {
+                    match reservations.least_loaded() {
+                        Some(seat) if passed_over.contains(&seat) || !fits(reservations.node_info(seat)) => {}
+                        Some(seat) => break reservations.rank(seat, request.service, now_ms),
+                        None => {
+                            let mut ranks = std::iter::from_fn(|| Some(known.pop()?.0));
+                            break ranks.find(|rank| fits(reservations.node_info(rank.index)))?;
+                        }
+                    }
+                };
+                known.push(Reverse(rank.with_another()));
+                Some(rank.index)
+            }
+        }
+    }
+}
+
+/// A node's values for the spread labels, in order. A missing label has an empty value.
+type TopologyDomain = Vec<String>;
+
+/// The workers grouped by topology domain, such as zone and rack.
+#[derive(Debug, Default)]
+pub(super) struct Spread {
+    workers: BTreeMap<TopologyDomain, BinaryHeap<Reverse<Rank>>>,
+    /// Replica count of the service in each domain and in each of its prefixes.
+    replicas: BTreeMap<TopologyDomain, u64>,
+}
+
+impl Spread {
+    fn new(reservations: &mut Reservations<'_>, request: &PlacementRequest<'_>, now_ms: i64) -> Self {
+        let mut spread = Self::default();
+        while let Some(seat) = reservations.least_loaded() {
+            let rank = reservations.rank(seat, request.service, now_ms);
+            let labels = &reservations.node_info(seat).node().labels;
+            let value = |key: &String| {
+                let label = labels.iter().find(|label| label.key == *key);
+                label.map_or_else(String::new, |label| label.value.clone())
+            };
+            let domain: TopologyDomain = request.spec.spread.iter().map(value).collect();
+            spread.count(&domain, rank.replicas);
+            spread.workers.entry(domain).or_default().push(Reverse(rank));
+        }
+        spread
+    }
+
+    fn count(&mut self, domain: &[String], replicas: u64) {
+        for length in 1..=domain.len() {
+            *self.replicas.entry(domain[..length].to_vec()).or_default() += replicas;
+        }
+    }
+
+    /// Returns the replica count at each level of a domain, most significant label first.
+    fn replica_counts(&self, domain: &[String]) -> Vec<u64> {
+        let counts = (1..=domain.len()).map(|length| self.replicas.get(&domain[..length]));
+        counts.map(|count| count.copied().unwrap_or(0)).collect()
+    }
+
+    /// Returns the best fitting worker from the domain with the fewest replicas that has one.
+    fn take(
+        &mut self,
+        reservations: &Reservations<'_>,
+        mut fits: impl FnMut(&NodeInfo) -> bool,
+    ) -> Option<NodeIndex> {
+        loop {
+            let domains = self
+                .workers
+                .iter()
+                .filter_map(|(domain, workers)| Some((domain, workers.peek()?.0)));
+            let (domain, _) = domains.min_by_key(|(domain, best)| (self.replica_counts(domain), *best))?;
+            let domain = domain.clone();
+            let workers = self.workers.get_mut(&domain)?;
+            let Reverse(rank) = workers.pop()?;
+            if fits(reservations.node_info(rank.index)) {
+                workers.push(Reverse(rank.with_another()));
+                self.count(&domain, 1);
+                return Some(rank.index);
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Finds tasks that should move to another node, for example after nodes have rejoined. Tasks move only on
+//! request, because every move is a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{DesiredState, Service, Task};
+use bulkhead_raft::state::current_spec;
+
+use super::cache::{SchedulerCache, id};
+use super::filter::{PlacementRequest, fits};
+use super::reservations::{NodeIndex, Reservations};
+use super::volumes::has_volumes;
+use crate::controllers::orchestrator::can_overlap_when_moved;
+
+/// Maximum number of moves in one plan.
+const MAX_MOVES: usize = 1_000;
+
+/// A task to move, and its expected destination.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Move<'a> {
+    /// The task in its current state.
+    pub(crate) task: &'a Task,
+    /// The name of the node that would be chosen in the current state.
+    pub(crate) to: String,
+}
+
+/// Plans moves for tasks of `services` that share a node with other tasks while a suitable node has fewer.
+///
+/// Every move strictly improves the balance of a service's replicas or, failing that, of the nodes' loads, so
+/// a second plan after the first is empty. Tasks that are on their node for a reason do not move: those with
+/// volumes, packed services, and services that spread over labels, which has its own order. Neither do tasks
+/// that run to completion, which would start over, or tasks of an outdated spec.
+pub(crate) fn plan<'a>(
+    board: &'a SchedulerCache,
+    services: impl Iterator<Item = &'a Service>,
+    now_ms: i64,
+) -> Vec<Move<'a>> {
+    let mut draft = Reservations::of(&board.nodes);
+    let seats = draft.all();
+    let mut moved_away = BTreeMap::new();
+    let mut moves = Vec::new();
+    for service in services {
+        moves.extend(plan_for_service(
+            board,
+            service,
+            &mut draft,
+            &seats,
+            &mut moved_away,
+            now_ms,
+        ));
+        if moves.len() >= MAX_MOVES {
+            moves.truncate(MAX_MOVES);
+            break;
+        }
+    }
+    moves
+}
+
+fn plan_for_service<'a>(
+    board: &'a SchedulerCache,
+    service: &'a Service,
+    draft: &mut Reservations<'_>,
+    seats: &[NodeIndex],
+    moved_away: &mut BTreeMap<NodeIndex, u64>,
+    now_ms: i64,
+) -> Vec<Move<'a>> {
+    let movable = current_spec(service).filter(|spec| {
+        let is_tied = spec.global || spec.pack || !spec.spread.is_empty();
+        !is_tied && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
+    });
+    let request = movable.and_then(|spec| PlacementRequest::new(board.state(), &service.id, spec));
+    let Some(request) = request else {
+        return Vec::new();
+    };
+    let number = service.versions.last().map(|version| version.number);
+    let stays = |task: &&Task| {
+        let is_new = Some(task.spec_version) == number;
+        is_new && task.is_live() && task.desired() == DesiredState::Running && task.eviction_reason.is_empty()
+    };
+    let mut tasks_by_node: BTreeMap<NodeIndex, Vec<&Task>> = BTreeMap::new();
+    for task in board.state().users_of::<Task>(service).filter(stays) {
+        if let Some(seat) = id(&task.node_id).and_then(|node| draft.find(node)) {
+            tasks_by_node.entry(seat).or_default().push(task);
+        }
+    }
+    // Skip nodes on which the service keeps failing: the scheduler avoids them while it has alternatives.
+    let known = draft.known(request.service, now_ms).into_iter();
+    let mut full: BTreeSet<NodeIndex> = known.filter(|node| node.fails).map(|node| node.index).collect();
+    let mut moves = Vec::new();
+    while moves.len() < MAX_MOVES {
+        let load = |seat: NodeIndex, draft: &Reservations<'_>| {
+            draft.node_info(seat).tasks - moved_away.get(&seat).copied().unwrap_or(0)
+        };
+        let replica_count = |seat: NodeIndex, tasks_by_node: &BTreeMap<NodeIndex, Vec<&Task>>| {
+            tasks_by_node.get(&seat).map_or(0, Vec::len)
+        };
+        let rank = |seat: &NodeIndex| (replica_count(*seat, &tasks_by_node), load(*seat, draft), *seat);
+        let from = tasks_by_node
+            .keys()
+            .copied()
+            .filter(|seat| replica_count(*seat, &tasks_by_node) > 0);
+        let free = seats.iter().copied().filter(|seat| !full.contains(seat));
+        let (Some(from), Some(to)) = (from.max_by_key(&rank), free.min_by_key(&rank)) else {
+            break;
+        };
+        let replicas = replica_count(from, &tasks_by_node).saturating_sub(replica_count(to, &tasks_by_node));
+        let is_better = replicas > 1 || (replicas == 1 && load(from, draft) > load(to, draft) + 1);
+        if !is_better {
+            break;
+        }
+        if !fits(draft.node_info(to), &request, &mut BTreeMap::new()) {
+            full.insert(to);
+            continue;
+        }
+        let Some(task) = tasks_by_node.get_mut(&from).and_then(Vec::pop) else {
+            break;
+        };
+        let name = draft.node_info(to).node().name.clone();
+        draft.place(to, request.service, request.spec);
+        *moved_away.entry(from).or_default() += 1;
+        tasks_by_node.entry(to).or_default().insert(0, task);
+        moves.push(Move { task, to: name });
+    }
+    // A task that was moved more than once is reported once, with its final node.
+    let mut last: BTreeMap<&[u8], Move<'a>> = BTreeMap::new();
+    last.extend(moves.into_iter().map(|planned| (&planned.task.id[..], planned)));
+    last.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{ClusterFixture, node, pending, service};
+    use super::*;
+    use bulkhead_proto::wire::{RestartPolicy, ServiceVersion};
+
+    fn moves(nodes: u8, places: &[u8]) -> Vec<(u32, String)> {
+        moves_of(nodes, places, service(9, 300, &[]))
+    }
+
+    fn moves_of(nodes: u8, places: &[u8], service: Service) -> Vec<(u32, String)> {
+        let tasks = (1..).zip(places).map(|(slot, place)| Task {
+            node_id: vec![*place; 16],
+            ..pending(9, slot)
+        });
+        let world = ClusterFixture {
+            nodes: (1..=nodes).map(|id| node(id, 1_000)).collect(),
+            services: vec![service],
+            tasks: tasks.collect(),
+        };
+        let board = world.cache();
+        let moves = plan(&board, board.state().services(), 0);
+        moves
+            .into_iter()
+            .map(|planned| (planned.task.slot, planned.to))
+            .collect()
+    }
+
+    #[test]
+    fn replicas_move_only_if_balance_improves() {
+        assert_eq!(moves(2, &[1, 1, 1]), [(3, "n2".to_owned())]);
+        assert_eq!(moves(2, &[1, 1, 2]), []);
+        assert_eq!(moves(3, &[1, 1, 1]).len(), 2);
+        assert_eq!(moves(1, &[1, 1, 1]), []);
+        assert_eq!(moves(3, &[1, 2, 3]), []);
+    }
+
+    #[test]
+    fn run_once_and_outdated_tasks_do_not_move() {
+        let mut once = service(9, 300, &[]);
+        once.versions[0].spec.as_mut().expect("a spec").restart = Some(RestartPolicy {
+            once: true,
+            ..Default::default()
+        });
+        assert_eq!(moves_of(2, &[1, 1, 1], once), []);
+        let mut newer = service(9, 300, &[]);
+        let next = newer.versions[0].clone();
+        newer.versions.push(ServiceVersion { number: 2, ..next });
+        assert_eq!(moves_of(2, &[1, 1, 1], newer), []);
+    }
+}

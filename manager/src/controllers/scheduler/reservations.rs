@@ -1,0 +1,192 @@
+//! The free resources of the nodes during one pass: those in the scheduler cache, minus the pass's own
+//! placements.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
+
+use bulkhead_proto::wire::ServiceSpec;
+
+use super::node_info::{Adjustment, Id, Load, NodeInfo};
+use super::node_set::NodeSet;
+
+/// Copy-on-write view of the nodes for one pass. The cache sees a placement only after it is committed, so
+/// the pass copies each node on which it places a task. The cost depends on the number of placements, not of
+/// nodes.
+#[derive(Debug)]
+pub(super) struct Reservations<'a> {
+    cached: &'a NodeSet,
+    /// The cached nodes that have not been visited yet, least loaded first.
+    unvisited: btree_map::Iter<'a, Load, NodeInfo>,
+    workers: Vec<(Id, Cow<'a, NodeInfo>)>,
+    /// Index by node id, built lazily. Covers the first `by_id.len()` entries of `workers`.
+    by_id: BTreeMap<Id, NodeIndex>,
+    /// The visited workers, ordered by current load.
+    visited: BinaryHeap<Reverse<(Load, NodeIndex)>>,
+    /// The workers returned since the last [`Reservations::restart`].
+    yielded: Vec<NodeIndex>,
+    /// The (service, worker) pairs for which this pass placed tasks.
+    placed: BTreeSet<(Id, NodeIndex)>,
+}
+
+/// Index of a worker in [`Reservations`].
+pub(super) type NodeIndex = usize;
+
+impl<'a> Reservations<'a> {
+    /// Creates a view without any placements.
+    pub(super) fn of(cached: &'a NodeSet) -> Self {
+        Self {
+            cached,
+            unvisited: cached.by_load(),
+            workers: Vec::new(),
+            by_id: BTreeMap::new(),
+            visited: BinaryHeap::new(),
+            yielded: Vec::new(),
+            placed: BTreeSet::new(),
+        }
+    }
+
+    /// Makes [`Reservations::least_loaded`] start over with all workers.
+    pub(super) fn restart(&mut self) {
+        for seat in std::mem::take(&mut self.yielded) {
+            self.visited.push(Reverse((self.load(seat), seat)));
+        }
+    }
+
+    /// Returns the worker with the fewest tasks that has not been returned yet. Ties go to the smaller id.
+    pub(super) fn least_loaded(&mut self) -> Option<NodeIndex> {
+        let seat = loop {
+            let rest = self.peek_unvisited();
+            let seen = self.visited.peek().map(|Reverse(seen)| *seen);
+            match (seen, rest) {
+                (Some((load, seat)), rest) if rest.is_none_or(|(next, _)| load < *next) => {
+                    self.visited.pop();
+                    let now = self.load(seat);
+                    if now == load {
+                        break seat;
+                    }
+                    // Its load changed, because it got a task that no other node could run.
+                    self.visited.push(Reverse((now, seat)));
+                }
+                (_, rest) => {
+                    let ((_, id), info) = rest?;
+                    self.unvisited.next();
+                    break self.visit(*id, info);
+                }
+            }
+        };
+        self.yielded.push(seat);
+        Some(seat)
+    }
+
+    fn peek_unvisited(&mut self) -> Option<(&'a Load, &'a NodeInfo)> {
+        loop {
+            let next = self.unvisited.clone().next()?;
+            if next.1.worker.is_some() && !self.by_id.contains_key(&next.0.1) {
+                return Some(next);
+            }
+            self.unvisited.next();
+        }
+    }
+
+    fn visit(&mut self, id: Id, info: &'a NodeInfo) -> NodeIndex {
+        self.workers.push((id, Cow::Borrowed(info)));
+        self.workers.len() - 1
+    }
+
+    /// Returns the index of the worker with this id.
+    pub(super) fn find(&mut self, id: Id) -> Option<NodeIndex> {
+        let new = self.workers.iter().enumerate().skip(self.by_id.len());
+        self.by_id.extend(new.map(|(seat, (id, _))| (*id, seat)));
+        if let Some(seat) = self.by_id.get(&id) {
+            return Some(*seat);
+        }
+        let info = self
+            .cached
+            .get(id)
+            .filter(|candidate| candidate.worker.is_some())?;
+        let seat = self.visit(id, info);
+        self.by_id.insert(id, seat);
+        self.visited.push(Reverse((self.load(seat), seat)));
+        Some(seat)
+    }
+
+    /// Reserves the resources of a task that was placed on a worker.
+    pub(super) fn place(&mut self, seat: NodeIndex, service: Id, spec: &ServiceSpec) {
+        self.workers[seat]
+            .1
+            .to_mut()
+            .adjust(service, spec, Adjustment::Add);
+        self.placed.insert((service, seat));
+    }
+
+    /// Returns all workers, ordered by id.
+    pub(super) fn all(&mut self) -> Vec<NodeIndex> {
+        while self.least_loaded().is_some() {}
+        let mut seats: Vec<NodeIndex> = (0..self.workers.len()).collect();
+        seats.sort_unstable_by_key(|seat| self.id(*seat));
+        seats
+    }
+
+    /// Returns the node info of all workers, ordered by id.
+    pub(super) fn node_infos(&mut self) -> Vec<&NodeInfo> {
+        let seats = self.all().into_iter();
+        seats.map(|seat| self.node_info(seat)).collect()
+    }
+
+    /// Returns a worker's node info, including this pass's placements.
+    pub(super) fn node_info(&self, seat: NodeIndex) -> &NodeInfo {
+        &self.workers[seat].1
+    }
+
+    /// Returns the id of a worker.
+    pub(super) fn id(&self, seat: NodeIndex) -> Id {
+        self.workers[seat].0
+    }
+
+    fn load(&self, seat: NodeIndex) -> Load {
+        (self.node_info(seat).tasks, self.id(seat))
+    }
+
+    /// Returns the ranks of the workers on which the service has replicas or keeps failing.
+    pub(super) fn known(&mut self, service: Id, now_ms: i64) -> Vec<Rank> {
+        let known = self.cached.nodes_used_by(service);
+        let mut seats: BTreeSet<NodeIndex> = known.filter_map(|node| self.find(node)).collect();
+        let placed = self
+            .placed
+            .range((service, NodeIndex::MIN)..=(service, NodeIndex::MAX));
+        seats.extend(placed.map(|(_, seat)| *seat));
+        let ranks = seats.into_iter().map(|seat| self.rank(seat, service, now_ms));
+        ranks.filter(|rank| rank.fails || rank.replicas > 0).collect()
+    }
+
+    /// Ranks a worker for the next task of a service.
+    pub(super) fn rank(&self, seat: NodeIndex, service: Id, now_ms: i64) -> Rank {
+        Rank {
+            fails: self.cached.keeps_failing(self.id(seat), service, now_ms),
+            replicas: self.node_info(seat).replicas(service),
+            load: self.load(seat),
+            index: seat,
+        }
+    }
+}
+
+/// A worker's rank for a task of one service; lower is better. Workers on which the service keeps failing
+/// come last. The rest are ordered by the service's replica count, then by load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub(super) fails: bool,
+    pub(super) replicas: u64,
+    load: Load,
+    pub(super) index: NodeIndex,
+}
+
+impl Rank {
+    /// Returns the rank after adding one more task of the service.
+    #[must_use]
+    pub(super) fn with_another(mut self) -> Self {
+        self.replicas += 1;
+        self.load.0 += 1;
+        self
+    }
+}

@@ -1,0 +1,770 @@
+mod priorities;
+
+use bulkhead_proto::wire::{self, change, object};
+use bulkhead_raft::state::{FEATURE_VERSION, State, create};
+use proptest::prelude::*;
+use prost::Message as _;
+
+use super::explain::Explanation;
+use super::filter_reason::Refusal;
+use super::placement::PLACEMENTS_PER_PASS;
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+pub(super) fn node(id: u8, memory_mib: u64) -> wire::Node {
+    wire::Node {
+        id: vec![id; 16],
+        name: format!("n{id}"),
+        role: wire::Role::Worker as i32,
+        status: wire::NodeStatus::Ready as i32,
+        availability: wire::Availability::Active as i32,
+        description: Some(wire::NodeDescription {
+            cpu_millis: 4_000,
+            memory_bytes: memory_mib * MIB,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+pub(super) fn service(id: u8, memory_mib: u64, ports: &[u32]) -> wire::Service {
+    let spec = wire::ServiceSpec {
+        name: format!("s{id}"),
+        reservation: Some(wire::Resources {
+            memory_bytes: memory_mib * MIB,
+            ..Default::default()
+        }),
+        ports: ports
+            .iter()
+            .map(|&host| wire::PublishedPort {
+                host,
+                target: 80,
+                ..Default::default()
+            })
+            .collect(),
+        ..Default::default()
+    };
+    let version = wire::ServiceVersion {
+        number: 1,
+        spec: Some(spec),
+        created_at: 0,
+    };
+    wire::Service {
+        id: vec![id; 16],
+        versions: vec![version],
+        ..Default::default()
+    }
+}
+
+pub(super) fn pending(service: u8, slot: u8) -> wire::Task {
+    let mut id = vec![service; 16];
+    id[15] = slot;
+    wire::Task {
+        id,
+        service_id: vec![service; 16],
+        slot: slot.into(),
+        spec_version: 1,
+        desired: wire::DesiredState::Running as i32,
+        ..Default::default()
+    }
+}
+
+/// A rootless node is rejected only for unsupported features that the service requests.
+#[test]
+fn rootless_node_is_rejected_for_privileged_ports_and_limits() {
+    let mut rootless = node(1, 1_000);
+    let description = rootless.description.as_mut().expect("a description");
+    (
+        description.min_published_port,
+        description.no_memory_limit,
+        description.no_pids_limit,
+    ) = (1_024, true, true);
+    let explained = |service: &wire::Service| {
+        let world = ClusterFixture {
+            nodes: vec![rootless.clone()],
+            services: vec![service.clone()],
+            tasks: vec![],
+        };
+        let explanation = world.explain();
+        let reasons = explanation.groups[0].0.iter().map(ToString::to_string);
+        (
+            reasons.collect::<Vec<_>>().join("; "),
+            explanation.schedulable_when_empty,
+        )
+    };
+    assert_eq!(explained(&service(1, 1, &[8080])), (String::new(), true));
+    let mut demanding = service(1, 1, &[80]);
+    demanding.versions[0].spec.as_mut().expect("a spec").limit = Some(wire::Resources {
+        memory_bytes: MIB,
+        cpu_millis: 100,
+        pids: 0,
+    });
+    assert_eq!(
+        explained(&demanding),
+        (
+            "port 80: a rootless node can only publish ports 1024 and above; the node cannot enforce a \
+             memory limit"
+                .to_owned(),
+            false
+        )
+    );
+}
+
+pub(super) struct ClusterFixture {
+    pub(super) nodes: Vec<wire::Node>,
+    pub(super) services: Vec<wire::Service>,
+    pub(super) tasks: Vec<wire::Task>,
+}
+
+impl ClusterFixture {
+    /// Builds the scheduler cache. Each object is written at the time in its metadata.
+    pub(super) fn cache(&self) -> SchedulerCache {
+        let specs = self.services.iter().flat_map(|service| &service.versions[0].spec);
+        let secrets = specs
+            .flat_map(|spec| &spec.secrets)
+            .map(|reference| wire::Secret {
+                id: reference.secret_id.clone(),
+                name: reference.name.clone(),
+                ..Default::default()
+            });
+        let secrets = secrets.map(|secret| (0, create(secret)));
+        let nodes = self.nodes.iter().map(|node| (0, create(node.clone())));
+        let services = self.services.iter().map(|service| (0, create(service.clone())));
+        let tasks = self.tasks.iter().map(|task| {
+            let at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
+            (at, create(task.clone()))
+        });
+        let mut state = State::default();
+        for (at, change) in secrets.chain(nodes).chain(services).chain(tasks) {
+            let transaction = wire::Transaction {
+                feature_version: FEATURE_VERSION,
+                at,
+                changes: vec![change],
+                ..Default::default()
+            };
+            let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
+            assert_eq!(
+                applied.expect("a supported feature version").outcome.rejection,
+                None
+            );
+        }
+        SchedulerCache::of(state)
+    }
+
+    /// Explains where the first service's next task could run.
+    fn explain(&self) -> Explanation {
+        let service = &self.services[0];
+        let spec = service.versions[0].spec.as_ref().expect("a spec");
+        let board = self.cache();
+        explain(&board, &service.id, spec, None).expect("an id")
+    }
+
+    /// Applies one scheduling pass and returns the number of changed tasks.
+    fn run_pass(&mut self) -> usize {
+        let board = self.cache();
+        let (mut state, steps) = (board.state().clone(), plan(&board, 1).steps);
+        for step in &steps {
+            let transaction = wire::Transaction {
+                feature_version: FEATURE_VERSION,
+                preconditions: step.preconditions.clone(),
+                changes: step.changes.clone(),
+                ..Default::default()
+            };
+            let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
+            assert_eq!(
+                applied.expect("a supported feature version").outcome.rejection,
+                None
+            );
+        }
+        let changes: Vec<_> = steps.into_iter().flat_map(|step| step.changes).collect();
+        for change in &changes {
+            let Some(change::Change::Replace(wire::Object {
+                object: Some(object::Object::Task(new)),
+            })) = &change.change
+            else {
+                panic!("the scheduler only replaces tasks: {change:?}");
+            };
+            let old = self
+                .tasks
+                .iter_mut()
+                .find(|task| task.id == new.id)
+                .expect("a known task");
+            *old = (**new).clone();
+        }
+        changes.len()
+    }
+
+    fn nodes_of_tasks(&self) -> Vec<Option<u8>> {
+        self.tasks
+            .iter()
+            .map(|task| task.node_id.first().copied())
+            .collect()
+    }
+}
+
+#[track_caller]
+fn check(mut world: ClusterFixture, expected: &[Option<u8>]) -> ClusterFixture {
+    world.run_pass();
+    assert_eq!(world.nodes_of_tasks(), expected);
+    assert_eq!(world.run_pass(), 0, "a second pass finds nothing to do");
+    world
+}
+
+#[test]
+fn replicas_spread_and_ties_go_to_the_smaller_id() {
+    let tasks = (1..=4).map(|slot| pending(9, slot)).collect();
+    let world = ClusterFixture {
+        nodes: vec![node(2, 1024), node(1, 1024)],
+        services: vec![service(9, 10, &[])],
+        tasks,
+    };
+    check(world, &[Some(1), Some(2), Some(1), Some(2)]);
+}
+
+#[test]
+fn replicas_are_spread_over_zones_first_and_then_over_nodes() {
+    let in_zone = |id: u8, zone: &str, rack: &str| {
+        let label = |key: &str, value: &str| wire::Label {
+            key: key.into(),
+            value: value.into(),
+        };
+        wire::Node {
+            labels: vec![label("zone", zone), label("rack", rack)],
+            ..node(id, 1024)
+        }
+    };
+    let mut spread = service(9, 10, &[]);
+    spread.versions[0].spec.as_mut().expect("a spec").spread = vec!["zone".into(), "rack".into()];
+    let world = ClusterFixture {
+        nodes: vec![
+            in_zone(1, "a", "1"),
+            in_zone(2, "a", "1"),
+            in_zone(3, "a", "2"),
+            in_zone(4, "b", "1"),
+        ],
+        services: vec![spread],
+        tasks: (1..=6).map(|slot| pending(9, slot)).collect(),
+    };
+    let places = [Some(1), Some(4), Some(3), Some(4), Some(2), Some(4)];
+    check(world, &places);
+}
+
+#[test]
+fn task_without_free_memory_stays_pending_with_reason() {
+    let tasks = (1..=3).map(|slot| pending(9, slot)).collect();
+    let world = ClusterFixture {
+        nodes: vec![node(1, 700)],
+        services: vec![service(9, 300, &[])],
+        tasks,
+    };
+    let world = check(world, &[Some(1), Some(1), None]);
+    assert_eq!(
+        world.tasks[2].pending_reasons,
+        ["1 node: memory: 300MiB requested, 100MiB free"]
+    );
+}
+
+#[test]
+fn stopping_task_keeps_its_reservation_until_it_exits() {
+    let mut stopping = pending(9, 1);
+    stopping.node_id = vec![1; 16];
+    stopping.desired = wire::DesiredState::Shutdown as i32;
+    stopping.status = Some(wire::TaskStatus {
+        state: wire::TaskState::Running as i32,
+        ..Default::default()
+    });
+    let mut ended = stopping.clone();
+    ended.status = Some(wire::TaskStatus {
+        state: wire::TaskState::Shutdown as i32,
+        ..Default::default()
+    });
+    let world = |first| ClusterFixture {
+        nodes: vec![node(1, 400)],
+        services: vec![service(9, 300, &[])],
+        tasks: vec![first, pending(9, 2)],
+    };
+    check(world(stopping), &[Some(1), None]);
+    check(world(ended), &[Some(1), Some(1)]);
+}
+
+#[test]
+fn host_port_is_shared_by_replicas_but_not_by_services() {
+    let world = ClusterFixture {
+        nodes: vec![node(1, 400)],
+        services: vec![service(8, 1, &[80]), service(9, 1, &[80])],
+        tasks: vec![pending(8, 1), pending(8, 2), pending(9, 1)],
+    };
+    let world = check(world, &[Some(1), Some(1), None]);
+    assert_eq!(
+        world.tasks[2].pending_reasons,
+        ["1 node: host port 80 is in use by another service"]
+    );
+}
+
+#[test]
+fn unavailable_nodes_and_managers_get_no_tasks() {
+    let mut down = node(1, 400);
+    down.status = wire::NodeStatus::Down as i32;
+    let mut paused = node(2, 400);
+    paused.availability = wire::Availability::Pause as i32;
+    let mut draining = node(3, 400);
+    draining.availability = wire::Availability::Drain as i32;
+    let mut manager = node(4, 400);
+    manager.role = wire::Role::Manager as i32;
+    let nodes = vec![down, paused, draining, manager];
+    let world = check(
+        ClusterFixture {
+            nodes,
+            services: vec![service(9, 1, &[])],
+            tasks: vec![pending(9, 1)],
+        },
+        &[None],
+    );
+    let explanation = world.explain();
+    let reasons: Vec<_> = explanation
+        .groups
+        .iter()
+        .map(|(reasons, _)| reasons.clone())
+        .collect();
+    assert_eq!(
+        reasons,
+        [[Refusal::NotReady], [Refusal::Paused], [Refusal::Draining]]
+    );
+    assert!(explanation.schedulable_when_empty);
+}
+
+#[test]
+fn ready_node_that_reports_a_shutdown_gets_no_task() {
+    let mut stopping = node(1, 1024);
+    stopping.description.as_mut().expect("described").sandbox_error = "the host is shutting down".into();
+    let world = ClusterFixture {
+        nodes: vec![stopping, node(2, 1024)],
+        services: vec![service(1, 0, &[])],
+        tasks: vec![pending(1, 1), pending(1, 2)],
+    };
+    check(world, &[Some(2), Some(2)]);
+}
+
+#[test]
+fn hostname_constraint_cannot_place_service_with_secrets() {
+    let mut liar = node(1, 400);
+    liar.description.as_mut().expect("described").hostname = "vault".into();
+    let mut wanted = service(9, 1, &[]);
+    let spec = wanted.versions[0].spec.as_mut().expect("a spec");
+    spec.constraints = vec![wire::Constraint {
+        key: "node.hostname".into(),
+        equal: true,
+        value: "vault".into(),
+        ..Default::default()
+    }];
+    let world = ClusterFixture {
+        nodes: vec![liar],
+        services: vec![wanted],
+        tasks: vec![pending(9, 1)],
+    };
+    let mut guarded = ClusterFixture {
+        services: world.services.clone(),
+        nodes: world.nodes.clone(),
+        tasks: world.tasks.clone(),
+    };
+    check(world, &[Some(1)]);
+    let spec = guarded.services[0].versions[0].spec.as_mut().expect("a spec");
+    spec.secrets = vec![wire::SecretReference {
+        secret_id: vec![1; 16],
+        name: "s".into(),
+        ..Default::default()
+    }];
+    let guarded = check(guarded, &[None]);
+    assert!(!guarded.explain().schedulable_when_empty);
+}
+
+#[test]
+fn explain_groups_nodes_and_names_the_nearest_fix() {
+    let nodes = vec![node(1, 310), node(2, 310), node(3, 200)];
+    let world = ClusterFixture {
+        nodes,
+        services: vec![service(9, 400, &[])],
+        tasks: vec![],
+    };
+    let explanation = world.explain();
+    assert_eq!(explanation.groups[0].1, ["n1", "n2"]);
+    assert_eq!(
+        explanation.nearest_fix.as_deref(),
+        Some("would fit if --reserve-memory <= 310MiB")
+    );
+    assert!(!explanation.schedulable_when_empty);
+}
+
+/// Checks the fix that `explain` suggests for a service on these nodes.
+#[track_caller]
+fn check_fix(nodes: Vec<wire::Node>, wanted: wire::Service, others: Vec<wire::Task>, fix: Option<&str>) {
+    let world = ClusterFixture {
+        nodes,
+        services: vec![wanted, service(8, 1, &[80])],
+        tasks: others,
+    };
+    let explanation = world.explain();
+    assert_eq!(explanation.nearest_fix.as_deref(), fix);
+}
+
+#[test]
+fn nearest_fix_has_least_effort() {
+    let available = |id, memory, availability: wire::Availability| wire::Node {
+        availability: availability.into(),
+        ..node(id, memory)
+    };
+    let down = |id| wire::Node {
+        status: wire::NodeStatus::Down.into(),
+        ..node(id, 900)
+    };
+    let with_constraint = |key: &str, equal| {
+        let mut wanted = service(9, 100, &[]);
+        wanted.versions[0].spec.as_mut().expect("a spec").constraints = vec![wire::Constraint {
+            key: key.into(),
+            equal,
+            value: "eu".into(),
+            ..Default::default()
+        }];
+        wanted
+    };
+    let labelled = || wire::Node {
+        labels: vec![wire::Label {
+            key: "zone".into(),
+            value: "eu".into(),
+        }],
+        ..node(1, 400)
+    };
+    let on_node = |task: wire::Task| wire::Task {
+        node_id: vec![1; 16],
+        ..task
+    };
+    let drain = wire::Availability::Drain;
+    let cases = [
+        (vec![node(1, 400)], service(9, 100, &[]), vec![], None),
+        (
+            vec![],
+            service(9, 100, &[]),
+            vec![],
+            Some("would fit once a worker has joined: bulkhead cluster join-token create --role worker"),
+        ),
+        (
+            vec![down(1), available(2, 400, drain)],
+            service(9, 100, &[]),
+            vec![],
+            Some("would fit after bulkhead node activate n2"),
+        ),
+        (
+            vec![down(1), available(2, 50, drain)],
+            service(9, 100, &[]),
+            vec![],
+            Some("would fit if --reserve-memory <= 50MiB, after bulkhead node activate n2"),
+        ),
+        (
+            vec![down(1)],
+            service(9, 100, &[]),
+            vec![],
+            Some("would fit after the worker on n1 is started"),
+        ),
+        (
+            vec![node(1, 400)],
+            with_constraint("node.labels.zone", true),
+            vec![],
+            Some("would fit after bulkhead node update n1 --label-add zone=eu"),
+        ),
+        (
+            vec![labelled()],
+            with_constraint("node.labels.zone", false),
+            vec![],
+            Some("would fit after bulkhead node update n1 --label-rm zone"),
+        ),
+        (
+            vec![node(1, 400)],
+            with_constraint("node.hostname", true),
+            vec![],
+            Some("would fit if the constraint node.hostname==eu is removed"),
+        ),
+        (
+            vec![node(1, 400)],
+            service(9, 100, &[80]),
+            vec![on_node(pending(8, 1))],
+            Some("would fit if a host port other than 80 is published"),
+        ),
+        // The only node has no free memory, so no lower reservation helps.
+        (vec![node(1, 0)], service(9, 100, &[]), vec![], None),
+    ];
+    for (nodes, wanted, others, fix) in cases {
+        check_fix(nodes, wanted, others, fix);
+    }
+}
+
+#[test]
+fn generic_resources_are_not_overcommitted() {
+    let resource = |amount| wire::GenericResource {
+        name: "gpu".into(),
+        amount,
+    };
+    let mut large = node(1, 400);
+    large.description.as_mut().expect("a description").resources = vec![resource(3)];
+    let mut wanted = service(9, 1, &[]);
+    wanted.versions[0].spec.as_mut().expect("a spec").resources = vec![resource(2)];
+    let world = ClusterFixture {
+        nodes: vec![large, node(2, 400)],
+        services: vec![wanted],
+        tasks: vec![pending(9, 1), pending(9, 2)],
+    };
+    let world = check(world, &[Some(1), None]);
+    let expected = [
+        "1 node: gpu: 2 requested, 1 free",
+        "1 node: gpu: 2 requested, 0 free",
+    ];
+    let refusals = &world.tasks[1].pending_reasons;
+    assert!(
+        refusals.iter().all(|reason| reason.contains("gpu: 2 requested")),
+        "{refusals:?} {expected:?}"
+    );
+}
+
+#[test]
+fn packed_service_fills_one_node_before_the_next() {
+    let mut packed = service(9, 100, &[]);
+    packed.versions[0].spec.as_mut().expect("a spec").pack = true;
+    let mut busy = pending(8, 1);
+    busy.node_id = vec![2; 16];
+    let mut tasks: Vec<_> = (1..=4).map(|slot| pending(9, slot)).collect();
+    tasks.push(busy);
+    let world = ClusterFixture {
+        nodes: vec![node(1, 400), node(2, 400)],
+        services: vec![packed, service(8, 100, &[])],
+        tasks,
+    };
+    check(world, &[Some(2), Some(2), Some(2), Some(1), Some(2)]);
+}
+
+#[test]
+fn node_with_repeated_failures_ranks_last() {
+    let failed = |slot, at| wire::Task {
+        meta: Some(wire::Meta {
+            updated_at: at,
+            ..Default::default()
+        }),
+        node_id: vec![1; 16],
+        desired: wire::DesiredState::Shutdown as i32,
+        status: Some(wire::TaskStatus {
+            state: wire::TaskState::Rejected as i32,
+            ..Default::default()
+        }),
+        ..pending(9, slot)
+    };
+    let world = |failures: u8, at| {
+        let mut tasks: Vec<_> = (10..10 + failures).map(|slot| failed(slot, at)).collect();
+        tasks.push(pending(9, 1));
+        ClusterFixture {
+            nodes: vec![node(1, 400), node(2, 400)],
+            services: vec![service(9, 1, &[])],
+            tasks,
+        }
+    };
+    let placed = |mut world: ClusterFixture| {
+        world.run_pass();
+        world
+            .nodes_of_tasks()
+            .pop()
+            .expect("the last task is the pending one")
+    };
+    assert_eq!(placed(world(2, 0)), Some(1));
+    assert_eq!(placed(world(3, 0)), Some(2));
+    assert_eq!(placed(world(3, -300_000)), Some(1), "old failures are ignored");
+    let mut alone = world(3, 0);
+    alone.nodes.pop();
+    assert_eq!(
+        placed(alone),
+        Some(1),
+        "a failing node is used if there is no other"
+    );
+}
+
+/// Returns one of many pending tasks of service 9.
+fn numbered(number: usize) -> wire::Task {
+    let slot = u16::try_from(number).expect("the number fits in u16");
+    let mut task = pending(9, 0);
+    task.id[..2].copy_from_slice(&slot.to_be_bytes());
+    wire::Task {
+        slot: slot.into(),
+        ..task
+    }
+}
+
+#[test]
+fn pass_is_bounded_and_next_pass_continues() {
+    let tasks = (0..PLACEMENTS_PER_PASS + 5).map(numbered).collect();
+    let mut world = ClusterFixture {
+        nodes: vec![node(1, 4096)],
+        services: vec![service(9, 1, &[])],
+        tasks,
+    };
+    assert_eq!(
+        [world.run_pass(), world.run_pass(), world.run_pass()],
+        [PLACEMENTS_PER_PASS, 5, 0]
+    );
+}
+
+/// Many older unschedulable tasks do not delay a task that fits, and all of them eventually get reasons.
+#[test]
+fn pending_reasons_are_written_over_several_passes() {
+    const WAITING: usize = PLACEMENTS_PER_PASS + 5;
+    let mut world = ClusterFixture {
+        nodes: vec![node(1, 4_096), node(2, 4_096)],
+        services: vec![service(9, 9_000, &[]), service(60, 100, &[])],
+        tasks: (0..WAITING).map(numbered).collect(),
+    };
+    world.tasks.push(pending(60, 1));
+    assert!(plan(&world.cache(), 1).is_partial);
+    assert!(world.run_pass() < WAITING);
+    assert_eq!(world.nodes_of_tasks().last(), Some(&Some(1)));
+    while world.run_pass() > 0 {}
+    let explained = world.tasks.iter().filter(|task| !task.pending_reasons.is_empty());
+    assert_eq!(explained.count(), WAITING);
+    assert!(!plan(&world.cache(), 1).is_partial);
+
+    // A change in the free amount does not rewrite the reasons.
+    world.tasks.push(pending(60, 2));
+    assert_eq!(world.run_pass(), 1);
+    assert_eq!(world.run_pass(), 0);
+}
+
+/// A randomly generated service: memory reservation, zone constraint, host port, and the node and state of
+/// each task.
+type ServiceParams = (u64, Option<bool>, Option<u32>, Vec<(Option<u8>, wire::TaskState)>);
+
+fn arbitrary_service() -> impl Strategy<Value = ServiceParams> {
+    use bulkhead_proto::wire::TaskState::{Failed, Pending, Rejected, Running, Shutdown};
+    let state = proptest::sample::select(vec![Running, Running, Failed, Rejected, Shutdown]);
+    let task = prop_oneof![
+        3 => Just((None, Pending)),
+        2 => (1u8..=5, state).prop_map(|(node, state)| (Some(node), state)),
+    ];
+    let zone = proptest::option::of(any::<bool>());
+    let port = proptest::option::weighted(0.3, 80u32..=81);
+    (0u64..4, zone, port, proptest::collection::vec(task, 0..9))
+}
+
+fn build_cluster(nodes: &[(u64, bool, u8)], services: &[ServiceParams]) -> ClusterFixture {
+    let zone = |east: bool| if east { "east" } else { "west" }.to_owned();
+    let nodes = nodes.iter().zip(1..).map(|(&(memory, east, condition), id)| {
+        let mut node = node(id, memory);
+        node.labels = vec![wire::Label {
+            key: "zone".into(),
+            value: zone(east),
+        }];
+        match condition {
+            0 => node.set_status(wire::NodeStatus::Unknown),
+            1 => node.set_availability(wire::Availability::Pause),
+            _ => {}
+        }
+        node
+    });
+    let mut world = ClusterFixture {
+        nodes: nodes.collect(),
+        services: vec![],
+        tasks: vec![],
+    };
+    for ((memory, east, port, tasks), id) in services.iter().zip(10..) {
+        let mut service = service(id, *memory, port.as_slice());
+        let constraint = east.map(|east| wire::Constraint {
+            key: "node.labels.zone".into(),
+            equal: true,
+            value: zone(east),
+            ..Default::default()
+        });
+        let spec = service.versions[0].spec.as_mut().expect("a spec");
+        spec.constraints = constraint.into_iter().collect();
+        spec.max_replicas_per_node = u32::try_from(tasks.len() % 3).expect("small");
+        world.services.push(service);
+        let tasks = tasks.iter().zip(1..).map(|(&(node, state), slot)| {
+            let mut task = pending(id, slot);
+            task.node_id = node.map_or_else(Vec::new, |node| vec![node; 16]);
+            task.status = Some(wire::TaskStatus {
+                state: state.into(),
+                ..Default::default()
+            });
+            task
+        });
+        world.tasks.extend(tasks);
+    }
+    world
+}
+
+/// Reference scheduler: checks every node for every task and recomputes all counts.
+fn place_naively(world: &mut ClusterFixture) {
+    let spec = |task: &wire::Task| {
+        let service = world
+            .services
+            .iter()
+            .find(|service| service.id == task.service_id);
+        service.expect("known").versions[0].spec.clone().expect("a spec")
+    };
+    for n in 0..world.tasks.len() {
+        let task = &world.tasks[n];
+        if !task.node_id.is_empty() {
+            continue;
+        }
+        let wanted = spec(task);
+        let best = world.nodes.iter().filter_map(|node| {
+            let on_it = || world.tasks.iter().filter(|other| other.node_id == node.id);
+            let live = || on_it().filter(|other| other.is_live());
+            let of_service = |other: &&wire::Task| other.service_id == task.service_id;
+            let memory = |spec: &wire::ServiceSpec| spec.reservation.expect("a reservation").memory_bytes;
+            let held: u64 = live().map(|other| memory(&spec(other))).sum();
+            let free = node
+                .description
+                .as_ref()
+                .expect("a description")
+                .memory_bytes
+                .saturating_sub(held);
+            let ports_free = wanted.ports.iter().all(|port| {
+                let others = live().filter(|other| !of_service(other));
+                others
+                    .flat_map(|other| spec(other).ports)
+                    .all(|used| used.host != port.host)
+            });
+            let most = usize::try_from(wanted.max_replicas_per_node).expect("small");
+            let fits = node.status() == wire::NodeStatus::Ready
+                && (most == 0 || live().filter(of_service).count() < most)
+                && node.availability() == wire::Availability::Active
+                && memory(&wanted) <= free
+                && wanted
+                    .constraints
+                    .iter()
+                    .all(|constraint| constraint.value == node.labels[0].value)
+                && ports_free;
+            let ended = on_it()
+                .filter(of_service)
+                .filter(|other| matches!(other.state(), wire::TaskState::Failed | wire::TaskState::Rejected));
+            let rank = (
+                ended.count() >= 3,
+                live().filter(of_service).count(),
+                live().count(),
+            );
+            fits.then(|| (rank, node.id.clone()))
+        });
+        world.tasks[n].node_id = best.min().map_or_else(Vec::new, |(_, node)| node);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn placements_match_reference_scheduler(
+        nodes in proptest::collection::vec((0u64..12, any::<bool>(), 0u8..8), 5),
+        services in proptest::collection::vec(arbitrary_service(), 1..5),
+    ) {
+        let (mut quick, mut slow) = (build_cluster(&nodes, &services), build_cluster(&nodes, &services));
+        quick.run_pass();
+        place_naively(&mut slow);
+        prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks());
+        quick.run_pass(); // may update the pending reasons
+        prop_assert_eq!(quick.nodes_of_tasks(), slow.nodes_of_tasks(), "nothing that fits is left");
+    }
+}

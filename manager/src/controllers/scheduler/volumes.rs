@@ -1,0 +1,375 @@
+//! Places tasks that use volumes. A task runs on the node that holds its volumes, and a new volume is put on
+//! the node of its first task.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::wire;
+use bulkhead_raft::state::State;
+use sha2::{Digest as _, Sha256};
+
+use crate::controllers::orchestrator::Step;
+
+/// The placeholder for the slot number in a volume name, as in Docker.
+pub(crate) const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
+
+/// A volume that restricts where its tasks can run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VolumeConstraint {
+    /// The name of the volume.
+    pub(crate) volume: String,
+    /// The id of the node that holds the volume. Empty if the volume still needs a node, which must support
+    /// size limits.
+    pub(crate) node: Vec<u8>,
+    /// The name of that node, or `None` if it is no longer in the cluster.
+    pub(crate) node_name: Option<String>,
+    /// Whether the volume is being removed. No new task may use it.
+    pub(crate) removing: bool,
+}
+
+/// Returns whether any replica of a service with `mount` may use the volume `name`.
+pub(crate) fn may_use(mount: &wire::VolumeMount, name: &str) -> bool {
+    let Some((before, after)) = mount.source.split_once(SLOT_PLACEHOLDER) else {
+        return mount.source == name;
+    };
+    let slot = name
+        .strip_prefix(before)
+        .and_then(|rest| rest.strip_suffix(after));
+    slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
+}
+
+/// Returns whether a spec mounts a named volume, which outlives its task.
+pub(super) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
+    spec.volumes.iter().any(|mount| !mount.source.is_empty())
+}
+
+/// Returns the names of a spec's volumes for one slot, in mount order.
+fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<Item = String> {
+    let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());
+    named.filter_map(move |mount| match slot {
+        Some(slot) => Some(mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string())),
+        None => Some(mount.source.clone()).filter(|name| !name.contains(SLOT_PLACEHOLDER)),
+    })
+}
+
+/// The volumes as seen by one scheduling pass: the stored ones, overlaid with the pass's own placements.
+pub(super) struct VolumePlacements<'a> {
+    state: &'a State,
+    placed: BTreeMap<String, wire::Volume>,
+}
+
+impl<'a> VolumePlacements<'a> {
+    pub(super) fn new(state: &'a State) -> Self {
+        let placed = BTreeMap::new();
+        Self { state, placed }
+    }
+
+    fn find(&self, name: &str) -> Option<&wire::Volume> {
+        self.placed.get(name).or_else(|| self.state.named(name))
+    }
+
+    /// Returns the volumes that restrict where a replica of `spec` can run. Without a slot, returns only
+    /// those that all replicas share.
+    pub(super) fn constraints(&self, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<VolumeConstraint> {
+        let found = volume_names(spec, slot).filter_map(|name| self.find(&name));
+        let restricting =
+            found.filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
+        let held = restricting.map(|volume| {
+            let node = self.state.by_id::<wire::Node>(&volume.node_id);
+            VolumeConstraint {
+                volume: volume.name.clone(),
+                node: volume.node_id.clone(),
+                node_name: node.map(|node| node.name.clone()),
+                removing: volume.removing,
+            }
+        });
+        held.collect()
+    }
+
+    /// Binds the volumes of `task` to the chosen node, creates the missing ones, and returns their ids.
+    pub(super) fn place(
+        &mut self,
+        spec: &wire::ServiceSpec,
+        task: &wire::Task,
+        node: &[u8],
+        step: &mut Step,
+    ) -> Vec<Vec<u8>> {
+        let mut ids = Vec::new();
+        for name in volume_names(spec, Some(task.slot)) {
+            let known = self.state.named::<wire::Volume>(&name);
+            // If the volume is changed or removed in the meantime, the step fails and is planned again.
+            known.into_iter().for_each(|volume| step.unless_changed(volume));
+            let found = self.find(&name).cloned();
+            let is_new = found.is_none();
+            let mut volume = found.unwrap_or_else(|| wire::Volume {
+                id: derive_volume_id(task, &name),
+                name: name.clone(),
+                ..Default::default()
+            });
+            if volume.node_id.is_empty() {
+                volume.node_id = node.to_vec();
+                self.placed.insert(name, volume.clone());
+            }
+            ids.push(volume.id.clone());
+            if is_new {
+                step.create(volume);
+            } else if known.is_some_and(|stored| stored.node_id.is_empty()) {
+                // Every task repeats the write, because the step that first bound the volume may be rejected
+                // while this one commits.
+                step.replace(volume);
+            }
+        }
+        ids
+    }
+}
+
+/// Derives a volume's id from its first task. Planning the same task twice thus creates one volume, and the
+/// id of a removed volume is never reused.
+fn derive_volume_id(task: &wire::Task, name: &str) -> Vec<u8> {
+    let digest = Sha256::new()
+        .chain_update(b"bulkhead volume 1\0")
+        .chain_update(&task.id)
+        .chain_update(name)
+        .finalize();
+    digest[..16].to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{
+        Availability, Image, Node, NodeStatus, Role, Service, ServiceSpec, ServiceVersion, Task, Transaction,
+        Volume, VolumeMount,
+    };
+    use bulkhead_raft::state::{FEATURE_VERSION, create, replace};
+    use prost::Message as _;
+
+    use super::super::{SchedulerCache, explain, plan};
+    use super::*;
+    use crate::controllers::leader::pack;
+
+    fn commit(state: &mut State, preconditions: Vec<wire::Precondition>, changes: Vec<wire::Change>) {
+        let transaction = Transaction {
+            feature_version: FEATURE_VERSION,
+            preconditions,
+            changes,
+            ..Default::default()
+        };
+        let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
+        assert_eq!(
+            applied.expect("a supported feature version").outcome.rejection,
+            None
+        );
+    }
+
+    fn worker(id: u8) -> wire::Change {
+        let mut node = Node {
+            id: vec![id; 16],
+            name: format!("n{id}"),
+            ..Default::default()
+        };
+        node.set_role(Role::Worker);
+        node.set_status(NodeStatus::Ready);
+        node.set_availability(Availability::Active);
+        create(node)
+    }
+
+    fn mounts(sources: &[&str]) -> Vec<VolumeMount> {
+        let mount = |source: &&str| VolumeMount {
+            source: (*source).into(),
+            path: format!("/{source}"),
+            read_only: false,
+        };
+        sources.iter().map(mount).collect()
+    }
+
+    fn spec(sources: &[&str]) -> ServiceSpec {
+        ServiceSpec {
+            image_id: vec![1; 16],
+            volumes: mounts(sources),
+            ..Default::default()
+        }
+    }
+
+    /// Returns a state with two workers and a service with `tasks` pending tasks.
+    fn cluster_with_pending_tasks(sources: &[&str], tasks: u8) -> State {
+        let mut state = State::default();
+        let image = Image {
+            id: vec![1; 16],
+            name: "web:1".into(),
+            ..Default::default()
+        };
+        let version = ServiceVersion {
+            number: 1,
+            spec: Some(ServiceSpec {
+                name: "shop".into(),
+                ..spec(sources)
+            }),
+            created_at: 0,
+        };
+        let service = Service {
+            id: vec![9; 16],
+            versions: vec![version],
+            ..Default::default()
+        };
+        let cluster = wire::Cluster {
+            id: vec![0xC1; 16],
+            feature_version: FEATURE_VERSION,
+            ..Default::default()
+        };
+        commit(&mut state, vec![], vec![create(cluster)]);
+        commit(
+            &mut state,
+            vec![],
+            vec![worker(1), worker(2), create(image), create(service)],
+        );
+        let task = |slot: u8| {
+            let mut task = Task {
+                id: vec![slot; 16],
+                service_id: vec![9; 16],
+                slot: slot.into(),
+                spec_version: 1,
+                ..Default::default()
+            };
+            task.set_desired(wire::DesiredState::Running);
+            create(task)
+        };
+        commit(&mut state, vec![], (1..=tasks).map(task).collect());
+        state
+    }
+
+    /// Runs one scheduling pass and commits it in batches, as the leader does.
+    fn run_pass(state: &mut State) {
+        let steps = plan(&SchedulerCache::of(state.clone()), 1).steps;
+        for batch in pack(steps) {
+            commit(state, batch.preconditions, batch.changes);
+        }
+    }
+
+    fn nodes(state: &State) -> Vec<Option<u8>> {
+        state.tasks().map(|task| task.node_id.first().copied()).collect()
+    }
+
+    #[test]
+    fn shared_volume_colocates_replicas_and_per_slot_volumes_do_not() {
+        let mut shared = cluster_with_pending_tasks(&["data"], 4);
+        run_pass(&mut shared);
+        assert_eq!(nodes(&shared), [Some(1); 4]);
+        let volume = shared
+            .volumes()
+            .next()
+            .expect("created with the first task")
+            .clone();
+        assert!(shared.tasks().all(|task| task.volumes == [volume.id.clone()]));
+
+        let mut own = cluster_with_pending_tasks(&["data-{{.Task.Slot}}", "log-{{.Task.Slot}}"], 2);
+        run_pass(&mut own);
+        assert_eq!(nodes(&own), [Some(1), Some(2)]);
+        let places: BTreeMap<&str, u8> = own
+            .volumes()
+            .map(|volume| (&*volume.name, volume.node_id[0]))
+            .collect();
+        let expected = [("data-1", 1), ("data-2", 2), ("log-1", 1), ("log-2", 2)];
+        assert_eq!(places, expected.into());
+    }
+
+    #[test]
+    fn unbound_volume_gets_a_node_and_bound_volume_keeps_it() {
+        let mut state = cluster_with_pending_tasks(&["data"], 2);
+        let volume = |node: Vec<u8>| Volume {
+            id: vec![7; 16],
+            name: "data".into(),
+            node_id: node,
+            ..Default::default()
+        };
+        commit(&mut state, vec![], vec![create(volume(vec![]))]);
+        let mut placed = state.clone();
+        run_pass(&mut placed);
+        assert_eq!(
+            placed.volumes().next(),
+            placed.volumes().find(|candidate| candidate.node_id == [1; 16])
+        );
+        commit(&mut state, vec![], vec![replace(volume(vec![2; 16]))]);
+        run_pass(&mut state);
+        assert_eq!(nodes(&state), [Some(2); 2]);
+    }
+
+    /// The transactions of a plan are proposed concurrently, and each may be rejected.
+    #[test]
+    fn task_and_volume_share_a_node_whichever_step_commits() {
+        let mut state = cluster_with_pending_tasks(&["data"], 3);
+        let volume = Volume {
+            id: vec![7; 16],
+            name: "data".into(),
+            ..Default::default()
+        };
+        commit(&mut state, vec![], vec![create(volume)]);
+        let steps = plan(&SchedulerCache::of(state.clone()), 1).steps;
+        assert_eq!(steps.len(), 3);
+        for step in steps {
+            let mut state = state.clone();
+            commit(&mut state, step.preconditions, step.changes);
+            let volume = state.volumes().next().expect("the volume exists");
+            let placed: Vec<&Task> = state.tasks().filter(|task| !task.node_id.is_empty()).collect();
+            assert_eq!(placed.len(), 1);
+            assert_eq!(placed[0].node_id, volume.node_id);
+        }
+    }
+
+    #[test]
+    fn unavailable_volume_is_named_in_the_reason() {
+        let mut state = cluster_with_pending_tasks(&["data", "other"], 1);
+        let volume = |id: u8, name: &str, node: u8, removing: bool| {
+            create(Volume {
+                id: vec![id; 16],
+                name: name.into(),
+                node_id: vec![node; 16],
+                removing,
+                ..Default::default()
+            })
+        };
+        let volumes = vec![
+            volume(7, "data", 1, false),
+            volume(8, "other", 2, false),
+            volume(6, "gone", 5, false),
+        ];
+        commit(&mut state, vec![], volumes);
+        commit(&mut state, vec![], vec![volume(5, "leaves", 1, true)]);
+        run_pass(&mut state);
+        assert_eq!(nodes(&state), [None]);
+        let refusals = &state.tasks().next().expect("one").pending_reasons;
+        assert_eq!(
+            refusals,
+            &["1 node: volume data is on n1", "1 node: volume other is on n2"]
+        );
+        let board = SchedulerCache::of(state.clone());
+        for (name, why, ever) in [
+            (
+                "gone",
+                "volume gone was on a node that is no longer in the cluster",
+                false,
+            ),
+            ("leaves", "volume leaves is being removed", true),
+        ] {
+            let spec = spec(&[name]);
+            let explanation = explain(&board, &[9; 16], &spec, None).expect("an id");
+            assert_eq!(explanation.groups[0].0[0].to_string(), why);
+            assert_eq!(explanation.schedulable_when_empty, ever, "{name}");
+        }
+    }
+
+    #[test]
+    fn slot_placeholder_matches_only_slot_numbers() {
+        let [mount, plain] = &mounts(&["a-{{.Task.Slot}}-z", "a-1-z"])[..] else {
+            panic!("two")
+        };
+        for (name, may) in [
+            ("a-1-z", true),
+            ("a-12-z", true),
+            ("a--z", false),
+            ("a-x-z", false),
+            ("a-1", false),
+        ] {
+            assert_eq!(may_use(mount, name), may, "{name}");
+        }
+        assert!(may_use(plain, "a-1-z") && !may_use(plain, "a-2-z"));
+    }
+}

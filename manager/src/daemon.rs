@@ -1,0 +1,431 @@
+//! The manager daemon. It waits on its local socket until it is asked to create or join a cluster. From then
+//! on it is a member or a standby of that cluster, also after a restart; its key file records which.
+
+mod bootstrap;
+mod client;
+mod demotion;
+mod election_timeout;
+mod environment;
+mod error;
+mod join;
+mod key_store;
+mod local;
+mod maintenance;
+mod member;
+mod readmit;
+mod recover;
+mod stage;
+mod standby;
+pub(crate) mod task_group;
+mod trusted_peers;
+mod voting;
+pub(crate) mod wiring;
+
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bulkhead_identity::enrollment::join::JoinAttempts;
+use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::platform::local::{self as socket, LocalConnection};
+use bulkhead_identity::platform::process;
+use bulkhead_identity::platform::unary::SingleMessageLayer;
+use bulkhead_identity::{UnlockKey, UnlockKeyError};
+use bulkhead_proto::Role;
+use bulkhead_raft::transport::RolledBackError;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::transport::Server;
+use zeroize::Zeroizing;
+
+use self::environment::disk_error;
+use self::member::Member;
+use self::stage::Stage;
+use self::standby::Standby;
+use self::task_group::TaskGroup;
+use crate::api::status_error::format_error_chain;
+
+pub use self::environment::{ManagerEnvironment, ReplicaObserver};
+pub use self::error::DaemonError;
+pub use self::join::UnattendedJoin;
+
+/// The manager's startup configuration.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The data directory, for exclusive use by this daemon.
+    pub data: PathBuf,
+    /// Path of the local socket.
+    pub socket: PathBuf,
+    /// Options for joining automatically if the manager is not in a cluster yet.
+    pub join: Option<UnattendedJoin>,
+    /// Path of the unlock key, for an unattended start with autolock.
+    pub unlock_key_file: Option<PathBuf>,
+    /// The role to join as. Once in a cluster, the key file determines the role.
+    pub role: Role,
+}
+
+/// Number of local connections that can wait to be served.
+const BACKLOG: usize = 64;
+/// Time that a stopping manager waits for the results of its proposals. After a leadership transfer this
+/// takes milliseconds.
+const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of a join token or unlock key file.
+const MAX_TEXT_FILE_BYTES: u64 = 4_096;
+
+/// The state of the manager daemon.
+pub(crate) struct ManagerDaemon {
+    machine: ManagerEnvironment,
+    /// The role to join as: manager or standby.
+    role: Role,
+    stage: Mutex<Stage>,
+    attempts: JoinAttempts,
+    /// Tasks that the daemon owns and awaits at shutdown.
+    work: TaskTracker,
+    stop: CancellationToken,
+    /// Channel for fatal errors.
+    failed: mpsc::Sender<DaemonError>,
+}
+
+/// Runs a manager until `stop` is canceled.
+///
+/// # Errors
+/// Returns a [`DaemonError`], which has an exit code.
+pub async fn run(config: Config, stop: CancellationToken) -> Result<(), DaemonError> {
+    run_on(ManagerEnvironment::real(config.data.clone()), config, stop).await
+}
+
+/// Runs a manager in the given environment until `stop` is canceled.
+///
+/// # Errors
+/// Returns a [`DaemonError`], which has an exit code.
+pub async fn run_on(
+    machine: ManagerEnvironment,
+    config: Config,
+    stop: CancellationToken,
+) -> Result<(), DaemonError> {
+    let incoming = socket::listen(&config.socket, process::DaemonKind::Manager).map_err(|error| {
+        let what = format!("cannot listen on the local socket {}", config.socket.display());
+        match error.kind() {
+            io::ErrorKind::AddrInUse => DaemonError::InUse(config.data.clone()),
+            _ => DaemonError::Configuration(anyhow::Error::new(error).context(what)),
+        }
+    })?;
+    let (failed, mut failures) = mpsc::channel(4);
+    let attempts = JoinAttempts::persistent(&machine.pending_join_path(), config.role);
+    let daemon = Arc::new(ManagerDaemon {
+        machine,
+        role: config.role,
+        stage: Mutex::new(Stage::Empty(String::new())),
+        attempts,
+        work: TaskTracker::new(),
+        stop: stop.clone(),
+        failed,
+    });
+    resume(&daemon, config.unlock_key_file.as_deref()).await?;
+    if matches!(daemon.stage(), Stage::Empty(_)) {
+        daemon
+            .work
+            .spawn(join::join_unattended(daemon.clone(), config.join));
+    } else {
+        // Clear a pending join left by a crash after the key file was written.
+        daemon.attempts.forget();
+    }
+    daemon.work.spawn(serve_local(daemon.clone(), incoming));
+    tracing::info!(socket = %config.socket.display(), "waiting on the local socket");
+    // Readiness does not wait for a quorum: after a power cut, the other managers may start much later.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
+    let ended = tokio::select! {
+        biased;
+        () = stop.cancelled() => Ok(()),
+        error = failures.recv() => error.map_or(Ok(()), Err),
+    };
+    stop.cancel();
+    daemon.work.close();
+    daemon.work.wait().await;
+    ended
+}
+
+/// Resumes the role in the key file, if there is one. If the file is locked and no available key opens it,
+/// waits to be unlocked.
+async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> Result<(), DaemonError> {
+    let path = daemon.machine.key_file_path();
+    let unlock = unlock_key_file.and_then(|file| {
+        let read = read_unlock_key(file);
+        read.inspect_err(
+            |why| tracing::error!(file = %file.display(), why, "cannot read the unlock key from this file"),
+        )
+        .ok()
+    });
+    let keys = match KeyFile::open(&path, unlock.as_ref()) {
+        Err(error @ StoreError::WrongUnlockKey { .. }) => {
+            tracing::error!(%error, "the key in the unlock key file does not unlock this manager");
+            KeyFile::load(&path)
+        }
+        opened => opened,
+    };
+    match keys {
+        Ok(keys) => daemon.clone().resume_role(keys).await,
+        Err(StoreError::Missing(_)) => Ok(()),
+        Err(StoreError::Locked(locked)) => {
+            tracing::warn!(
+                node = locked.name,
+                unlock_key = locked.generation,
+                "this manager is locked; run `bulkhead cluster unlock`"
+            );
+            *daemon.stage_mut() = Stage::Locked(locked);
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn read_unlock_key(path: &Path) -> Result<UnlockKey, String> {
+    let text = read_text(path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => "the file is missing".to_owned(),
+        _ => format!("the file cannot be read: {error}"),
+    })?;
+    match text.trim() {
+        "" => Err("the file is empty".to_owned()),
+        key => key.parse().map_err(|error: UnlockKeyError| error.to_string()),
+    }
+}
+
+/// Reads a small text file that may contain a secret.
+fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
+    let mut text = Zeroizing::new(String::new());
+    let file = std::fs::File::open(path)?;
+    file.take(MAX_TEXT_FILE_BYTES).read_to_string(&mut text)?;
+    Ok(text)
+}
+
+/// The reason why a member stops.
+#[derive(Debug)]
+enum StopReason {
+    Stop,
+    Left,
+    Demoted,
+    /// The replica starts again with a new election timeout.
+    Restart,
+    Recover(recover::RecoveryOptions),
+    /// The store is older than the watermark that other managers recorded for it.
+    RolledBack(RolledBackError),
+    Failure(DaemonError),
+}
+
+impl ManagerDaemon {
+    /// Makes the daemon exit with this error, unless it is already stopping.
+    fn fail(&self, error: DaemonError) {
+        let _ending = self.failed.try_send(error); // a full queue already holds a fatal error
+    }
+
+    /// Removes all cluster data, so that the daemon can join a cluster again.
+    fn forget_cluster(&self) {
+        let detail = self.machine.remove_cluster_data();
+        *self.stage_mut() = Stage::Empty(detail);
+    }
+
+    /// Starts as a member or a standby, according to the key file.
+    fn resume_role(self: Arc<Self>, keys: KeyFile) -> BoxFuture<'static, Result<(), DaemonError>> {
+        async move {
+            let stage = match keys.subject().role {
+                Role::Standby => Stage::Standby(self.start_standby(keys)?),
+                Role::Manager | Role::Worker | Role::Operator => {
+                    Stage::Member(self.resume_member(keys).await?)
+                }
+            };
+            *self.stage_mut() = stage;
+            Ok(())
+        }
+        .boxed()
+    }
+
+    /// Restarts as an existing member, and becomes a voter again if needed. If the store is lost, rejoins as
+    /// a new member.
+    async fn resume_member(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
+        let lock = keys.lock.clone();
+        let member = match self.start(keys).await {
+            Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
+                let keys = KeyFile::open(&self.machine.key_file_path(), lock.as_ref())?;
+                let keys = readmit::readmit(&self.machine, keys, format_error_chain(&lost)).await?;
+                self.start(keys).await?
+            }
+            started => started?,
+        };
+        let joining = member.clone();
+        self.work
+            .spawn(async move { voting::become_voter(&joining).await });
+        Ok(member)
+    }
+
+    /// Starts as a member, and supervises it until it stops.
+    async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, DaemonError> {
+        let (end, ends) = mpsc::channel(1);
+        let (member, mut tasks) = Member::start(self, keys, end).await?;
+        tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "started as a member of the cluster");
+        let own = || member.clone();
+        tasks.spawn("peer watermarks", maintenance::persist_watermarks(own()));
+        tasks.spawn("renewal", maintenance::renew_when_due(own()));
+        tasks.spawn("trust", maintenance::follow_trust(own()));
+        tasks.spawn("store re-encryption", maintenance::reseal_on_request(own()));
+        tasks.spawn("demotion", demotion::follow(own()));
+        tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
+        self.work.spawn(self.clone().supervise(own(), tasks, ends));
+        Ok(member)
+    }
+
+    /// Waits for a reason to stop the member, stops it, and performs the follow-up action.
+    async fn supervise(
+        self: Arc<Self>,
+        member: Arc<Member>,
+        mut tasks: TaskGroup,
+        mut ends: mpsc::Receiver<StopReason>,
+    ) {
+        let end = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => StopReason::Stop,
+            Some(reason) = ends.recv() => reason,
+            found = member.rollback_detector.rolled_back() => StopReason::RolledBack(found),
+            fatal = member.replica.stopped() => StopReason::Failure(DaemonError::Stopped(fatal)),
+            name = tasks.wait_for_early_exit() => StopReason::Failure(DaemonError::TaskExited(name)),
+        };
+        if let StopReason::RolledBack(_) = end {
+            let detail = "its store was restored from a copy; requesting readmission".to_owned();
+            *self.stage_mut() = Stage::Entering(detail);
+        }
+        if let StopReason::Restart = end {
+            *self.stage_mut() = Stage::Entering("applying a new election timeout".to_owned());
+        }
+        if !matches!(end, StopReason::Left | StopReason::Demoted) && member.leading().is_some() {
+            member.replica.transfer_leadership(None).await;
+            // Drain proposals while the peers are still connected. Otherwise callers would wait for the whole
+            // shutdown.
+            member.replica.drain_proposals(PROPOSAL_DRAIN_TIMEOUT).await;
+        }
+        tasks.shutdown().await;
+        member.replica.shutdown().await;
+        let lock = member.key_store.file().lock.clone();
+        drop(member); // releases the store
+        if let Err(error) = self.clone().handle_stop(end, lock.as_ref()).await {
+            self.fail(error);
+        }
+    }
+
+    /// Performs the action that follows a member's stop.
+    async fn handle_stop(
+        self: Arc<Self>,
+        end: StopReason,
+        lock: Option<&UnlockKey>,
+    ) -> Result<(), DaemonError> {
+        let machine = &self.machine;
+        let keys = || KeyFile::open(&machine.key_file_path(), lock);
+        let keys = match end {
+            StopReason::Stop => return Ok(()),
+            StopReason::Failure(error) => return Err(error),
+            StopReason::Left => {
+                self.forget_cluster();
+                return Ok(());
+            }
+            // The standby key file replaces the manager's. The standby deletes the store when it starts.
+            StopReason::Demoted => {
+                let keys = KeyFile::load(&machine.standby_key_file_path())?;
+                let renamed = std::fs::rename(machine.standby_key_file_path(), machine.key_file_path());
+                renamed.map_err(|error| disk_error(&machine.data, error))?;
+                keys
+            }
+            StopReason::Restart => keys()?,
+            StopReason::Recover(order) => {
+                if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
+                    tracing::error!(
+                        error = format_error_chain(&*error),
+                        "the recovery failed; this manager keeps its state"
+                    );
+                }
+                keys()?
+            }
+            StopReason::RolledBack(found) => readmit::readmit(machine, keys()?, found.to_string()).await?,
+        };
+        self.resume_role(keys).await
+    }
+
+    /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
+    fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, DaemonError> {
+        let standby = Arc::new(Standby::new(self.machine.clone(), keys)?);
+        tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby of the cluster");
+        let (daemon, waiting) = (self.clone(), standby.clone());
+        self.work.spawn(async move {
+            match daemon.stop.run_until_cancelled(Box::pin(waiting.run())).await {
+                None => {}
+                Some(None) => daemon.forget_cluster(),
+                Some(Some(promoted)) => {
+                    if let Err(error) = daemon.clone().resume_role(promoted).await {
+                        daemon.fail(error);
+                    }
+                }
+            }
+        });
+        Ok(standby)
+    }
+}
+
+/// Routes each local connection to the member's full API if there is a member, and otherwise to the daemon's
+/// local service.
+async fn serve_local(
+    daemon: Arc<ManagerDaemon>,
+    mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
+) {
+    let (waiting, connections) = mpsc::channel(BACKLOG);
+    let server = Server::builder()
+        .layer(SingleMessageLayer)
+        .add_service(local::server(&daemon))
+        .serve_with_incoming_shutdown(
+            ReceiverStream::new(connections).map(Ok::<_, io::Error>),
+            daemon.stop.clone().cancelled_owned(),
+        );
+    daemon.work.spawn(async move {
+        if let Err(error) = server.await {
+            tracing::error!(error = format_error_chain(&error), "the local server failed");
+        }
+    });
+    while let Some(Some(Ok(connection))) = daemon.stop.run_until_cancelled(incoming.next()).await {
+        let server = match daemon.stage() {
+            Stage::Member(member) => member.local.clone(),
+            Stage::Empty(_) | Stage::Entering(_) | Stage::Locked(_) | Stage::Standby(_) => waiting.clone(),
+        };
+        // If the queue is full, the connection is dropped and the client retries.
+        let _full = server.try_send(connection);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unlock_key_file_errors_are_distinguished() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("key");
+        let why = |text: Option<&str>| {
+            if let Some(text) = text {
+                std::fs::write(&path, text).expect("writable");
+            }
+            read_unlock_key(&path).map(|key| key.generation())
+        };
+        assert_eq!(why(None), Err("the file is missing".into()));
+        assert_eq!(why(Some(" \n")), Err("the file is empty".into()));
+        assert!(
+            why(Some("hunter2"))
+                .is_err_and(|why| why.contains("an unlock key has the form") && !why.contains("hunter2"))
+        );
+        let key = UnlockKey::from_bytes(2, &[5; 32]).expect("its length").to_text();
+        assert_eq!(why(Some(&format!("{}\n", key.as_str()))), Ok(2));
+        let unreadable = read_unlock_key(directory.path()).map(|key| key.generation());
+        assert!(unreadable.is_err_and(|why| why.contains("cannot be read")));
+    }
+}

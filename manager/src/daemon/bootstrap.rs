@@ -1,0 +1,237 @@
+//! Starts a cluster on this manager: a new one (init), or one from a backup (restore).
+//!
+//! After a restore, this manager is the only voter of the next epoch. It has new keys, signed by the
+//! cluster's root, whose key is in the backup. The user who restores becomes an operator, because the
+//! previous operators' keys may be lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::backup::BackupError;
+use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_identity::platform::environment::random;
+use bulkhead_identity::x509::csr::PublicKey;
+use bulkhead_identity::{Certificate, Credentials, Key};
+use bulkhead_proto::wire::restore_request::Message;
+use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
+use bulkhead_proto::{Code, MemberId, NodeId};
+use bulkhead_raft::state::{FEATURE_VERSION, State};
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::environment::describe_host;
+use super::member::Member;
+use super::stage::{Stage, StageGuard};
+use super::{ManagerDaemon, election_timeout, voting};
+use crate::api::status_error::{invalid, malformed};
+use crate::ca::bootstrap::{FirstOperator, InitOptions, InitialMembers};
+use crate::ca::{self, restore, trust};
+use crate::keys::autolock;
+use crate::queries;
+use crate::recovery::backup::{Backup, ReadError, Reader};
+use crate::recovery::new_epoch;
+
+/// A single manager elects itself within one election timeout.
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A manager with new keys that is about to become the only voter of a cluster.
+pub(super) struct Bootstrap {
+    program: Arc<ManagerDaemon>,
+    initial_members: InitialMembers,
+    key: Key,
+    /// The manager's part of the key file. Its member id and epoch are set once the initial state exists.
+    part: ManagerPart,
+}
+
+impl Bootstrap {
+    /// Generates the manager's node id and keys.
+    pub(super) fn new(
+        program: &Arc<ManagerDaemon>,
+        name: String,
+        addresses: StandbyRecord,
+        operator: Option<FirstOperator>,
+    ) -> anyhow::Result<Self> {
+        let machine = &program.machine;
+        let key = Key::generate()?;
+        let part = machine.new_part(MemberId(0), 0, addresses)?;
+        let founders = InitialMembers {
+            ring: machine.key_ring(NodeId::from_bytes(random(&*machine.entropy)?), &part),
+            name,
+            advertise: part.advertise.clone(),
+            key: PublicKey::from_spki(&key.public())?,
+            description: describe_host(),
+            operator,
+        };
+        Ok(Self {
+            program: program.clone(),
+            initial_members: founders,
+            key,
+            part,
+        })
+    }
+
+    /// Creates a new cluster with this manager as its only member.
+    pub(super) async fn init(
+        self,
+        entering: StageGuard,
+        options: InitOptions,
+        actor: &str,
+    ) -> anyhow::Result<InitResponse> {
+        let (entropy, now) = (
+            &*self.program.machine.entropy,
+            self.program.machine.clock.now_ms(),
+        );
+        let transaction = Transaction {
+            feature_version: FEATURE_VERSION,
+            at: now,
+            actor: actor.to_owned(),
+            changes: self.initial_members.bootstrap_changes(options, now, entropy)?,
+            ..Default::default()
+        };
+        let mut state = State::default();
+        new_epoch::apply(&mut state, 1, &transaction)?;
+        let (member, operator) = self.start(entering, state).await?;
+        let lock = member.key_store.file().lock.clone();
+        Ok(InitResponse {
+            operator,
+            node_id: member.node.to_wire(),
+            name: member.key_store.name(),
+            unlock_key: lock.map_or_else(String::new, |key| key.to_text().to_string()),
+        })
+    }
+
+    /// Restores the cluster from a backup on this manager.
+    pub(super) async fn restore(
+        mut self,
+        entering: StageGuard,
+        backup: Backup,
+        forget: &[String],
+        actor: &str,
+    ) -> anyhow::Result<RestoreResponse> {
+        self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
+        let ring = &self.initial_members.ring;
+        let now_ms = self.program.machine.clock.now_ms();
+        let before = backup.state.cluster();
+        let before = before.context("the backup contains no cluster")?;
+        let mut cluster = restore::with_local_root(before, ring, now_ms)?;
+        cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
+        let options = new_epoch::NewEpochOptions {
+            keep: None,
+            forget,
+            cluster: &cluster,
+            now_ms,
+            actor,
+        };
+        let founders = |state: &State| self.initial_members.records(state, &cluster, now_ms);
+        let new_epoch::NewEpoch { state, report } =
+            new_epoch::start_new_epoch(&backup.state, options, founders)?;
+        let (member, operator) = self.start(entering, state).await?;
+        tracing::warn!(
+            target: "audit",
+            actor,
+            epoch = report.epoch,
+            from_index = report.from_index,
+            backup_at = backup.header.at,
+            forgotten = ?report.forgotten,
+            "the cluster was restored from a backup"
+        );
+        Ok(RestoreResponse {
+            operator,
+            node_id: member.node.to_wire(),
+            name: member.key_store.name(),
+            raised: Some(report),
+        })
+    }
+
+    /// Starts this manager as the only voter of `state`, and returns the operator's credentials. On failure,
+    /// removes the files that it wrote.
+    async fn start(
+        mut self,
+        entering: StageGuard,
+        state: State,
+    ) -> anyhow::Result<(Arc<Member>, Option<EnrollResponse>)> {
+        let machine = &self.program.machine;
+        let ring = &self.initial_members.ring;
+        let operator = self.initial_members.operator.as_ref();
+        let operator = operator
+            .map(|first| ca::enrollment_response(&state, first.node, &first.key))
+            .transpose()?;
+        let own = ca::enrollment_response(&state, ring.node(), &self.initial_members.key)?;
+        let cluster = state.cluster().context("the initial state contains no cluster")?;
+        let mut keys = KeyFile {
+            credentials: Arc::new(Credentials {
+                key: self.key,
+                certificate: Certificate::from_der(&own.certificate)?,
+                chain: own.chain,
+                bundle: trust::bundle(cluster)?,
+            }),
+            name: own.name,
+            managers: Vec::new(),
+            manager: None,
+            lock: autolock::active_key(cluster, ring)?,
+            standby: None,
+        };
+        let started = async {
+            election_timeout::store(machine, queries::timeouts(&state).election)?;
+            machine
+                .bootstrap_store(&mut self.part, ring.node(), state)
+                .await?;
+            keys.manager = Some(self.part);
+            keys.save(&machine.key_file_path())?;
+            let member = self.program.start(keys).await?;
+            let mut leadership = member.replica.leadership();
+            let elected = timeout(
+                SELF_ELECTION_TIMEOUT,
+                leadership.wait_for(|now| now.leading.is_some()),
+            );
+            elected.await.context("the manager did not elect itself")??;
+            voting::become_voter(&member).await;
+            member.wait_until_fresh().await;
+            anyhow::Ok(member)
+        };
+        let member = started.await.inspect_err(|_| {
+            // No credentials were handed out yet, so nothing is lost. If a removal fails, the next attempt
+            // reports it.
+            let _ = std::fs::remove_file(machine.key_file_path());
+            let _ = machine.remove_store(own.epoch);
+        })?;
+        entering.done(Stage::Member(member.clone()));
+        Ok((member, operator))
+    }
+}
+
+/// Reads the backup data that follows the first message of a restore request.
+pub(super) async fn receive(
+    messages: &mut Streaming<RestoreRequest>,
+    key: &RecoveryKey,
+) -> Result<Backup, Status> {
+    let mut reader = Reader::new(key);
+    while let Some(message) = messages.message().await? {
+        let Some(Message::Data(data)) = message.message else {
+            let why = "only backup data may follow the first message";
+            return Err(invalid(why, "use a CLI version that matches the manager"));
+        };
+        reader.push(&data).map_err(|error| invalid_backup(&error))?;
+    }
+    reader.finish().map_err(|error| invalid_backup(&error))
+}
+
+fn invalid_backup(error: &ReadError) -> Status {
+    let (code, hint) = match error {
+        ReadError::File(BackupError::NotBackup | BackupError::Version) => (
+            Code::NotBackup,
+            "specify a file that `bulkhead cluster backup create` wrote",
+        ),
+        ReadError::File(BackupError::Key { .. }) => (
+            Code::WrongRecoveryKey,
+            "specify the recovery key that was in use when the backup was created",
+        ),
+        ReadError::File(_) | ReadError::State(_) | ReadError::Manifest | ReadError::Header => (
+            Code::DamagedBackup,
+            "use another copy of it, or an older backup; `bulkhead cluster backup verify` checks one without a cluster",
+        ),
+    };
+    malformed(code, format!("cannot read the backup: {error}"), hint)
+}

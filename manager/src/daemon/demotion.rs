@@ -1,0 +1,192 @@
+//! Turns this manager into a standby when an operator demotes it. It gets a standby's certificate while the others still accept it,
+//! leaves the quorum, and stops being a manager once the cluster lists it as a standby.
+//!
+//! The standby's key file is stored next to the manager's from the first step on, so the demotion resumes
+//! after a crash at any point.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::Identity;
+use bulkhead_identity::enrollment::reenroll::RenewError;
+use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
+use bulkhead_identity::peers::manager_directory::TrustedManagers;
+use bulkhead_identity::root_rotation::Renewal;
+use bulkhead_proto::wire::{Availability, Node, Role as WireRole, StandbyHeartbeatRequest};
+
+use super::client::{RENEWAL_TIMEOUT, channels, trusted_targets, try_each};
+use super::member::Member;
+use super::{StopReason, standby, voting};
+use crate::ca;
+use crate::ticker::Ticker;
+
+/// Interval between checks for a pending demotion.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Carries out a demotion when an operator requests one. Runs until the member stops.
+pub(super) async fn follow(member: Arc<Member>) {
+    let mut ticker = Ticker::new(CHECK_INTERVAL, &member.stop);
+    let mut pending = None;
+    while ticker.next().await {
+        let prepared = member.machine.standby_key_file_path().exists();
+        let state = member.replica.state();
+        let record = state.node(member.node).filter(|_| member.fresh.is_fresh());
+        let done = match decide(record, prepared) {
+            DemotionStep::Nothing => Ok(()),
+            DemotionStep::Prepare => prepare(&member, &mut pending).await,
+            // The leader accepts the request or returns the reason why not.
+            DemotionStep::Leave => voting::request_leave(&member).await.map_err(anyhow::Error::from),
+            DemotionStep::PollRole => poll_role(&member).await,
+            DemotionStep::Cancel => {
+                std::fs::remove_file(member.machine.standby_key_file_path()).map_err(anyhow::Error::from)
+            }
+        };
+        if let Err(error) = done {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "this manager is being demoted to a standby, but cannot complete that yet"
+            );
+        }
+    }
+}
+
+/// The next step of a demotion.
+#[derive(Debug, PartialEq, Eq)]
+enum DemotionStep {
+    Nothing,
+    /// Obtain a standby certificate.
+    Prepare,
+    /// Leave the quorum.
+    Leave,
+    /// Ask the other managers for this node's role, which the local replica can no longer determine.
+    PollRole,
+    /// The demotion was canceled, so delete the standby key file.
+    Cancel,
+}
+
+/// Returns the next step. `record` is `None` if this replica is stale.
+fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
+    let is_demoted = record.map(|node| node.wanted_role() == WireRole::Standby);
+    match (is_demoted, prepared) {
+        (Some(true), false) => DemotionStep::Prepare,
+        (Some(true), true) if record.is_some_and(|node| node.availability() != Availability::Drain) => {
+            DemotionStep::Leave
+        }
+        (Some(true) | None, true) => DemotionStep::PollRole,
+        (Some(false), true) => DemotionStep::Cancel,
+        (Some(false) | None, false) => DemotionStep::Nothing,
+    }
+}
+
+/// Obtains a standby certificate. Reuses the same request until the response is on disk, so that lost
+/// responses do not add keys to this node's record.
+async fn prepare(member: &Member, pending: &mut Option<Renewal>) -> anyhow::Result<()> {
+    let renewal = match pending {
+        Some(renewal) => renewal,
+        None => pending.insert(Renewal::new(&*member.entropy)?.with_role(WireRole::Standby)),
+    };
+    let credentials = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await;
+    let credentials = credentials.inspect_err(|error| {
+        // The key may be the cause, so use a new one for the next request.
+        if let Some(RenewError::Rpc(status)) = error.downcast_ref()
+            && status.code() == tonic::Code::PermissionDenied
+        {
+            *pending = None;
+        }
+    })?;
+    let mut managers = ca::manager_addresses(&member.replica.state());
+    managers.retain(|manager| manager.node_id != member.node.as_bytes());
+    let keys = KeyFile {
+        credentials: credentials.into(),
+        name: member.key_store.name(),
+        managers,
+        manager: None,
+        lock: None,
+        standby: Some(member.addresses.clone()),
+    };
+    keys.save(&member.machine.standby_key_file_path())?;
+    *pending = None;
+    tracing::info!(target: "audit", node = %member.node, "this manager obtained a standby certificate and is leaving the quorum");
+    Ok(())
+}
+
+/// Polls this node's role with its standby credentials. Gets no response if it restarts while the other
+/// managers are down.
+async fn poll_role(member: &Member) -> anyhow::Result<()> {
+    let keys = KeyFile::load(&member.machine.standby_key_file_path());
+    if let Err(StoreError::Corrupt { .. }) = keys {
+        // The certificate is requested again if the demotion is still pending.
+        std::fs::remove_file(member.machine.standby_key_file_path())?;
+    }
+    let keys = keys?;
+    let managers = trusted_targets(TrustedManagers::of(keys.managers));
+    let managers = channels(&Identity::new(keys.credentials)?, managers);
+    let send_heartbeat = |manager| async {
+        standby::client(manager)
+            .standby_heartbeat(StandbyHeartbeatRequest::default())
+            .await
+    };
+    let result = try_each(managers, RENEWAL_TIMEOUT, send_heartbeat).await;
+    if result.is_ok_and(|response| response.get_ref().role() == WireRole::Standby) {
+        tracing::info!(target: "audit", node = %member.node, "this manager is a standby now");
+        let _ending = member.end.try_send(StopReason::Demoted); // a full queue already holds a reason to stop
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(wanted: WireRole, availability: Availability) -> Node {
+        Node {
+            wanted_role: wanted.into(),
+            availability: availability.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn demotion_resumes_from_every_step() {
+        let wanted = record(WireRole::Standby, Availability::Active);
+        let leaving = record(WireRole::Standby, Availability::Drain);
+        let own = record(WireRole::Unspecified, Availability::Active);
+        for (record, prepared, step, what) in [
+            (None, false, DemotionStep::Nothing, "a stale manager"),
+            (Some(&own), false, DemotionStep::Nothing, "a manager"),
+            (
+                Some(&wanted),
+                false,
+                DemotionStep::Prepare,
+                "first the certificate",
+            ),
+            (Some(&wanted), true, DemotionStep::Leave, "then out of the quorum"),
+            (
+                Some(&leaving),
+                true,
+                DemotionStep::PollRole,
+                "until the record shows a standby",
+            ),
+            (
+                None,
+                true,
+                DemotionStep::PollRole,
+                "or no manager accepts it as a peer anymore",
+            ),
+            (
+                Some(&leaving),
+                false,
+                DemotionStep::Prepare,
+                "a key file that was lost",
+            ),
+            (
+                Some(&own),
+                true,
+                DemotionStep::Cancel,
+                "an operator canceled the demotion",
+            ),
+        ] {
+            assert_eq!(decide(record, prepared), step, "{what}");
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! A manager's injected dependencies (file system, clocks and random source), and the layout of its data
+//! directory.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use anyhow::{Context as _, anyhow};
+use bulkhead_identity::LockedMemory;
+use bulkhead_identity::keys::key_file::{ManagerPart, StandbyRecord};
+use bulkhead_identity::platform::environment::{
+    Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random,
+};
+use bulkhead_proto::wire::NodeDescription;
+use bulkhead_proto::{MemberId, NodeId};
+use bulkhead_raft::encryption::{DataKeys, FrameCipher};
+use bulkhead_raft::file_system::{FileSystem, RealFileSystem};
+use bulkhead_raft::runtime::BlockingExecutor;
+use bulkhead_raft::state::{FEATURE_VERSION, State};
+use bulkhead_raft::store::Store;
+use bulkhead_raft::{Member, Replica, Timing, log_store};
+
+use super::error::DaemonError;
+use crate::keys::key_ring::KeyRing;
+
+/// Callback that is invoked with each replica that starts.
+#[derive(Clone)]
+pub struct ReplicaObserver(pub Arc<dyn Fn(Replica) + Send + Sync>);
+
+impl fmt::Debug for ReplicaObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReplicaObserver(…)")
+    }
+}
+
+/// The injected dependencies of a manager.
+#[derive(Debug, Clone)]
+pub struct ManagerEnvironment {
+    /// The data directory, for exclusive use by this daemon. Keys and images are always on the real file
+    /// system, regardless of `fs`.
+    pub data: PathBuf,
+    /// The wall and monotonic clocks.
+    pub clock: Arc<dyn Clock>,
+    /// The random source.
+    pub entropy: Arc<dyn Entropy>,
+    /// The file system of the Raft store.
+    pub fs: Arc<dyn FileSystem>,
+    /// The executor for blocking file system operations.
+    pub blocking: BlockingExecutor,
+    /// Options of the Raft log store.
+    pub log: log_store::Options,
+    /// Raft's heartbeat and election timing.
+    pub timing: Timing,
+    /// Observer for replicas. Set only in simulations.
+    pub observer: Option<ReplicaObserver>,
+}
+
+impl ManagerEnvironment {
+    /// Returns the production environment.
+    pub fn real(data: PathBuf) -> Self {
+        Self {
+            data,
+            clock: Arc::new(SystemClock::start()),
+            entropy: Arc::new(SystemEntropy),
+            fs: Arc::new(RealFileSystem),
+            blocking: BlockingExecutor::Threads,
+            log: log_store::Options::default(),
+            timing: Timing::default(),
+            observer: None,
+        }
+    }
+
+    pub(super) fn key_file_path(&self) -> PathBuf {
+        self.data.join("keys")
+    }
+
+    /// Returns the directory of the log and snapshot. Each epoch has its own, so the key file alone selects
+    /// the valid one, and a crash leaves either the old or the new epoch intact.
+    pub(super) fn store_directory(&self, epoch: u64) -> PathBuf {
+        match epoch {
+            1 => self.data.join("raft"),
+            epoch => self.data.join(format!("raft-{epoch}")),
+        }
+    }
+
+    /// Returns the store that a key file describes, with its encryption keys.
+    pub(super) fn store(&self, part: &ManagerPart) -> Store {
+        Store {
+            fs: self.fs.clone(),
+            directory: self.store_directory(part.epoch),
+            sealing: FrameCipher {
+                keys: Arc::new(DataKeys::new(&part.data_key, part.former_data_key.as_deref())),
+                store: part.store,
+                cluster_epoch: part.epoch,
+                member: part.member.0,
+            },
+            entropy: self.entropy.clone(),
+            log: self.log.clone(),
+        }
+    }
+
+    /// Creates a store with this initial state and `node` as its only voter, for a key file that is not saved
+    /// yet. Removes a store left by an earlier attempt, to which no key file ever referred.
+    pub(super) async fn bootstrap_store(
+        &self,
+        part: &mut ManagerPart,
+        node: NodeId,
+        state: State,
+    ) -> anyhow::Result<()> {
+        let record = state.node(node).context("the state does not list this manager")?;
+        part.member = MemberId(record.member_id);
+        part.epoch = state.cluster().context("the state has no cluster")?.epoch;
+        part.store_created = true;
+        self.remove_store(part.epoch)?;
+        let store = self.store(part);
+        let address = part.advertise.clone();
+        let plant = move || Ok(store.create_from_state(&state, Member { node, address }));
+        Ok(self.blocking.run(plant).await??)
+    }
+
+    /// Removes the store of an epoch, if there is one.
+    pub(super) fn remove_store(&self, epoch: u64) -> io::Result<()> {
+        self.fs.remove_directory(&self.store_directory(epoch))
+    }
+
+    /// Generates the key file data of a new manager: a new store id and new keys.
+    pub(super) fn new_part(
+        &self,
+        member: MemberId,
+        epoch: u64,
+        addresses: StandbyRecord,
+    ) -> Result<ManagerPart, EntropyError> {
+        Ok(ManagerPart {
+            member,
+            epoch,
+            store: random(&*self.entropy)?,
+            store_created: false,
+            data_key: self.new_key()?,
+            former_data_key: None,
+            envelope_key: self.new_key()?,
+            listen: addresses.listen,
+            advertise: addresses.advertise,
+        })
+    }
+
+    /// Generates the key file data for a replacement store that does not exist yet. Keeps the envelope key
+    /// and addresses.
+    pub(super) fn next_part(&self, part: &ManagerPart) -> Result<ManagerPart, EntropyError> {
+        let mut next = self.new_part(part.member, part.epoch, addresses_of(part))?;
+        next.envelope_key = part.envelope_key.clone();
+        Ok(next)
+    }
+
+    pub(super) fn new_key(&self) -> Result<LockedMemory<[u8; 32]>, EntropyError> {
+        LockedMemory::try_fill(|key| self.entropy.fill(key))
+    }
+
+    /// Returns the key ring for this manager's envelope key.
+    pub(super) fn key_ring(&self, node: NodeId, part: &ManagerPart) -> KeyRing {
+        KeyRing::new(node, part.envelope_key.clone(), self.entropy.clone())
+    }
+
+    /// Returns the path of the file with the watermarks of the other managers' stores.
+    pub(super) fn watermarks_path(&self) -> PathBuf {
+        self.data.join("members")
+    }
+
+    /// Moves the remains of a lost store aside for diagnosis, replacing any earlier ones, and returns their
+    /// path.
+    pub(super) fn archive_lost_store(&self, epoch: u64) -> io::Result<PathBuf> {
+        let aside = self.data.join("raft-damaged");
+        self.fs.remove_directory(&aside)?;
+        self.fs.rename_directory(&self.store_directory(epoch), &aside)?;
+        Ok(aside)
+    }
+
+    /// Returns the path of the file that records a join awaiting approval.
+    pub(super) fn pending_join_path(&self) -> PathBuf {
+        self.data.join("joining")
+    }
+
+    /// Returns the path of the standby key file that is prepared during a demotion.
+    pub(super) fn standby_key_file_path(&self) -> PathBuf {
+        self.data.join("keys.standby")
+    }
+
+    /// Removes the data that only a manager has: the stores of all epochs, the watermarks and the images.
+    pub(super) fn remove_manager_data(&self) -> io::Result<()> {
+        for name in self.fs.list(&self.data)? {
+            if name == "raft" || name.starts_with("raft-") {
+                self.fs.remove_directory(&self.data.join(name))?;
+            }
+        }
+        ignore_not_found(self.fs.unlink(&self.watermarks_path()))?;
+        ignore_not_found(std::fs::remove_dir_all(self.images_path()))
+    }
+
+    pub(super) fn images_path(&self) -> PathBuf {
+        self.data.join("images")
+    }
+
+    /// Removes all cluster data, and returns a status message. Removes the keys first, which makes the rest
+    /// unreadable.
+    pub(super) fn remove_cluster_data(&self) -> String {
+        let removed = ignore_not_found(std::fs::remove_file(self.standby_key_file_path()))
+            .and_then(|()| std::fs::remove_file(self.key_file_path()))
+            .and_then(|()| self.remove_manager_data());
+        match removed {
+            Ok(()) => "left the cluster and removed all of its data".to_owned(),
+            Err(error) => {
+                tracing::error!(%error, data = %self.data.display(), "failed to remove some cluster data");
+                format!("left the cluster; empty the data directory before joining another ({error})")
+            }
+        }
+    }
+
+    /// Returns the error for a key file that belongs to a worker or an operator.
+    pub(super) fn not_a_manager(&self) -> DaemonError {
+        let data = self.data.display();
+        DaemonError::Configuration(anyhow!(
+            "the key file in {data} is not a manager's; use another --data"
+        ))
+    }
+}
+
+/// Returns a manager's listen and advertise addresses.
+pub(super) fn addresses_of(part: &ManagerPart) -> StandbyRecord {
+    let listen = part.listen.clone();
+    let advertise = part.advertise.clone();
+    StandbyRecord { listen, advertise }
+}
+
+/// Returns the error for an I/O failure on the data directory or a path in it.
+pub(super) fn disk_error(path: &Path, error: io::Error) -> DaemonError {
+    let path = path.display();
+    let error = anyhow!(error);
+    DaemonError::Disk(error.context(format!(
+        "cannot use the data directory {path}; check that it exists and is owned by the daemon's user"
+    )))
+}
+
+/// Describes this host for `node inspect`. The description is not used for authorization.
+pub(super) fn describe_host() -> NodeDescription {
+    let system = nix::sys::utsname::uname().ok();
+    let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+    NodeDescription {
+        hostname: text(system.as_ref().map(|uname| uname.nodename())),
+        architecture: std::env::consts::ARCH.to_owned(),
+        operating_system: text(system.as_ref().map(|uname| uname.sysname())),
+        kernel: text(system.as_ref().map(|uname| uname.release())),
+        cpu_millis: std::thread::available_parallelism().map_or(0, |cores| cores.get() as u64 * 1_000),
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_version: FEATURE_VERSION,
+        ..Default::default()
+    }
+}
+
+/// Treats `NotFound` as a successful removal.
+fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
+    match done {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

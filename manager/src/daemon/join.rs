@@ -1,0 +1,198 @@
+//! Joins a cluster, either on a request at the local socket, or unattended with a join token from a file.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::enrollment::join::{self, Enrolled, JoinOptions};
+use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
+use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
+use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
+use bulkhead_proto::{Code, NodeId, Role};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::environment::{describe_host, disk_error};
+use super::error::DaemonError;
+use super::local::parse_addresses;
+use super::stage::{Stage, StageGuard};
+use super::{ManagerDaemon, election_timeout, voting};
+use crate::api::status_error::{format_error_chain, malformed};
+
+/// Options for an unattended join.
+#[derive(Debug, Clone)]
+pub struct UnattendedJoin {
+    /// Path of the join token file, which may not exist yet.
+    pub token_file: PathBuf,
+    /// The remaining join parameters.
+    pub request: JoinRequest,
+}
+
+/// Delay before checking again for a missing token file, or retrying a failed join.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of progress messages buffered for a slow reader.
+pub(super) const PROGRESS_CAPACITY: usize = 32;
+
+/// Resumes a join that was waiting for approval when the daemon exited. Otherwise joins as soon as the token
+/// file exists, and retries until it succeeds.
+pub(super) async fn join_unattended(program: Arc<ManagerDaemon>, join: Option<UnattendedJoin>) {
+    let mut token_file = TokenFile::default();
+    loop {
+        let request = match (program.attempts.pending(), &join) {
+            (Some(pending), _) => Some(pending),
+            (None, Some(join)) => token_file.poll(&join.token_file).map(|token| JoinRequest {
+                join_token: token.to_string(),
+                ..join.request.clone()
+            }),
+            (None, None) => return,
+        };
+        if let Some(request) = request {
+            let enrollment = match build_enrollment(&program, request) {
+                Ok(enrollment) => enrollment,
+                Err(status) => return tracing::error!(reason = status.message(), "cannot join"),
+            };
+            let Ok(entering) = program.enter() else { return };
+            if join_cluster(&program, enrollment, entering, None).await {
+                return;
+            }
+        }
+        if program
+            .stop
+            .run_until_cancelled(sleep(RETRY_INTERVAL))
+            .await
+            .is_none()
+        {
+            return;
+        }
+    }
+}
+
+/// Builds the enrollment parameters from a join request.
+pub(super) fn build_enrollment(program: &ManagerDaemon, request: JoinRequest) -> Result<JoinOptions, Status> {
+    let addresses = parse_addresses(&request.listen, &request.advertise)?;
+    let hint =
+        "copy the whole join token, or create a new one: bulkhead cluster join-token create --role manager";
+    let join_token = request.join_token.trim().parse::<JoinToken>();
+    let join_token = join_token.map_err(|error| malformed(Code::BadJoinToken, error.to_string(), hint))?;
+    Ok(JoinOptions {
+        join_token,
+        addresses: request.addresses,
+        role: program.role,
+        description: describe_host(),
+        listen: addresses.listen,
+        advertise: addresses.advertise,
+        name: request.name,
+        require_name: request.require_name,
+    })
+}
+
+/// Enrolls, then starts as a standby, or as a member and waits until it is a voter. Returns whether it
+/// succeeded, which the last progress message also reports. Progress goes to `caller`, or to the log if there
+/// is none.
+pub(super) async fn join_cluster(
+    program: &Arc<ManagerDaemon>,
+    enrollment: JoinOptions,
+    entering: StageGuard,
+    caller: Option<mpsc::Sender<JoinProgress>>,
+) -> bool {
+    let listen = enrollment.listen.clone();
+    let advertise = enrollment.advertise.clone();
+    let report = async |progress: JoinProgress| match &caller {
+        Some(caller) => drop(caller.send(progress).await), // the client may have disconnected; the join continues
+        None => tracing::info!(
+            step = progress.step,
+            detail = progress.detail,
+            hint = progress.hint,
+            "joining"
+        ),
+    };
+    let (steps, mut enrolling) = mpsc::channel(PROGRESS_CAPACITY);
+    let enroll = join::enroll(enrollment, &program.attempts, &*program.machine.clock, steps);
+    let forward_progress = async {
+        while let Some(step) = enrolling.recv().await {
+            // Also show in the status what the join is waiting for.
+            *program.stage_mut() = Stage::Entering(match step.state() {
+                StepState::Waiting => format!("waiting {}", step.detail),
+                _ => String::new(),
+            });
+            report(step).await;
+        }
+    };
+    // Enrollment may wait days for an operator's approval.
+    let enrolled = match tokio::join!(
+        program.stop.run_until_cancelled(Box::pin(enroll)),
+        forward_progress
+    )
+    .0
+    {
+        Some(Ok(enrolled)) => enrolled,
+        Some(Err(error)) => {
+            tracing::warn!(error = format_error_chain(&error), "failed to join");
+            return false; // dropping `entering` restores the previous stage
+        }
+        None => return false,
+    };
+    let step = |step: &str, state: StepState, detail: &str, node: Option<NodeId>| JoinProgress {
+        step: step.to_owned(),
+        state: state.into(),
+        detail: detail.to_owned(),
+        node_id: node.map(NodeId::to_wire).unwrap_or_default(),
+        ..JoinProgress::default()
+    };
+    let started = async {
+        let keys = save_keys(program, enrolled, StandbyRecord { listen, advertise })?;
+        let node = Some(keys.subject().node);
+        if program.role == Role::Standby {
+            let detail = format!("waiting for 'bulkhead node promote {}'", keys.name);
+            let standby = program.start_standby(keys)?;
+            report(step("standby", StepState::Done, &detail, node)).await;
+            return Ok(Stage::Standby(standby));
+        }
+        let detail = "receiving the log and the key ring";
+        report(step("raft", StepState::Started, detail, None)).await;
+        let member = program.start(keys).await?;
+        voting::become_voter(&member).await;
+        member.wait_until_fresh().await;
+        report(step("raft", StepState::Done, "this manager is a voter", node)).await;
+        Ok::<_, DaemonError>(Stage::Member(member))
+    };
+    match started.await {
+        Ok(stage) => entering.done(stage),
+        Err(error) => {
+            let mut failed = step("raft", StepState::Failed, &format_error_chain(&error), None);
+            tracing::error!(error = failed.detail, "failed to join");
+            failed.hint =
+                "fix the error, empty the data directory, and join with a new join token".to_owned();
+            report(failed).await;
+            return false;
+        }
+    }
+    true
+}
+
+/// Writes the key file of the newly enrolled node.
+fn save_keys(
+    program: &ManagerDaemon,
+    enrolled: Enrolled,
+    addresses: StandbyRecord,
+) -> Result<KeyFile, DaemonError> {
+    let machine = &program.machine;
+    election_timeout::store(machine, enrolled.election_timeout)
+        .map_err(|error| disk_error(&machine.data, error))?;
+    let (manager, standby) = match enrolled.member {
+        Some(member) => (Some(machine.new_part(member, enrolled.epoch, addresses)?), None),
+        None => (None, Some(addresses)),
+    };
+    let keys = KeyFile {
+        credentials: Arc::new(enrolled.credentials),
+        name: enrolled.name,
+        managers: enrolled.managers,
+        manager,
+        standby,
+        lock: enrolled.lock,
+    };
+    keys.save(&machine.key_file_path())?;
+    program.attempts.forget();
+    Ok(keys)
+}

@@ -1,0 +1,90 @@
+//! The key file and the TLS identity derived from it. Every change is written to disk before it is used.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bulkhead_identity::enrollment::renewal;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
+use bulkhead_proto::wire::ManagerAddress;
+
+use super::error::DaemonError;
+
+/// This node's persistent identity.
+#[derive(Debug)]
+pub(super) struct KeyStore {
+    path: PathBuf,
+    file: Mutex<Arc<KeyFile>>,
+    pub(super) identity: Identity,
+    /// Held from requesting new credentials until they are installed. With concurrent requests, the
+    /// credentials committed first could be installed last, and the cluster treats a node that uses an older
+    /// key as a clone.
+    pub(super) renewal_lock: tokio::sync::Mutex<()>,
+}
+
+impl KeyStore {
+    /// Creates a store for the key file at `path`.
+    pub(super) fn new(path: PathBuf, file: KeyFile) -> Result<Self, CredentialsError> {
+        Ok(Self {
+            path,
+            identity: Identity::new(file.credentials.clone())?,
+            file: Mutex::new(Arc::new(file)),
+            renewal_lock: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns the current contents of the key file.
+    pub(super) fn file(&self) -> Arc<KeyFile> {
+        self.lock().clone()
+    }
+
+    /// Returns this node's name in the cluster.
+    pub(super) fn name(&self) -> String {
+        self.file().name.clone()
+    }
+
+    /// Updates the key file on disk, then applies it to new TLS handshakes. Changes nothing if the write
+    /// fails.
+    pub(super) fn update(&self, change: impl FnOnce(&mut KeyFile)) -> Result<(), DaemonError> {
+        let mut file = self.lock();
+        let mut new = KeyFile::clone(&file);
+        change(&mut new);
+        new.save(&self.path)?;
+        let old = std::mem::replace(&mut *file, Arc::new(new));
+        if !Arc::ptr_eq(&old.credentials, &file.credentials) {
+            self.identity.replace(file.credentials.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Installs new credentials.
+    pub(super) fn renew(&self, credentials: Credentials) -> Result<(), DaemonError> {
+        self.update(|file| file.credentials = credentials.into())
+    }
+
+    /// Replaces the trust bundle, keeping the key and certificate.
+    pub(super) fn set_bundle(&self, bundle: Bundle) -> Result<(), DaemonError> {
+        self.update(|file| file.credentials = file.credentials.with_bundle(bundle).into())
+    }
+
+    /// Saves the managers' addresses, for a start with an empty store.
+    pub(super) fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DaemonError> {
+        match self.file().managers == managers {
+            true => Ok(()),
+            false => self.update(|file| file.managers = managers.to_vec()),
+        }
+    }
+
+    /// Returns whether the certificate is due for renewal. The jitter is derived from its key.
+    pub(super) fn is_renewal_due(&self, now_ms: i64) -> bool {
+        let current = self.identity.current();
+        let key = current.key.key_id();
+        let certificate = &current.certificate;
+        let jitter = u64::from_le_bytes(key.as_bytes().first_chunk().copied().unwrap_or_default());
+        now_ms >= renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Arc<KeyFile>> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,382 @@
+//! The local socket's gRPC service: status, init, join, leave, restore, recover and unlock.
+
+use std::sync::Arc;
+
+use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord, StoreError};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_identity::x509::csr;
+use bulkhead_identity::{ConnectInfo, Peer, UnlockKey};
+use bulkhead_proto::timeouts::Timeouts;
+use bulkhead_proto::wire::local_server::{self, LocalServer};
+use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
+use bulkhead_proto::{Code, NodeId, Role, limits};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming, async_trait};
+use zeroize::Zeroizing;
+
+use super::bootstrap::{self, Bootstrap};
+use super::join::{self, PROGRESS_CAPACITY};
+use super::key_store::KeyStore;
+use super::stage::Stage;
+use super::{ManagerDaemon, StopReason, recover, voting};
+use crate::api::status_error::{
+    denied, error_status, failed_precondition, format_error_chain, internal, invalid, malformed,
+};
+use crate::ca::bootstrap::{FirstOperator, InitOptions};
+
+/// The local service. The kernel admits only root and the daemon's own user to the socket.
+pub(super) struct LocalService(Arc<ManagerDaemon>);
+
+pub(super) fn server(program: &Arc<ManagerDaemon>) -> LocalServer<LocalService> {
+    LocalServer::new(LocalService(program.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+}
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+#[async_trait]
+impl local_server::Local for LocalService {
+    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<LocalStatus> {
+        let mut status = LocalStatus::default();
+        status.set_role(self.0.role.to_wire());
+        let (phase, detail) = match self.0.stage() {
+            Stage::Empty(detail) => (Phase::Uninitialized, detail),
+            Stage::Entering(detail) => (Phase::Joining, detail),
+            Stage::Standby(standby) => {
+                fill_identity(&mut status, &standby.key_store);
+                status.ready = standby.is_connected();
+                let detail = match status.ready {
+                    true => format!("waiting for 'bulkhead node promote {}'", status.name),
+                    false => "no manager accepts this standby at the moment".to_owned(),
+                };
+                (Phase::Member, detail)
+            }
+            Stage::Locked(locked) => {
+                status.node_id = locked.subject.node.to_wire();
+                status.cluster_id = locked.subject.cluster.to_wire();
+                status.unlock_key_generation = locked.generation;
+                status.name = locked.name;
+                (
+                    Phase::Locked,
+                    format!("waiting for unlock key {}", locked.generation),
+                )
+            }
+            Stage::Member(member) => {
+                fill_identity(&mut status, &member.key_store);
+                let votes = member.replica.members().voters.contains(&member.replica.member());
+                status.ready = votes && member.fresh.is_fresh();
+                status.leader = member.leading().is_some();
+                let phase = if votes { Phase::Member } else { Phase::Joining };
+                let detail = (!status.ready).then(|| member.why_not_ready());
+                (phase, detail.unwrap_or_default())
+            }
+        };
+        status.set_phase(phase);
+        Ok(Response::new(LocalStatus { detail, ..status }))
+    }
+
+    async fn init(&self, request: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
+        let actor = actor(&request);
+        let request = request.into_inner();
+        if self.0.role == Role::Standby {
+            return Err(invalid(
+                "this daemon was started as a standby, which can only join an existing cluster",
+                "start bulkhead-manager without --standby to create a cluster",
+            ));
+        }
+        let addresses = parse_addresses(&request.listen, &request.advertise)?;
+        let operator = match request.operator_csr.as_slice() {
+            [] => None,
+            csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
+        };
+        let defaults = if request.allow_fault_injection {
+            Timeouts::SHORTEST
+        } else {
+            Timeouts::DEFAULT
+        };
+        let timeouts = defaults.updated(request.election_timeout_ms, request.node_timeout_ms);
+        let timeouts =
+            timeouts.map_err(|error| invalid(error.to_string(), "choose a timeout in that range"))?;
+        let options = InitOptions {
+            lab: request.allow_fault_injection,
+            autolock: request.autolock,
+            timeouts: Some(timeouts),
+        };
+        let failed = |error: anyhow::Error| {
+            tracing::error!(error = format!("{error:#}"), "failed to create the cluster");
+            failed_precondition(
+                Code::CannotListen,
+                format!("failed to create the cluster: {error:#}"),
+                "fix the error and try again; the failed attempt was cleaned up",
+            )
+        };
+        let entering = self.0.enter()?;
+        let bootstrap = Bootstrap::new(&self.0, request.name, addresses, operator).map_err(failed)?;
+        self.run_to_completion(async move { bootstrap.init(entering, options, &actor).await.map_err(failed) })
+            .await
+    }
+
+    type JoinStream = BoxStream<'static, Result<JoinProgress, Status>>;
+
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
+        let enrollment = join::build_enrollment(&self.0, request.into_inner())?;
+        let program = self.0.clone();
+        let entering = self.0.enter()?;
+        let (steps, progress) = mpsc::channel(PROGRESS_CAPACITY);
+        // Continue even if the caller disconnects, because the token is consumed. The last progress message
+        // reports the result.
+        let joining = async move { join::join_cluster(&program, enrollment, entering, Some(steps)).await };
+        self.0.work.spawn(joining);
+        Ok(Response::new(ReceiverStream::new(progress).map(Ok).boxed()))
+    }
+
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
+        let force = request.get_ref().force;
+        let check_result = |done: Result<(), Status>| match done {
+            Err(error) if !force => Err(error),
+            done => Ok(done.is_ok()),
+        };
+        let (told, name) = match self.0.stage() {
+            Stage::Member(member) => {
+                let told = check_result(voting::leave(&member).await)?;
+                // The response is still sent, because the servers drain their requests in flight.
+                let _ending = member.end.try_send(StopReason::Left); // a full queue already holds a reason to stop
+                (told, member.key_store.name())
+            }
+            Stage::Standby(standby) => {
+                let told = check_result(standby.withdraw().await)?;
+                standby.left.cancel();
+                (told, standby.key_store.name())
+            }
+            Stage::Locked(locked) if force => {
+                self.0.forget_cluster();
+                (false, locked.name)
+            }
+            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
+            Stage::Empty(_) => {
+                let why = "this manager is not in a cluster";
+                return Err(failed_precondition(Code::NotMember, why, "no action is needed"));
+            }
+        };
+        tracing::info!(target: "audit", deregistered = told, "this manager has left its cluster");
+        Ok(Response::new(wire::LeaveResponse {
+            deregistered: told,
+            name,
+        }))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<Streaming<wire::RestoreRequest>>,
+    ) -> RpcResult<wire::RestoreResponse> {
+        let actor = actor(&request);
+        let mut messages = request.into_inner();
+        let first = messages.message().await?.and_then(|first| first.message);
+        let Some(wire::restore_request::Message::Order(order)) = first else {
+            let why = "the first message must contain the restore options";
+            return Err(invalid(why, "use a CLI version that matches the manager"));
+        };
+        let key = RecoveryKey::from_wire(&Zeroizing::new(order.recovery_key))
+            .map_err(|error| invalid(error.to_string(), "send the 32-byte private key"))?;
+        let addresses = parse_addresses(&order.listen, &order.advertise)?;
+        check_forget_count(&order.forget)?;
+        let operator = first_operator(&order.operator_csr, &order.operator_id, order.operator_name)?;
+        let entering = self.0.enter()?;
+        let backup = bootstrap::receive(&mut messages, &key).await?;
+        let bootstrap = Bootstrap::new(&self.0, order.name, addresses, Some(operator));
+        let bootstrap = bootstrap.map_err(recover::recovery_error)?;
+        self.run_to_completion(async move {
+            let restored = bootstrap.restore(entering, backup, &order.forget, &actor).await;
+            restored.map_err(recover::recovery_error)
+        })
+        .await
+    }
+
+    async fn recover(&self, request: Request<wire::RecoverRequest>) -> RpcResult<wire::RecoverResponse> {
+        let member = match self.0.stage() {
+            Stage::Member(member) => member,
+            stage @ (Stage::Locked(_) | Stage::Entering(_)) => return Err(stage.conflict_error()),
+            Stage::Empty(_) | Stage::Standby(_) => {
+                return Err(failed_precondition(
+                    Code::NotMember,
+                    "this daemon has no cluster state",
+                    "recover on a manager that still has its data directory; if there is none, restore a backup",
+                ));
+            }
+        };
+        let (actor, wire::RecoverRequest { forget, dry_run }) = (actor(&request), request.into_inner());
+        check_forget_count(&forget)?;
+        let order = recover::RecoveryOptions { forget, actor };
+        let response = wire::RecoverResponse {
+            raised: Some(recover::preview(&member, &order)?),
+            name: member.key_store.name(),
+            cluster_id: member.key_store.identity.subject().cluster.to_wire(),
+        };
+        if !dry_run {
+            // Set the stage before responding, so that a status request never sees the member that is
+            // stopping.
+            *self.0.stage_mut() = Stage::Entering("recovering as the only manager".to_owned());
+            let hint = "`bulkhead health --socket` shows when it is done";
+            let busy = |_| {
+                error_status(
+                    Code::Busy,
+                    tonic::Code::Aborted,
+                    "a recovery is in progress",
+                    hint,
+                )
+            };
+            member.end.try_send(StopReason::Recover(order)).map_err(busy)?;
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn unlock(&self, request: Request<wire::UnlockRequest>) -> RpcResult<wire::UnlockResponse> {
+        let actor = actor(&request);
+        let key = Zeroizing::new(request.into_inner().unlock_key).parse::<UnlockKey>();
+        let hint = "copy the whole key; a running manager shows it: `bulkhead cluster unlock-key show`";
+        let key = key.map_err(|error| malformed(Code::WrongUnlockKey, error.to_string(), hint))?;
+        let locked @ Stage::Locked(_) = self.0.stage() else {
+            let why = "this manager is not locked";
+            return Err(failed_precondition(Code::Invalid, why, "no action is needed"));
+        };
+        let keys = KeyFile::open(&self.0.machine.key_file_path(), Some(&key)).map_err(|error| {
+            tracing::warn!(target: "audit", actor, reason = format_error_chain(&error), "unlock denied");
+            unlock_error(&error, key.generation())
+        })?;
+        let entering = self.0.enter_from(locked)?;
+        tracing::info!(target: "audit", actor, generation = key.generation(), "unlocked");
+        let program = self.0.clone();
+        self.run_to_completion(async move {
+            let member = program.resume_member(keys).await.map_err(|error| {
+                // As with an unlocked start, the daemon exits, and its exit code gives the reason.
+                let why = format!(
+                    "the manager was unlocked but failed to start: {}",
+                    format_error_chain(&error)
+                );
+                program.fail(error);
+                error_status(
+                    Code::Internal,
+                    tonic::Code::Internal,
+                    why,
+                    "read the manager's log",
+                )
+            })?;
+            member.notes.record_unlock(&actor, key.generation());
+            let node_id = member.node.to_wire();
+            let name = member.key_store.name();
+            entering.done(Stage::Member(member));
+            Ok(wire::UnlockResponse { node_id, name })
+        })
+        .await
+    }
+}
+
+impl LocalService {
+    /// Runs an operation that starts the replica and its listener, even if the client disconnects.
+    ///
+    /// The server drops a handler when its client goes away. That would leave a running replica in an uninitialized daemon.
+    async fn run_to_completion<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> RpcResult<T> {
+        let result = self.0.work.spawn(operation).await;
+        result
+            .map_err(|error| internal("cannot complete the request", &error))?
+            .map(Response::new)
+    }
+}
+
+fn unlock_error(error: &StoreError, given: u32) -> Status {
+    match error {
+        StoreError::WrongUnlockKey { generation, .. } if *generation != given => denied(
+            Code::WrongUnlockKey,
+            format!("this is unlock key {given}; the manager is locked with unlock key {generation}"),
+            format!(
+                "run this against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
+            ),
+        ),
+        StoreError::WrongUnlockKey { .. } => denied(
+            Code::WrongUnlockKey,
+            "this is another cluster's unlock key, or the key file is corrupt",
+            "run this against another manager: `bulkhead cluster unlock-key show`",
+        ),
+        error => internal("cannot read its key file", error),
+    }
+}
+
+/// Fills in this node's identity in `status`.
+fn fill_identity(status: &mut LocalStatus, key_store: &KeyStore) {
+    let (subject, certificate) = (
+        key_store.identity.subject(),
+        &key_store.identity.current().certificate,
+    );
+    status.node_id = subject.node.to_wire();
+    status.cluster_id = subject.cluster.to_wire();
+    status.name = key_store.name();
+    status.managers = key_store
+        .file()
+        .managers
+        .iter()
+        .map(|manager| manager.address.clone())
+        .collect();
+    status.set_role(subject.role.to_wire());
+    status.epoch = key_store.file().manager.as_ref().map_or(0, |part| part.epoch);
+    status.certificate_not_after = certificate.not_after_ms();
+}
+
+fn actor<T>(request: &Request<T>) -> String {
+    match request.extensions().get::<ConnectInfo>().map(|info| &info.peer) {
+        Some(Peer::Local { uid }) => format!("local/{uid}"),
+        _ => "local".to_owned(),
+    }
+}
+
+/// Validates the listen and advertise addresses. The advertise address defaults to the listen address.
+pub(super) fn parse_addresses(listen: &str, advertise: &str) -> Result<StandbyRecord, Status> {
+    let listen = match listen {
+        "" => format!("0.0.0.0:{}", limits::MANAGER_PORT),
+        given => given.to_owned(),
+    };
+    let Ok(address) = listen.parse::<std::net::SocketAddr>() else {
+        let why = format!("{listen} is not a valid listen address");
+        return Err(invalid(why, "use --listen IP:PORT"));
+    };
+    let advertise = match advertise {
+        "" => listen.clone(),
+        given => given.to_owned(),
+    };
+    let hint = "use --advertise HOST:PORT with an address that other nodes can reach";
+    if address.ip().is_unspecified() && advertise == listen {
+        let why = "other nodes cannot reach this manager at an unspecified address";
+        return Err(invalid(why, hint));
+    }
+    match advertise.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && host.len() <= 255 && port.parse::<u16>().is_ok() => {
+            Ok(StandbyRecord { listen, advertise })
+        }
+        _ => Err(invalid(format!("{advertise} is not HOST:PORT"), hint)),
+    }
+}
+
+fn check_forget_count(forget: &[String]) -> Result<(), Status> {
+    let (count, limit) = (forget.len(), limits::MAX_FORGET_ENTRIES);
+    if count > limit {
+        return Err(invalid(
+            format!("too many nodes in --forget: {count} (the limit is {limit})"),
+            "specify fewer nodes, and remove the others afterwards with `bulkhead node rm`",
+        ));
+    }
+    Ok(())
+}
+
+/// Parses the initial operator of a cluster.
+fn first_operator(csr: &[u8], id: &[u8], name: String) -> Result<FirstOperator, Status> {
+    let hint = "send a PKCS#10 request for a P-256 key, without extensions";
+    let key = csr::public_key(csr)
+        .map_err(|error| malformed(Code::BadCertificateRequest, error.to_string(), hint))?;
+    let node = NodeId::try_from(id)
+        .map_err(|error| invalid(error.to_string(), "send an operator id of 16 bytes"))?;
+    Ok(FirstOperator { node, name, key })
+}

@@ -1,0 +1,262 @@
+//! The loops that maintain a member's own certificate, roots and keys.
+//!
+//! A member renews its certificate well before it expires. It follows the cluster's trusted roots, obtains a
+//! certificate from the signing root, and encrypts its key file with the active unlock key. It rotates its
+//! data key when the cluster requests that. It reports all of this in its node record, and re-enrolls with
+//! its key if the other managers reject its certificate.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::UnlockKey;
+use bulkhead_identity::keys::key_file::ManagerPart;
+use bulkhead_identity::root_rotation::{Renewal, RotationAction, next_action};
+use bulkhead_proto::wire::Cluster;
+use bulkhead_raft::state::Stored;
+use tokio::time::{Instant, timeout};
+
+use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
+use super::error::DaemonError;
+use super::member::Member;
+use crate::api::status_error::format_error_chain;
+use crate::ca::{self, trust};
+use crate::keys::autolock;
+use crate::ticker::Ticker;
+
+/// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry interval for roots and autolock, which are also checked on every change of the cluster object.
+const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for checking whether a new data key is requested, and for retrying.
+const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to re-encrypt the store. Old entries cannot be discarded without a quorum, so a
+/// later attempt finishes.
+const RESEAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between saves of the other managers' watermarks.
+const WATERMARK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Saves the other managers' watermarks periodically, and once more at shutdown.
+pub(super) async fn persist_watermarks(member: Arc<Member>) {
+    let mut ticker = Ticker::new(WATERMARK_SAVE_INTERVAL, &member.stop);
+    let mut running = true;
+    while running {
+        running = ticker.next().await;
+        let detector = member.rollback_detector.clone();
+        if let Err(error) = member.machine.blocking.run(move || detector.persist()).await {
+            tracing::warn!(%error, "failed to save the other managers' watermarks");
+        }
+    }
+}
+
+/// Renews this manager's certificate whenever that is due.
+pub(super) async fn renew_when_due(member: Arc<Member>) {
+    let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.stop);
+    while ticker.next().await {
+        if member.key_store.is_renewal_due(member.now_ms()) {
+            renew(&member).await;
+        }
+    }
+}
+
+/// Obtains and installs a new certificate from the first manager that responds. Returns whether it succeeded.
+async fn renew(member: &Member) -> bool {
+    let key_store = &member.key_store;
+    let _turn = key_store.renewal_lock.lock().await;
+    let renewed = async {
+        let renewal = Renewal::new(&*member.entropy)?;
+        let new = try_each(member.signers(), RENEWAL_TIMEOUT, |manager| renewal.send(manager)).await?;
+        let current = key_store.identity.current();
+        // Keep the previous root, to stay connected to managers that have not rejoined yet.
+        let bundle = new
+            .bundle
+            .clone()
+            .with_previous_root(current.bundle.previous_root())?;
+        anyhow::Ok(key_store.renew(new.with_bundle(bundle).with_rollover_from(&current)?)?)
+    };
+    let renewed = renewed.await;
+    match &renewed {
+        Ok(()) => tracing::info!(target: "audit", node = %member.node, "certificate renewed"),
+        Err(error) => tracing::warn!(
+            error = format_error_chain(&**error),
+            "failed to renew the certificate"
+        ),
+    }
+    renewed.is_ok()
+}
+
+/// Keeps this manager in sync with the cluster's roots and autolock state.
+pub(super) async fn follow_trust(member: Arc<Member>) {
+    let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.stop);
+    let mut applied = member.replica.applied();
+    let (mut seen, mut not_before) = (None, Instant::now());
+    loop {
+        // `behind`: this manager's certificate is accepted only for Raft RPCs, so it may even be the leader.
+        let (mut behind, is_due) = tokio::select! {
+            biased;
+            () = member.fresh.root_dropped() => (true, false),
+            tick = ticker.next_or_applied(&mut applied) => match tick {
+                Some(tick) => (false, tick.is_periodic),
+                None => return,
+            },
+        };
+        let state = member.replica.state();
+        let version = state.cluster().map(Stored::version);
+        // A replica that is catching up may show roots that have since been removed, and must not be trusted.
+        if member.fresh.is_fresh() && (is_due || version != seen) {
+            seen = version;
+            member.reenroll_error.send_replace(None);
+            if let Err(error) = member.key_store.save_managers(&ca::manager_addresses(&state)) {
+                tracing::warn!(
+                    error = format_error_chain(&error),
+                    "failed to save the managers' addresses"
+                );
+            }
+            if let Some(cluster) = state.cluster() {
+                match sync_trust(&member, cluster).await {
+                    Ok(left) => behind = left,
+                    Err(error) => tracing::warn!(
+                        error = format_error_chain(&*error),
+                        "failed to update the roots, certificate or unlock key"
+                    ),
+                }
+            }
+        }
+        let expired = member.now_ms() > member.key_store.identity.current().certificate.not_after_ms();
+        let alone = is_due && (expired || member.fresh.stale_for() > ISOLATION_TIMEOUT);
+        if (alone || behind) && Instant::now() >= not_before {
+            let reenrolled =
+                client::reenroll_and_store(&member.key_store, &member.others(), &*member.entropy).await;
+            not_before = client::next_try(&reenrolled);
+            if let Err(failure) = reenrolled {
+                member.reenroll_error.send_replace(Some(failure.why));
+            }
+        }
+    }
+}
+
+/// Applies the cluster's trust and autolock settings once. Returns whether this manager is behind: it needs a
+/// certificate from the signing root, and no manager accepts its current one.
+async fn sync_trust(member: &Member, cluster: &Cluster) -> anyhow::Result<bool> {
+    let due = || {
+        trust::with_trust_config(cluster, |roots| {
+            next_action(&member.key_store.identity.current(), roots)
+        })
+    };
+    if due()? == Some(RotationAction::Trust) {
+        member.key_store.set_bundle(trust::bundle(cluster)?)?;
+        tracing::info!(target: "audit", "this manager's trusted roots changed");
+    }
+    let before = locked_with(member);
+    let wanted = autolock::generation(cluster);
+    if before != wanted {
+        let lock = autolock::active_key(cluster, &member.key_ring)?;
+        member.key_store.update(|file| file.lock = lock)?;
+        tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file was re-encrypted");
+        if before == 0 {
+            // Report immediately, because the operator who enabled autolock is waiting.
+            report(member, cluster).await;
+            // The current key was stored in plaintext. The first renewal replaces it, and the second makes
+            // the cluster discard it.
+            let _later = renew(member).await && renew(member).await;
+        }
+    }
+    let behind = due()? == Some(RotationAction::Renew) && !renew(member).await;
+    report(member, cluster).await;
+    Ok(behind)
+}
+
+/// Returns the generation of the unlock key that encrypts this manager's key file, or 0 if there is none.
+fn locked_with(member: &Member) -> u32 {
+    member
+        .key_store
+        .file()
+        .lock
+        .as_ref()
+        .map_or(0, UnlockKey::generation)
+}
+
+/// Records this manager's trusted roots, certificate, key ring epoch and unlock key in its node record.
+async fn report(member: &Member, cluster: &Cluster) {
+    let updated = member.update_own_record(|node| {
+        *node = trust::with_trust_report(
+            cluster,
+            node,
+            &member.key_store.identity.current(),
+            member.now_ms(),
+        );
+        node.unlock_key_generation = locked_with(member);
+        // Without an envelope for the latest epoch, keep the previously reported one.
+        node.opened_epoch = member.key_ring.newest(cluster).unwrap_or(node.opened_epoch);
+    });
+    updated.await;
+}
+
+/// Rotates the data key whenever the cluster requests it, leaving nothing on disk under the previous key and
+/// no older log entries.
+pub(super) async fn reseal_on_request(member: Arc<Member>) {
+    let mut ticker = Ticker::new(RESEAL_CHECK_INTERVAL, &member.stop);
+    while ticker.next().await {
+        let Some(requested) = pending_reseal(&member) else {
+            continue;
+        };
+        // The key of an interrupted attempt may have been stored under an older unlock key. Finish that
+        // attempt, then rotate again.
+        let resumed = has_previous_data_key(&member);
+        // If this is canceled, the previous key stays in place and the operation is repeated.
+        let done = timeout(RESEAL_TIMEOUT, reseal(&member));
+        match member.stop.run_until_cancelled(done).await {
+            None => return,
+            Some(Ok(Ok(()))) if resumed => {}
+            Some(Ok(Ok(()))) => {
+                tracing::info!(target: "audit", requested, "the store was re-encrypted, and all older data was removed");
+                member.update_own_record(|node| node.resealed = requested).await;
+            }
+            Some(Ok(Err(error))) => tracing::warn!(
+                error = format_error_chain(&*error),
+                "failed to re-encrypt the store"
+            ),
+            Some(Err(_)) => tracing::info!("the store is not re-encrypted yet"),
+        }
+    }
+}
+
+/// Returns the requested re-encryption generation if this manager has not completed it.
+fn pending_reseal(member: &Member) -> Option<u32> {
+    // A replica that is catching up may not show the request yet.
+    let state = member.fresh.is_fresh().then(|| member.replica.state())?;
+    let cluster = state.cluster()?;
+    let done = state.node(member.node)?.resealed;
+    // Update the unlock key first, so that a new data key is never stored under the previous one or in
+    // plaintext.
+    let is_locked = locked_with(member) == autolock::generation(cluster);
+    (is_locked && (done < cluster.reseal || has_previous_data_key(member))).then_some(cluster.reseal)
+}
+
+/// Rotates the data key: saves a new key next to the previous one, then re-encrypts the store. Resumes an
+/// unfinished rotation with its key. Discards the previous key once nothing on disk needs it.
+async fn reseal(member: &Member) -> anyhow::Result<()> {
+    if !has_previous_data_key(member) {
+        let key = member.machine.new_key()?;
+        update_part(member, |part| {
+            part.former_data_key = Some(std::mem::replace(&mut part.data_key, key.clone()));
+        })?;
+        let renewed = member.data_keys.rotate(&key);
+        debug_assert!(renewed, "the store's keys are those of the key file");
+    }
+    member.replica.reseal().await?;
+    member.data_keys.forget_previous();
+    Ok(update_part(member, |part| part.former_data_key = None)?)
+}
+
+fn has_previous_data_key(member: &Member) -> bool {
+    let file = member.key_store.file();
+    file.manager
+        .as_ref()
+        .is_some_and(|part| part.former_data_key.is_some())
+}
+
+fn update_part(member: &Member, change: impl FnMut(&mut ManagerPart)) -> Result<(), DaemonError> {
+    member
+        .key_store
+        .update(|file| file.manager.iter_mut().for_each(change))
+}

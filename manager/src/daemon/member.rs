@@ -1,0 +1,273 @@
+//! A manager that is a running member of a cluster, with all of its components.
+
+use std::io;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart, StandbyRecord};
+use bulkhead_identity::platform::local::LocalConnection;
+use bulkhead_identity::platform::net::Listener;
+use bulkhead_identity::platform::unary::SingleMessageLayer;
+use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::{Certificate, PinnedKeys};
+use bulkhead_proto::wire::Node;
+use bulkhead_raft::encryption::DataKeys;
+use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::store::Store;
+use bulkhead_raft::transport::{Binding, Network, RaftService, RollbackDetector, WatermarkKey};
+use bulkhead_raft::{Replica, ReplicaConfig, StartError};
+use futures::{Stream, StreamExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::transport::server::Connected;
+use tonic::transport::{Channel, Server};
+
+use super::client::{self, ManagerTarget};
+use super::environment::{ManagerEnvironment, ReplicaObserver, addresses_of, disk_error};
+use super::error::DaemonError;
+use super::key_store::KeyStore;
+use super::task_group::TaskGroup;
+use super::trusted_peers::TrustedPeers;
+use super::wiring::ManagerComponents;
+use super::{BACKLOG, ManagerDaemon, StopReason, election_timeout, local};
+use crate::api::status_error::format_error_chain;
+use crate::auth::authz::{AuthzLayer, KeyState};
+use crate::controllers::orchestrator::Step;
+use crate::image_store::Registry;
+use crate::replication::peers::{Dialer, Peers};
+
+/// Time to wait for the log lock. A stopping member holds it briefly, because the log's readers outlive
+/// consensus.
+pub(super) const LOG_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const LOG_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Poll interval and timeout while a new manager waits for its replica to become fresh.
+const FRESH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const FRESH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A running member.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) machine: ManagerEnvironment,
+    pub(super) key_store: KeyStore,
+    components: ManagerComponents,
+    pub(super) addresses: StandbyRecord,
+    pub(super) data_keys: Arc<DataKeys>,
+    /// The log watermarks of all members' stores, including this one's.
+    pub(super) rollback_detector: RollbackDetector,
+    /// The key check for outgoing connections to other managers.
+    known: PinnedKeys,
+    /// Connections of the local socket, which this member serves along with its own API.
+    pub(super) local: mpsc::Sender<LocalConnection>,
+    /// Asks the supervising task to stop this member, with the reason.
+    pub(super) end: mpsc::Sender<StopReason>,
+    /// Canceled when the member stops.
+    pub(super) stop: CancellationToken,
+    /// The error from the last failed re-enrollment while this manager was isolated.
+    pub(super) reenroll_error: watch::Sender<Option<String>>,
+}
+
+impl Deref for Member {
+    type Target = ManagerComponents;
+
+    fn deref(&self) -> &ManagerComponents {
+        &self.components
+    }
+}
+
+impl Member {
+    /// Waits until the replica is fresh, so that a client can use the manager as soon as it is reported as
+    /// started. Gives up after a timeout: a manager without a leader is still running, and reports that in
+    /// its status.
+    pub(super) async fn wait_until_fresh(&self) {
+        let is_fresh = async {
+            while !self.fresh.is_fresh() {
+                sleep(FRESH_POLL_INTERVAL).await;
+            }
+        };
+        let _late = timeout(FRESH_TIMEOUT, is_fresh).await;
+    }
+
+    /// Returns why this manager is not ready, and what to do about it.
+    pub(super) fn why_not_ready(&self) -> String {
+        let alone = "it has no contact with a leader that has a quorum, or is not a voter yet";
+        match &*self.reenroll_error.borrow() {
+            None => alone.to_owned(),
+            Some(why) => format!(
+                "{alone}; the other managers do not readmit it ({why}). If it was removed, or its data \
+                 directory is outdated, run `bulkhead cluster leave --force` here, and join it again with \
+                 a new join token"
+            ),
+        }
+    }
+
+    /// Returns the other managers, each with the identity that it must prove.
+    pub(super) fn others(&self) -> Vec<ManagerTarget> {
+        let kept = &self.key_store.file().managers;
+        client::other_managers(&self.replica.members(), self.node, kept, &self.known)
+    }
+
+    /// Returns channels to all managers that can issue this manager's certificate. This manager comes first,
+    /// because that does not depend on the network.
+    pub(super) fn signers(&self) -> Vec<Channel> {
+        let itself = ExpectedServer::Manager(self.node, self.known.clone());
+        let own = vec![(self.addresses.advertise.clone(), itself)];
+        client::channels(&self.key_store.identity, [own, self.others()].concat())
+    }
+
+    /// Applies `change` to this manager's own node record, and commits it if it differs. After a conflict or
+    /// failure, the caller must retry on its next check.
+    pub(super) async fn update_own_record(&self, change: impl FnOnce(&mut Node)) {
+        let state = self.replica.state();
+        let Some(record) = state.node(self.node) else {
+            return;
+        };
+        let mut new = record.clone();
+        change(&mut new);
+        if new == *record || !self.fresh.is_fresh() {
+            return;
+        }
+        if let Err(error) = self.proposer.propose_own(Step::replacing(record, new)).await {
+            tracing::debug!(%error, "the change to this manager's own record was not committed");
+        }
+    }
+
+    /// Builds and starts a member. It is listening when this returns.
+    pub(super) async fn start(
+        daemon: &Arc<ManagerDaemon>,
+        mut keys: KeyFile,
+        end: mpsc::Sender<StopReason>,
+    ) -> Result<(Arc<Member>, TaskGroup), DaemonError> {
+        let machine = daemon.machine.clone();
+        let part = ensure_store(&machine, &mut keys).await?;
+        let key_store = KeyStore::new(machine.key_file_path(), keys)?;
+        let identity = key_store.identity.clone();
+        let clock = machine.clock.clone();
+        let trusted_peers =
+            TrustedPeers::new(identity.clone(), clock.clone(), key_store.file().managers.clone());
+        let known = trusted_peers.known();
+        let dialer = Dialer::new(identity.clone(), known.clone());
+        let marks = WatermarkKey::new(&part.envelope_key, &part.store, part.epoch, part.member.0);
+        let witness = RollbackDetector::open(&*machine.fs, &machine.watermarks_path(), marks);
+        let witness = witness.map_err(|error| disk_error(&machine.watermarks_path(), error))?;
+        let binding = Binding {
+            cluster: identity.subject().cluster,
+            epoch: part.epoch,
+            member: part.member.0,
+        };
+        let mut store = machine.store(&part);
+        store.log.must_exist = true;
+        let replica = start_replica(&machine, &store, &dialer, binding, &witness).await?;
+        if let Some(ReplicaObserver(observe)) = &machine.observer {
+            observe(replica.clone());
+        }
+        let address = &part.listen;
+        let busy = || format!("cannot listen on {address}; check that it is a local address and not in use");
+        let listener = Listener::bind(address).await.with_context(busy);
+        let listener = listener.map_err(DaemonError::Configuration)?;
+        let peers = Peers::new(replica.clone(), dialer);
+        let broken = || format!("cannot use the image store {}", machine.images_path().display());
+        let registry = Registry::open(&machine.images_path(), Arc::new(peers.clone())).with_context(broken);
+        let registry = registry.map_err(DaemonError::Disk)?;
+
+        let key_ring = machine.key_ring(identity.subject().node, &part);
+        let stop = CancellationToken::new();
+        let mut tasks = TaskGroup::new(stop.clone());
+        let common = ManagerComponents::start(&identity, peers, registry, key_ring, &machine, &mut tasks);
+        trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
+        let raft = RaftService::new(&replica, binding, trusted_peers.clone(), witness.clone());
+        let services = common.services(&identity, &mut tasks)?;
+        let listing = common.listing.clone();
+        let is_listed = move |presented: &Certificate| {
+            listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms()) == KeyState::Listed
+        };
+        let incoming = tls::incoming(listener, identity, machine.clock.clone(), is_listed);
+        let routes = services.network.add_service(raft.into_server());
+        let served = serve(services.authz.clone(), routes, incoming, stop.clone());
+        tasks.spawn("the server for managers, workers and operators", served);
+        let (sender, connections) = mpsc::channel(BACKLOG);
+        let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
+        let routes = services.local.add_service(local::server(daemon));
+        let served = serve(services.authz, routes, incoming, stop.clone());
+        tasks.spawn("the server of the local socket", served);
+        common.spawn_controllers(&mut tasks);
+        tasks.spawn("peer discovery", trusted_peers.follow(stop.clone()));
+        let member = Arc::new(Member {
+            machine,
+            key_store,
+            components: common,
+            addresses: addresses_of(&part),
+            data_keys: store.sealing.keys,
+            rollback_detector: witness,
+            known,
+            local: sender,
+            end,
+            stop,
+            reenroll_error: watch::Sender::default(),
+        });
+        Ok((member, tasks))
+    }
+}
+
+/// Creates the store if needed, and returns the manager's part of the key file. A new member's store is
+/// created before anything is acknowledged, and is recorded in the key file afterwards. From then on, an
+/// empty directory means data loss.
+async fn ensure_store(machine: &ManagerEnvironment, keys: &mut KeyFile) -> Result<ManagerPart, DaemonError> {
+    if let Some(part) = keys.manager.as_mut().filter(|part| !part.store_created) {
+        let store = machine.store(part);
+        let created = machine.blocking.run(move || Ok(store.create())).await;
+        created.map_err(StartError::Thread)?.map_err(StartError::Log)?;
+        part.store_created = true;
+        keys.save(&machine.key_file_path())?;
+    }
+    keys.manager.clone().ok_or_else(|| machine.not_a_manager())
+}
+
+/// Serves `routes` on these connections until `stop` is canceled.
+async fn serve<T>(
+    authz: AuthzLayer,
+    routes: Routes,
+    incoming: impl Stream<Item = io::Result<T>>,
+    stop: CancellationToken,
+) where
+    T: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+{
+    let server = Server::builder()
+        .layer(authz)
+        .layer(SingleMessageLayer)
+        .add_routes(routes);
+    let served = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+    if let Err(error) = served.await {
+        tracing::error!(error = format_error_chain(&error), "a server failed");
+    }
+}
+
+async fn start_replica(
+    machine: &ManagerEnvironment,
+    store: &Store,
+    dialer: &Dialer,
+    binding: Binding,
+    witness: &RollbackDetector,
+) -> Result<Replica, StartError> {
+    let until = Instant::now() + LOG_LOCK_TIMEOUT;
+    loop {
+        let parts = ReplicaConfig {
+            store: store.clone(),
+            network: Network::new(dialer.clone(), binding, witness.clone()),
+            timing: election_timeout::timing(machine),
+            blocking: machine.blocking,
+            rollback_detector: witness.clone(),
+        };
+        match Replica::start(parts).await {
+            Err(StartError::Log(OpenError::Locked { .. })) if Instant::now() < until => {
+                sleep(LOG_LOCK_RETRY_INTERVAL).await
+            }
+            started => return started,
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Readmits a manager whose store is corrupt, missing, or restored from a copy. It may have lost entries that
+//! it acknowledged, so it must never vote or acknowledge under its old member id again. A leader with a
+//! quorum of the other managers assigns it a new member id, and it starts with an empty store.
+
+use std::time::Duration;
+
+use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart};
+use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
+use bulkhead_identity::platform::environment::random;
+use bulkhead_identity::{Identity, PinnedKeys, tls};
+use bulkhead_proto::wire::{ReadmitRequest, ReadmitResponse};
+use bulkhead_proto::{Code, Exit, MemberId};
+use bulkhead_raft::Members;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget};
+use super::environment::{ManagerEnvironment, disk_error};
+use super::error::DaemonError;
+use crate::api::status_error::{self, format_error_chain};
+use crate::replication::peers;
+
+/// Readmission fails after this long without responses from a majority, so that an operator is alerted.
+/// Responding managers extend the wait, because they may be electing a leader or still consider the old
+/// member alive.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
+/// Overall timeout regardless of responses, because another process with this manager's key may keep the old
+/// member alive.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delay between rounds.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for one RPC.
+const RPC_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Obtains a new member id, moves the lost store aside, and saves and returns the new key file.
+///
+/// # Errors
+/// Returns [`DaemonError::Lost`] if no leader readmitted this manager. Nothing is changed in that case, so it
+/// can be retried.
+pub(super) async fn readmit(
+    machine: &ManagerEnvironment,
+    mut keys: KeyFile,
+    lost: String,
+) -> Result<KeyFile, DaemonError> {
+    tracing::error!(
+        lost,
+        "this manager's store is lost; requesting readmission as a new member"
+    );
+    let mut part = machine.next_part(keys.manager.as_ref().ok_or_else(|| machine.not_a_manager())?)?;
+    part.member = request_member_id(machine, &mut keys, &part, lost).await?;
+    let aside = machine.archive_lost_store(part.epoch);
+    let aside = aside.map_err(|error| disk_error(&machine.store_directory(part.epoch), error))?;
+    let node = keys.subject().node;
+    let member = part.member.0;
+    keys.manager = Some(part);
+    keys.save(&machine.key_file_path())?;
+    tracing::warn!(target: "audit", %node, raft.member = member, aside = %aside.display(), "this manager is a new member, with an empty store");
+    Ok(keys)
+}
+
+/// Polls the other managers until their leader registers the store of `part` as a new member.
+async fn request_member_id(
+    machine: &ManagerEnvironment,
+    keys: &mut KeyFile,
+    part: &ManagerPart,
+    lost: String,
+) -> Result<MemberId, DaemonError> {
+    let request = ReadmitRequest {
+        store: part.store.to_vec(),
+        request_id: random::<16>(&*machine.entropy)?.to_vec(),
+    };
+    let own = keys.subject().node;
+    let started = Instant::now();
+    let (mut last_majority, mut not_before, mut last_logged) = (started, started, String::new());
+    loop {
+        // First confirm the list of managers, because one may have been removed while this manager was down.
+        let known = PinnedKeys::from_list(keys.managers.clone());
+        let discovered = manager_discovery::query_managers(
+            &keys.credentials,
+            &keys.managers,
+            &known,
+            Quorum::IncludingSelf,
+        )
+        .await;
+        let (managers, mut errors) =
+            match select_trusted(own, &keys.managers, &discovered, Quorum::IncludingSelf) {
+                Ok(managers) => (managers, Vec::new()),
+                Err(error) => (Vec::new(), vec![error.to_string()]),
+            };
+        let others = client::other_managers(
+            &Members::default(),
+            own,
+            &managers,
+            &PinnedKeys::from_list(managers.clone()),
+        );
+        // Query all managers concurrently, so that an unresponsive one does not delay the rest.
+        let identity = Identity::new(keys.credentials.clone())?;
+        let responses = join_all(
+            others
+                .iter()
+                .map(|other| send_readmit_request(&identity, other, &request)),
+        )
+        .await;
+        let mut codes = Vec::new();
+        match responses.iter().flatten().next() {
+            Some(response) if response.epoch == part.epoch => return Ok(MemberId(response.member_id)),
+            Some(response) => errors.push(format!("the cluster is now in epoch {}", response.epoch)),
+            None => {
+                for ((address, _), status) in others.iter().zip(responses.into_iter().filter_map(Result::err))
+                {
+                    errors.push(format!("{address}: {}", status.message()));
+                    codes.extend(status_error::code(&status));
+                }
+            }
+        }
+        let undecided = codes.iter().filter(|code| code.exit() != Exit::Denied);
+        if is_majority(undecided.count(), others.len()) {
+            last_majority = Instant::now();
+        }
+        let mut why = errors.join("; ");
+        if last_majority.elapsed() > QUORUM_TIMEOUT
+            || started.elapsed() > TOTAL_TIMEOUT
+            || keys.managers.len() < 2
+        {
+            if why.is_empty() {
+                why = "this manager knows no other manager".to_owned();
+            }
+            return Err(DaemonError::Lost { lost, why });
+        }
+        if why != last_logged {
+            tracing::warn!(why, "not readmitted yet");
+            last_logged = why;
+        }
+        // If the root of this manager's certificate was rotated out, re-enroll by key immediately.
+        if (codes.contains(&Code::NotReady) || started.elapsed() > ISOLATION_TIMEOUT)
+            && Instant::now() >= not_before
+        {
+            let reenrolled = client::request_credentials(&keys.credentials, &others, &*machine.entropy).await;
+            not_before = client::next_try(&reenrolled);
+            if let Ok(new) = reenrolled {
+                keys.credentials = new.into();
+                keys.save(&machine.key_file_path())?;
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether `answering` of the `others` are a majority of all managers, including this one.
+fn is_majority(answering: usize, others: usize) -> bool {
+    answering > others.div_ceil(2)
+}
+
+async fn send_readmit_request(
+    identity: &Identity,
+    (address, expect): &ManagerTarget,
+    request: &ReadmitRequest,
+) -> Result<ReadmitResponse, Status> {
+    let channel = tls::channel(identity, address, expect.clone());
+    let mut client = peers::client(channel.map_err(|error| Status::unavailable(format_error_chain(&error)))?);
+    let response = timeout(RPC_TIMEOUT, client.readmit(request.clone())).await;
+    Ok(response
+        .map_err(|_| Status::unavailable("no response"))??
+        .into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_majority;
+
+    #[test]
+    fn majority_is_counted_over_all_managers() {
+        for (others, needed) in [(2, 2), (3, 3), (4, 3), (5, 4), (6, 4)] {
+            assert!(is_majority(needed, others), "{needed} of {others}");
+            assert!(!is_majority(needed - 1, others), "{} of {others}", needed - 1);
+        }
+        assert!(
+            !is_majority(1, 1) && !is_majority(0, 0),
+            "one of two managers is not a majority"
+        );
+    }
+}

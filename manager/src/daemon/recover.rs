@@ -1,0 +1,133 @@
+//! Recovers the cluster from this manager alone, when the quorum is permanently lost.
+//!
+//! A preview first reports what the recovery would do. Then the member stops, and a new one starts on a store
+//! of the next epoch. That store is built from every entry of the old log, including those that this manager
+//! never saw committed, because they may have been committed and acknowledged. Replacing the key file is the
+//! commit point: nothing changes before it, and it cannot be undone.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bulkhead_identity::keys::key_file::KeyFile;
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::RecoverySummary;
+use bulkhead_raft::log_store::OpenError;
+use bulkhead_raft::state::State;
+use bulkhead_raft::store::OfflineError;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::environment::ManagerEnvironment;
+use super::member::{LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT, Member};
+use crate::api::status_error::failed_precondition;
+use crate::keys::key_ring::KeyRing;
+use crate::recovery::new_epoch::{self, ForgetNodeError};
+
+/// Minimum time without a quorum before recovery is allowed. A live quorum is reached within two seconds,
+/// including elections.
+const MIN_OUTAGE: Duration = Duration::from_secs(5);
+
+/// A recovery request: the actor, and the nodes and operators that must not rejoin.
+#[derive(Debug)]
+pub(super) struct RecoveryOptions {
+    pub(super) forget: Vec<String>,
+    pub(super) actor: String,
+}
+
+/// Returns the effects that a recovery would have, based on the committed state.
+pub(super) fn preview(member: &Member, options: &RecoveryOptions) -> Result<RecoverySummary, Status> {
+    // The known leader is no evidence: a leader that lost its quorum keeps reporting itself for a while.
+    if member.fresh.stale_for() < MIN_OUTAGE {
+        return Err(failed_precondition(
+            Code::Unsafe,
+            "this manager was recently in contact with a leader that has a quorum, so no recovery is needed",
+            "to replace a manager that is gone, remove it with `bulkhead node rm --force`, and let another one join",
+        ));
+    }
+    let outcome = plan_recovery(
+        member.now_ms(),
+        &member.key_ring,
+        &member.replica.state(),
+        options,
+    );
+    Ok(outcome.map_err(recovery_error)?.report)
+}
+
+/// Converts a recovery or restore failure to a status for the client.
+pub(super) fn recovery_error(error: anyhow::Error) -> Status {
+    let (code, hint) = match error.downcast_ref::<ForgetNodeError>() {
+        Some(ForgetNodeError::Unknown(_) | ForgetNodeError::Kept(_)) => (
+            Code::UnknownReference,
+            "specify nodes and operators by their listed names or full ids",
+        ),
+        Some(ForgetNodeError::Ambiguous(..)) => (Code::Ambiguous, "specify the full id"),
+        _ => (Code::Internal, "see this manager's log"),
+    };
+    tracing::error!(error = format!("{error:#}"), "failed to start a new epoch");
+    failed_precondition(code, format!("{error:#}"), hint)
+}
+
+fn plan_recovery(
+    now_ms: i64,
+    ring: &KeyRing,
+    state: &State,
+    options: &RecoveryOptions,
+) -> anyhow::Result<new_epoch::NewEpoch> {
+    let cluster = state.cluster();
+    let own = state.node(ring.node()).cloned();
+    let cluster = cluster.context("this manager has no cluster state yet")?;
+    let mut own = own.context("the cluster no longer lists this manager")?;
+    anyhow::ensure!(own.quarantined_at == 0, "this manager is in quarantine");
+    let closed = "this manager cannot decrypt the key ring: secrets and the root's key would be lost";
+    own.opened_epoch = ring.newest(cluster).context(closed)?;
+    own.envelope_key = ring.public().to_vec();
+    let options = new_epoch::NewEpochOptions {
+        keep: Some(ring.node()),
+        forget: &options.forget,
+        cluster,
+        now_ms,
+        actor: &options.actor,
+    };
+    new_epoch::start_new_epoch(state, options, |_| Ok(vec![own]))
+}
+
+/// Replaces the stopped member's store with one of the next epoch. Changes nothing on failure.
+pub(super) async fn rebuild(
+    machine: &ManagerEnvironment,
+    options: &RecoveryOptions,
+    mut keys: KeyFile,
+) -> anyhow::Result<()> {
+    let node = keys.subject().node;
+    let before = keys.manager.take().context("the key file is not a manager's")?;
+    // Log readers of the member that just stopped may hold the lock briefly.
+    let until = Instant::now() + LOG_LOCK_TIMEOUT;
+    let contents = loop {
+        let store = machine.store(&before);
+        match machine.blocking.run(move || Ok(store.read())).await? {
+            Err(OfflineError::Open(OpenError::Locked { .. })) if Instant::now() < until => {
+                sleep(LOG_LOCK_RETRY_INTERVAL).await
+            }
+            read => break read?,
+        }
+    };
+    let ring = machine.key_ring(node, &before);
+    let outcome = plan_recovery(machine.clock.now_ms(), &ring, &contents.state, options)?;
+    let part = keys.manager.insert(machine.next_part(&before)?);
+    machine.bootstrap_store(part, node, outcome.state).await?;
+    keys.managers.clear(); // none of the known managers belongs to the new epoch
+    keys.save(&machine.key_file_path())?;
+    tracing::warn!(
+        target: "audit",
+        actor = options.actor,
+        epoch = outcome.report.epoch,
+        from_index = outcome.report.from_index,
+        committed = contents.committed,
+        managers = ?outcome.report.managers,
+        "the cluster was recovered with this manager as its only voter"
+    );
+    if let Err(error) = machine.remove_store(before.epoch) {
+        // The store is unreadable, because its key was in the old key file.
+        tracing::warn!(%error, "failed to remove the store of the previous epoch");
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The lifecycle stage of the manager daemon: outside any cluster, entering a cluster, locked, member or
+//! standby.
+
+use std::mem::discriminant;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use bulkhead_identity::keys::key_file::LockedKeyFile;
+use bulkhead_proto::Code;
+use tonic::Status;
+
+use super::ManagerDaemon;
+use super::member::Member;
+use super::standby::Standby;
+use crate::api::status_error::failed_precondition;
+
+/// The daemon's lifecycle stage. The strings are status details.
+#[derive(Clone)]
+pub(super) enum Stage {
+    Empty(String),
+    Entering(String),
+    Locked(Box<LockedKeyFile>),
+    Member(Arc<Member>),
+    Standby(Arc<Standby>),
+}
+
+impl Stage {
+    /// Returns the error for an operation that is not possible in this stage.
+    pub(super) fn conflict_error(&self) -> Status {
+        match self {
+            Stage::Locked(_) => failed_precondition(
+                Code::Locked,
+                "this manager is waiting for its unlock key",
+                "run `bulkhead cluster unlock`; if the key is lost permanently, run `bulkhead cluster \
+                 leave --force` and join again",
+            ),
+            Stage::Entering(_) => failed_precondition(
+                Code::NotReady,
+                "this manager is currently joining or starting a cluster",
+                "wait for it to finish; a pending approval is resolved with `bulkhead node approve` or \
+                 `node reject` on the cluster",
+            ),
+            Stage::Empty(_) | Stage::Member(_) | Stage::Standby(_) => failed_precondition(
+                Code::AlreadyMember,
+                "this manager is already in a cluster",
+                "run `bulkhead cluster leave` first, or use another data directory",
+            ),
+        }
+    }
+}
+
+impl ManagerDaemon {
+    /// Returns the current stage.
+    pub(super) fn stage(&self) -> Stage {
+        self.stage_mut().clone()
+    }
+
+    pub(super) fn stage_mut(&self) -> MutexGuard<'_, Stage> {
+        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts entering a cluster from the empty stage.
+    pub(super) fn enter(self: &Arc<Self>) -> Result<StageGuard, Status> {
+        let failed = "the last attempt to create or join a cluster failed; see the log";
+        self.enter_from(Stage::Empty(failed.to_owned()))
+    }
+
+    /// Starts a transition if the daemon is in the same kind of stage as `from`, so that only one runs at a
+    /// time. If the transition fails, the stage reverts to `from`.
+    pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<StageGuard, Status> {
+        let mut stage = self.stage_mut();
+        if discriminant(&*stage) != discriminant(&from) {
+            return Err(stage.conflict_error());
+        }
+        *stage = Stage::Entering(String::new());
+        let program = self.clone();
+        Ok(StageGuard {
+            daemon: program,
+            next: from,
+        })
+    }
+}
+
+/// Guard for a stage transition. Dropping it before [`StageGuard::done`] restores the previous stage.
+pub(super) struct StageGuard {
+    daemon: Arc<ManagerDaemon>,
+    /// The stage to set when the guard is dropped.
+    next: Stage,
+}
+
+impl StageGuard {
+    pub(super) fn done(mut self, stage: Stage) {
+        self.next = stage;
+    }
+}
+
+impl Drop for StageGuard {
+    fn drop(&mut self) {
+        *self.daemon.stage_mut() = self.next.clone();
+    }
+}

@@ -1,0 +1,242 @@
+//! A standby: a manager daemon that waits to be promoted. It has its own key, and none of the cluster's
+//! state.
+//!
+//! It sends a heartbeat every half second, follows the trusted roots, renews its certificate, and re-enrolls
+//! with its key like any other node. Once an operator promotes it, it obtains a manager certificate for a new
+//! key and starts as a manager.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
+use bulkhead_identity::peers::manager_directory::ManagerDirectory;
+use bulkhead_identity::platform::environment::random;
+use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
+use bulkhead_identity::{Bundle, UnlockKey};
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::{DeregisterRequest, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
+use bulkhead_proto::{KeyId, MemberId, limits};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::client::{self, ISOLATION_TIMEOUT, ManagerTarget, RENEWAL_TIMEOUT, try_each};
+use super::environment::{ManagerEnvironment, disk_error};
+use super::error::DaemonError;
+use super::key_store::KeyStore;
+use crate::api::status_error::format_error_chain;
+
+/// Timeout for one RPC, after which the next manager is tried.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before retrying a failed renewal or promotion.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A running standby.
+#[derive(Debug)]
+pub(super) struct Standby {
+    machine: ManagerEnvironment,
+    pub(super) key_store: KeyStore,
+    addresses: StandbyRecord,
+    connected: AtomicBool,
+    manager_directory: ManagerDirectory,
+    /// Canceled when the standby has left the cluster. It then stops and its data is removed.
+    pub(super) left: CancellationToken,
+}
+
+impl Standby {
+    /// Creates a standby from its key file, after removing any data left from a time as manager.
+    pub(super) fn new(machine: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
+        let addresses = keys.standby.clone().ok_or_else(|| machine.not_a_manager())?;
+        machine
+            .remove_manager_data()
+            .map_err(|error| disk_error(&machine.data, error))?;
+        Ok(Standby {
+            key_store: KeyStore::new(machine.key_file_path(), keys)?,
+            addresses,
+            connected: AtomicBool::new(false),
+            manager_directory: ManagerDirectory::default(),
+            left: CancellationToken::new(),
+            machine,
+        })
+    }
+
+    /// Returns whether a manager responded to the last heartbeat.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connected.load(Ordering::Relaxed)
+    }
+
+    /// Runs until the standby is promoted, and returns its manager key file. Returns `None` if it leaves the
+    /// cluster.
+    pub(super) async fn run(&self) -> Option<KeyFile> {
+        let now = Instant::now();
+        let (mut last, mut not_before, mut tries_from) = (now, now, now);
+        let mut connection = None;
+        loop {
+            let response = self.send_heartbeat(&mut connection).await;
+            self.connected.store(response.is_some(), Ordering::Relaxed);
+            let now = Instant::now();
+            match response {
+                Some(response) => {
+                    self.manager_directory.record_contact();
+                    last = now;
+                    match self.handle_response(&response, now >= tries_from).await {
+                        Ok(None) => {}
+                        Ok(promoted) => return promoted,
+                        Err(error) => {
+                            tries_from = now + RETRY_DELAY;
+                            tracing::warn!(
+                                error = format_error_chain(&*error),
+                                "this standby failed to update its roots, renew its certificate, or complete its promotion"
+                            );
+                        }
+                    }
+                }
+                None if last.elapsed() > ISOLATION_TIMEOUT && now >= not_before => {
+                    let managers = self.trusted_managers().await;
+                    let reenrolled =
+                        client::reenroll_and_store(&self.key_store, &managers, &*self.machine.entropy).await;
+                    not_before = client::next_try(&reenrolled);
+                }
+                None => {}
+            }
+            self.left
+                .run_until_cancelled(sleep(limits::WORKER_HEARTBEAT_INTERVAL))
+                .await?;
+        }
+    }
+
+    /// Asks the cluster to remove this node.
+    pub(super) async fn withdraw(&self) -> Result<(), Status> {
+        let mut last = Status::unavailable("no manager responded");
+        for (attempt, manager) in self.managers().await.into_iter().enumerate() {
+            let random = random::<16>(&*self.machine.entropy);
+            let request_id = random.map_err(|_| Status::internal("no random bytes"))?.to_vec();
+            match timeout(
+                RPC_TIMEOUT,
+                client(manager).deregister(DeregisterRequest { request_id }),
+            )
+            .await
+            {
+                Ok(Ok(_)) => return Ok(()),
+                // The node is no longer listed, so an earlier attempt succeeded and its response was lost.
+                Ok(Err(status)) if attempt > 0 && status.code() == tonic::Code::PermissionDenied => {
+                    return Ok(());
+                }
+                Ok(Err(status)) => last = status,
+                Err(_) => {}
+            }
+        }
+        Err(last)
+    }
+
+    /// Sends a heartbeat over the cached connection, or else to the first manager that accepts it, and caches
+    /// that connection.
+    async fn send_heartbeat(
+        &self,
+        connection: &mut Option<(KeyId, Channel)>,
+    ) -> Option<StandbyHeartbeatResponse> {
+        let current = self.key_store.identity.current();
+        let key = current.key.key_id();
+        let ask = |manager: Channel| async {
+            let trusts = current.bundle.key_ids();
+            let response = client(manager.clone())
+                .standby_heartbeat(StandbyHeartbeatRequest { trusts })
+                .await;
+            response.map(|response| (manager, response.into_inner()))
+        };
+        // A new certificate is presented only on a new connection.
+        let cached = connection
+            .take()
+            .and_then(|(of, manager)| (of == key).then_some(manager));
+        let mut result = try_each(cached.into_iter().collect(), RPC_TIMEOUT, ask).await;
+        if result.is_err() {
+            result = try_each(self.managers().await, RPC_TIMEOUT, ask).await;
+        }
+        let result = result.inspect_err(|error| tracing::debug!(%error, "no manager accepts this standby"));
+        let (manager, response) = result.ok()?;
+        *connection = Some((key, manager));
+        Some(response)
+    }
+
+    /// Acts on a heartbeat response. Requests a certificate only if `may_request` is set. Returns the manager
+    /// key file after a promotion.
+    async fn handle_response(
+        &self,
+        response: &StandbyHeartbeatResponse,
+        may_request: bool,
+    ) -> anyhow::Result<Option<KeyFile>> {
+        let key_store = &self.key_store;
+        let node = self.key_store.identity.subject().node;
+        let managers = &response.managers;
+        if !managers.is_empty() {
+            key_store.save_managers(managers)?;
+        }
+        let trust = AnnouncedRoots {
+            roots: &response.roots,
+            former: None,
+            issuer: &response.issuer,
+        };
+        if next_action(&key_store.identity.current(), &trust) == Some(RotationAction::Trust) {
+            key_store.set_bundle(Bundle::from_ders(response.roots.clone())?)?;
+            tracing::info!(target: "audit", "this standby's trusted roots changed");
+        }
+        // If the certificate of a promotion was lost in transit, the role is already manager, and it is
+        // requested again.
+        let promoted = [response.wanted_role(), response.role()].contains(&Role::Manager);
+        let renews = key_store.is_renewal_due(self.machine.clock.now_ms())
+            || next_action(&key_store.identity.current(), &trust).is_some();
+        if !may_request || !(promoted || renews) {
+            return Ok(None);
+        }
+        let role = if promoted { Role::Manager } else { Role::Standby };
+        let renewal = Renewal::new(&*self.machine.entropy)?.with_role(role);
+        let ask = |manager| renewal.send_with_response(manager);
+        let (credentials, response) = try_each(self.managers().await, RENEWAL_TIMEOUT, ask).await?;
+        if !promoted {
+            key_store.renew(credentials)?;
+            tracing::info!(target: "audit", %node, "certificate renewed");
+            return Ok(None);
+        }
+        let (member, addresses) = (MemberId(response.member_id), self.addresses.clone());
+        let keys = KeyFile {
+            credentials: credentials.into(),
+            name: key_store.name(),
+            managers: managers.clone(),
+            manager: Some(self.machine.new_part(member, response.epoch, addresses)?),
+            standby: None,
+            // With autolock, a manager's keys are never written to disk in plaintext.
+            lock: UnlockKey::from_bytes(response.unlock_generation, &response.unlock_key),
+        };
+        keys.save(&self.machine.key_file_path())?;
+        tracing::info!(target: "audit", %node, raft.member = member.0, "promoted to manager");
+        Ok(Some(keys))
+    }
+
+    async fn managers(&self) -> Vec<Channel> {
+        client::channels(&self.key_store.identity, self.trusted_managers().await)
+    }
+
+    /// Returns the trusted managers. Empty if this node was offline and too few managers confirm the list.
+    async fn trusted_managers(&self) -> Vec<ManagerTarget> {
+        let current = self.key_store.identity.current();
+        let file = self.key_store.file();
+        let trusted = self
+            .manager_directory
+            .trusted_managers(&current, &file.managers)
+            .await;
+        trusted.map(client::trusted_targets).unwrap_or_else(|error| {
+            tracing::warn!(
+                %error,
+                "this standby was offline, and needs more than one manager to confirm the list of \
+                 managers: start the others, or join again if they are lost permanently"
+            );
+            Vec::new()
+        })
+    }
+}
+
+/// Creates a dispatcher client with Bulkhead's message size limit.
+pub(super) fn client(manager: Channel) -> DispatcherClient<Channel> {
+    DispatcherClient::new(manager).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+}

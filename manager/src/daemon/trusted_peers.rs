@@ -1,0 +1,306 @@
+//! Decides which managers this one trusts as Raft peers: those that the cluster lists, identified by their
+//! current keys.
+//!
+//! While this manager is in contact with a quorum, the list comes from its own state. After losing contact,
+//! its state may predate a removal, and an attacker may hold the removed manager's key. It therefore first
+//! asks the other managers for the current list, and accepts no peer until enough of them have responded. A
+//! new member with an empty state uses the list that it received at admission.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
+use bulkhead_identity::peers::pinned_keys::has_any_key;
+use bulkhead_identity::platform::environment::Clock;
+use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::wire::{ManagerAddress, Role as WireRole};
+use bulkhead_proto::{KeyId, NodeId, Role};
+use bulkhead_raft::Replica;
+use bulkhead_raft::state::State;
+use bulkhead_raft::transport::BindPeer;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::ca::{self, clone_detection};
+use crate::replication::freshness::FreshnessMonitor;
+
+/// How long the local state or a discovered list stays valid without contact with a quorum. Well above an
+/// election, even on an overloaded machine. A partitioned manager accepts a removed manager for at most this
+/// long.
+const TRUST_TTL: Duration = Duration::from_secs(30);
+/// Interval at which the list is discovered again while there is no quorum.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Initial and maximum delay between failed discovery attempts.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Interval between checks for contact with a quorum.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The managers that this manager trusts.
+#[derive(Debug)]
+pub(super) struct TrustedPeers {
+    identity: Identity,
+    clock: Arc<dyn Clock>,
+    /// Set once the replica runs. Holds no other components, because they refer to this one and would form a
+    /// reference cycle.
+    running: OnceLock<(Replica, FreshnessMonitor)>,
+    /// The managers listed in the key file, used while the state is empty.
+    from_key_file: Vec<ManagerAddress>,
+    discovered: Mutex<Option<DiscoveredList>>,
+    /// Signaled when an unknown manager connects.
+    unknown_peer: Notify,
+}
+
+/// The manager list that the other managers reported, and when it was received.
+#[derive(Debug)]
+struct DiscoveredList {
+    managers: Vec<ManagerAddress>,
+    at: Duration,
+}
+
+impl TrustedPeers {
+    /// Creates the set. It trusts no manager until the replica is attached.
+    pub(super) fn new(identity: Identity, clock: Arc<dyn Clock>, kept: Vec<ManagerAddress>) -> Arc<Self> {
+        Arc::new(Self {
+            identity,
+            clock,
+            running: OnceLock::new(),
+            from_key_file: kept,
+            discovered: Mutex::default(),
+            unknown_peer: Notify::new(),
+        })
+    }
+
+    /// Attaches the replica, whose state is used while it is recent.
+    pub(super) fn attach_replica(&self, replica: Replica, fresh: FreshnessMonitor) {
+        let first = self.running.set((replica, fresh));
+        debug_assert!(first.is_ok(), "a member has one replica");
+    }
+
+    /// Returns the key check for outgoing connections to managers.
+    pub(super) fn known(self: &Arc<Self>) -> PinnedKeys {
+        let own = self.clone();
+        PinnedKeys::from_fn(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
+    }
+
+    /// Discovers the current managers whenever contact with the quorum is lost, until `stop` is canceled.
+    pub(super) async fn follow(self: Arc<Self>, stop: CancellationToken) {
+        let (mut last_error, mut retry) = (None, INITIAL_RETRY_DELAY);
+        loop {
+            let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
+                Some(Duration::ZERO) | None => CHECK_INTERVAL,
+                Some(_) => match self.discover().await {
+                    Ok(()) => {
+                        (last_error, retry) = (None, INITIAL_RETRY_DELAY);
+                        REFRESH_INTERVAL
+                    }
+                    Err(error) => {
+                        if last_error.as_ref() != Some(&error) {
+                            tracing::warn!(
+                                %error,
+                                "this manager lost contact with the quorum and accepts no other manager \
+                                 until it has confirmed the list of managers: start those that are down; \
+                                 if they are lost permanently, run `bulkhead cluster recover` on the one \
+                                 with the newest state, and join the others again"
+                            );
+                        }
+                        last_error = Some(error);
+                        retry = (retry * 2).min(MAX_RETRY_DELAY);
+                        retry / 2
+                    }
+                },
+            };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                // An unknown peer wakes the loop early, but not more often than the initial retry delay.
+                () = async {
+                    sleep(wait.min(INITIAL_RETRY_DELAY)).await;
+                    let _called = timeout(wait.saturating_sub(INITIAL_RETRY_DELAY), self.unknown_peer.notified()).await;
+                } => {}
+            }
+        }
+    }
+
+    async fn discover(&self) -> Result<(), DiscoveryError> {
+        let listed = self.listed();
+        let current = self.identity.current();
+        let responses = query_managers(
+            &current,
+            &listed,
+            &PinnedKeys::from_list(listed.clone()),
+            Quorum::IncludingSelf,
+        )
+        .await;
+        let managers = select_trusted(
+            self.identity.subject().node,
+            &listed,
+            &responses,
+            Quorum::IncludingSelf,
+        )?;
+        *self.lock_discovered() = Some(DiscoveredList {
+            managers,
+            at: self.clock.monotonic(),
+        });
+        Ok(())
+    }
+
+    /// Returns the managers in the local state, however old it is, or those from the key file if the state is
+    /// empty.
+    fn listed(&self) -> Vec<ManagerAddress> {
+        let state = self.running.get().map(|(replica, _)| replica.state());
+        match state {
+            Some(state) if state.cluster().is_some() => ca::manager_addresses(&state),
+            _ => self.from_key_file.clone(),
+        }
+    }
+
+    /// Returns the member id of `node` if its proven keys, newest first, identify a trusted manager.
+    fn member(&self, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
+        let (replica, fresh) = self.running.get()?;
+        let silence = fresh.time_since_fresh();
+        if !silence.is_zero()
+            && let Some(discovered) = &*self.lock_discovered()
+        {
+            let age = self.clock.monotonic().saturating_sub(discovered.at);
+            if age < silence.min(TRUST_TTL) {
+                let managers = discovered.managers.iter();
+                let mut known = managers
+                    .filter(|manager| manager.node_id == node.as_bytes() && has_any_key(manager, keys));
+                return known.next().map(|manager| manager.member_id);
+            }
+        }
+        (silence < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
+    }
+
+    fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredList>> {
+        self.discovered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl BindPeer for TrustedPeers {
+    fn is_authenticated_as(&self, extensions: &tonic::Extensions, member: u64) -> bool {
+        let Some(info) = extensions.get::<ConnectInfo>() else {
+            return false;
+        };
+        let Peer::Node(certificate) = &info.peer else {
+            return false;
+        };
+        let subject = certificate.subject();
+        if subject.role != Role::Manager {
+            return false;
+        }
+        let is_trusted = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
+            || is_injected(Bug::HearsAnyManager);
+        if !is_trusted {
+            self.unknown_peer.notify_one();
+        }
+        is_trusted
+    }
+}
+
+/// Returns a manager's member id in `state` if it proved a current key. The newest key that the state knows
+/// decides; newer ones were issued after this state.
+fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
+    let record = state.node(node)?;
+    if record.role() != WireRole::Manager || record.quarantined_at != 0 {
+        return None;
+    }
+    let is_current = keys
+        .iter()
+        .find_map(|key| match clone_detection::superseded(record, *key) {
+            Some(superseded) => Some(!clone_detection::is_clone(superseded, opened_ms)),
+            None => ca::listed_key(record, *key).map(|_| true),
+        });
+    is_current?.then_some(record.member_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::limits;
+    use bulkhead_proto::wire::{Node, NodeKey, SupersededKey, Transaction};
+    use bulkhead_raft::state::create;
+    use prost::Message as _;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
+
+    fn key(n: u8) -> KeyId {
+        KeyId::from_bytes([n; 32])
+    }
+
+    fn state(change: impl FnOnce(&mut Node)) -> State {
+        let mut node = Node {
+            id: NODE.to_wire(),
+            name: "n".into(),
+            role: WireRole::Manager.into(),
+            keys: [2, 3]
+                .map(|n| NodeKey {
+                    key_id: key(n).to_wire(),
+                    ..Default::default()
+                })
+                .into(),
+            superseded: vec![SupersededKey {
+                key_id: key(1).to_wire(),
+                at: 1_000,
+                until: i64::MAX,
+            }],
+            ..Default::default()
+        };
+        change(&mut node);
+        let transaction = Transaction {
+            feature_version: 1,
+            changes: vec![create(node)],
+            ..Default::default()
+        };
+        let mut state = State::default();
+        let applied = state.apply(7, 1, &transaction.encode_to_vec());
+        assert_eq!(
+            applied.expect("a supported feature version").outcome.rejection,
+            None
+        );
+        state
+    }
+
+    #[test]
+    fn only_current_key_of_listed_manager_is_trusted() {
+        let after = 1_001 + i64::try_from(limits::SUPERSEDED_GRACE.as_millis()).expect("short");
+        let state = state(|_| {});
+        for (keys, opened_ms, is_trusted) in [
+            (&[2][..], after, true),
+            (&[3], after, true),
+            (&[1], after, false),
+            (&[1], 1_000, true), // the connection was opened before the next key was in use
+            (&[9], after, false),
+            (&[], after, false),
+            // A key that this state does not know yet, followed by its predecessor.
+            (&[9, 3], after, true),
+            (&[9, 8, 3], after, true),
+            (&[9, 1], after, false),
+            (&[9, 1, 3], after, false),
+        ] {
+            let proved: Vec<KeyId> = keys.iter().copied().map(key).collect();
+            let member = listed_member(&state, NODE, &proved, opened_ms);
+            assert_eq!(member, is_trusted.then_some(7), "{keys:?} at {opened_ms}");
+        }
+        assert_eq!(
+            listed_member(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0),
+            None
+        );
+    }
+
+    #[test]
+    fn former_manager_is_not_trusted() {
+        for change in [
+            (|node| node.set_role(WireRole::Standby)) as fn(&mut Node),
+            |node| node.set_role(WireRole::Worker),
+            |node| node.quarantined_at = 1,
+            |node| node.keys.clear(),
+        ] {
+            assert_eq!(listed_member(&state(change), NODE, &[key(2)], 0), None);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Joins and leaves the quorum.
+//!
+//! With its certificate, a manager registers its envelope key, receives the log, and proves that it can open
+//! the key ring; then it becomes a voter. Every step is idempotent and resumes after a crash. To leave, it
+//! asks the leader, which accepts or returns a reason.
+
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::random;
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{self, Availability};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::client::{channels, try_each};
+use super::member::Member;
+use crate::api::status_error::{error_status, no_quorum};
+use crate::replication::membership::gate;
+use crate::replication::peers;
+
+/// Interval between checks of a new manager's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay after no manager accepted the join.
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Timeout for one join attempt, of which catching up with the log may take 10 s.
+const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
+/// Timeout for leaving. A leader first transfers leadership, which may need an election.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs until this manager is a voter or stops.
+pub(super) async fn become_voter(member: &Member) {
+    let walk = async {
+        while !advance(member).await {
+            sleep(POLL_INTERVAL).await;
+        }
+        tracing::info!(raft.member = member.replica.member(), "this manager is a voter");
+    };
+    member.stop.run_until_cancelled(walk).await;
+}
+
+/// Takes this manager's next step toward voting, if there is one. Returns whether it is a voter.
+async fn advance(member: &Member) -> bool {
+    let state = member.replica.state();
+    let members = member.replica.members();
+    let votes = members.voters.contains(&member.replica.member());
+    let is_in_raft = votes || members.learners.contains(&member.replica.member());
+    let needs_help = match state.cluster().zip(state.node(member.node)) {
+        None => !is_in_raft,
+        // A leaving manager does not try to join, even if it was in the middle of joining.
+        Some((_, node)) if node.availability() == Availability::Drain => false,
+        Some((_, node)) if !is_in_raft || node.envelope_key != member.key_ring.public() => true,
+        Some((cluster, node)) => match member.key_ring.newest(cluster) {
+            Ok(epoch) if node.opened_epoch < epoch => {
+                member.update_own_record(|node| node.opened_epoch = epoch).await;
+                false
+            }
+            Ok(_) => return votes,
+            Err(error) => {
+                tracing::debug!(%error, "cannot open the key ring yet");
+                true
+            }
+        },
+    };
+    if needs_help && let Err(error) = request_join(member).await {
+        tracing::debug!(%error, "no other manager has admitted this one yet");
+        sleep(JOIN_RETRY_DELAY).await;
+    }
+    false
+}
+
+/// Asks each other manager in turn for key ring envelopes and for Raft membership.
+async fn request_join(member: &Member) -> anyhow::Result<()> {
+    let register = &wire::RegisterEnvelopeKeyRequest {
+        public_key: member.key_ring.public().to_vec(),
+        request_id: random::<16>(&*member.entropy)?.to_vec(),
+    };
+    let join = &wire::JoinRaftRequest {
+        member_id: member.replica.member(),
+        address: member.addresses.advertise.clone(),
+    };
+    let ask = |manager| async move {
+        let mut client = peers::client(manager);
+        client.register_envelope_key(register.clone()).await?;
+        client.join_raft(join.clone()).await.map(drop)
+    };
+    try_each(
+        channels(&member.key_store.identity, member.others()),
+        JOIN_RPC_TIMEOUT,
+        ask,
+    )
+    .await
+}
+
+/// Leaves the quorum, and returns once the cluster no longer depends on this manager. Until then, the
+/// majority that removes it may need its vote.
+pub(super) async fn leave(member: &Member) -> Result<(), Status> {
+    let until = Instant::now() + LEAVE_TIMEOUT;
+    while let Err(status) = request_leave(member).await {
+        // A decision by the leader is final. An unreachable leader is retried.
+        if status.code() == tonic::Code::FailedPrecondition || Instant::now() >= until {
+            return Err(status);
+        }
+        sleep(LEAVE_RETRY_INTERVAL).await;
+    }
+    // The removal is complete once another manager denies its key, because its record is deleted last.
+    while Instant::now() < until {
+        let members = member.replica.members().nodes.into_keys();
+        for other in members.filter(|id| *id != member.replica.member()) {
+            let Some(mut client) = member.peers.client(other) else {
+                continue;
+            };
+            let request = wire::ReadIndexRequest { now: member.now_ms() };
+            let response = timeout(LEAVE_RETRY_INTERVAL * 5, client.read_index(request)).await;
+            if matches!(response, Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied) {
+                return Ok(());
+            }
+        }
+        sleep(LEAVE_RETRY_INTERVAL).await;
+    }
+    Err(error_status(
+        Code::NotReady,
+        tonic::Code::Unavailable,
+        "the other managers have not removed this manager from the quorum yet",
+        "try again in a moment; `bulkhead cluster status` shows the voters",
+    ))
+}
+
+/// Sends one leave request to the leader.
+pub(super) async fn request_leave(member: &Member) -> Result<(), Status> {
+    let hint = "a majority of the managers must run: `bulkhead cluster status`";
+    let no_leader = || no_quorum("there is no leader", hint);
+    let leader = member.replica.leadership().borrow().leader;
+    let leader = leader.ok_or_else(no_leader)?;
+    let member_id = member.replica.member();
+    if leader == member_id {
+        let own = member
+            .replica
+            .state()
+            .node(member.node)
+            .map(|node| node.member_id);
+        return gate::leave(member, own.ok_or_else(no_leader)?).await;
+    }
+    let mut client = member.peers.client(leader).ok_or_else(no_leader)?;
+    client.leave_raft(wire::LeaveRaftRequest { member_id }).await?;
+    Ok(())
+}

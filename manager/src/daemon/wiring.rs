@@ -1,0 +1,165 @@
+//! Wires up the components of a running manager: its gRPC services and its background tasks. Also used by
+//! tests.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bulkhead_identity::{Identity, KeyError};
+use tonic::service::Routes;
+
+use super::environment::ManagerEnvironment;
+use super::task_group::TaskGroup;
+use crate::api::control::{self, Control};
+use crate::api::peer::PeerService;
+use crate::auth::audit;
+use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer};
+use crate::ca::external_signer::{self, SignerClient};
+use crate::ca::{self, Ca, EnrollmentService};
+use crate::context::Context;
+use crate::controllers::leader::{self, WorkerHeartbeats};
+use crate::dispatcher::{self, DispatcherService, ReportCommitter, Sessions};
+use crate::image_store::{self, Registry};
+use crate::keys::key_ring::KeyRing;
+use crate::replication::freshness::{self, FreshnessMonitor};
+use crate::replication::membership::gate;
+use crate::replication::peers::Peers;
+use crate::replication::proposer::Proposer;
+
+/// The shared components of a running manager.
+#[derive(Debug, Clone)]
+pub(crate) struct ManagerComponents {
+    pub(crate) context: Arc<Context>,
+    pub(crate) peers: Peers,
+    pub(crate) listing: KeyRegistry,
+    ca: Ca,
+    registry: Registry,
+}
+
+impl Deref for ManagerComponents {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.context
+    }
+}
+
+/// A manager's gRPC routes and the authorization layer in front of them.
+pub(crate) struct Services {
+    pub(crate) authz: AuthzLayer,
+    /// Routes for managers, workers and operators on the network.
+    pub(crate) network: Routes,
+    /// Routes for the local socket.
+    pub(crate) local: Routes,
+}
+
+impl ManagerComponents {
+    /// Builds the components, and starts the background tasks that serving requests depends on.
+    pub(crate) fn start(
+        identity: &Identity,
+        peers: Peers,
+        registry: Registry,
+        key_ring: KeyRing,
+        machine: &ManagerEnvironment,
+        tasks: &mut TaskGroup,
+    ) -> Self {
+        let node = identity.subject().node;
+        let replica = peers.replica.clone();
+        let clock = machine.clock.clone();
+        let entropy = machine.entropy.clone();
+        let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
+        let (reports, committer) = dispatcher::reports(proposer.clone());
+        let sessions = Sessions::default();
+        sessions.set_peers(peers.clone());
+        let signers = SignerClient::new(identity.clone(), clock.clone());
+        let common = Self {
+            peers,
+            listing: KeyRegistry::new(replica.clone()),
+            ca: Ca::new(key_ring.clone(), signers),
+            registry,
+            context: Arc::new(Context {
+                node,
+                fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
+                heartbeats: WorkerHeartbeats::default(),
+                notes: audit::AuditBuffer::default(),
+                replica,
+                proposer,
+                key_ring,
+                sessions,
+                reports,
+                clock,
+                entropy,
+            }),
+        };
+        common.spawn_support_tasks(committer, tasks);
+        common
+    }
+
+    fn spawn_support_tasks(&self, committer: ReportCommitter, tasks: &mut TaskGroup) {
+        let (context, stop) = (|| self.context.clone(), tasks.stop_token());
+        let stop = || stop.clone();
+        let fresh = self.fresh.clone().follow(self.peers.clone(), stop());
+        tasks.spawn("freshness", fresh);
+        let (listing, until) = (self.listing.clone(), stop());
+        tasks.spawn("the key list", async move { listing.run(until).await });
+        let sessions = self.sessions.clone().run(self.replica.clone(), stop());
+        tasks.spawn("sessions", sessions);
+        tasks.spawn("status reports", committer.run(stop()));
+        let liveness = dispatcher::report_liveness(context(), self.peers.clone(), stop());
+        tasks.spawn("liveness reports", liveness);
+        tasks.spawn("clone detection", ca::clone_detection::watch(context(), stop()));
+        tasks.spawn("audit log", audit::commit(context(), stop()));
+    }
+
+    /// Builds the gRPC services, which stop together with `tasks`.
+    pub(crate) fn services(&self, identity: &Identity, tasks: &mut TaskGroup) -> Result<Services, KeyError> {
+        let (context, registry) = (self.context.clone(), self.registry.clone());
+        let authz = AuthzLayer(Arc::new(RpcAuthorizer {
+            cluster: identity.subject().cluster,
+            listing: self.listing.clone(),
+            fresh: context.fresh.clone(),
+            peers: self.peers.clone(),
+            clock: context.clock.clone(),
+            notes: context.notes.clone(),
+            stop: tasks.stop_token(),
+        }));
+        let (health, health_loop) = control::health(context.fresh.clone(), tasks.stop_token());
+        tasks.spawn("the health service", health_loop);
+        let control = Control {
+            context: context.clone(),
+            registry: registry.clone(),
+            ca: self.ca.clone(),
+            peers: self.peers.clone(),
+        };
+        let enrollment = EnrollmentService::new(context.clone(), self.ca.clone())?;
+        let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());
+        let network = Routes::new(enrollment.into_server())
+            .add_service(dispatcher)
+            .add_service(PeerService::server(context, registry))
+            .add_service(control.clone().into_server())
+            .add_service(control.clone().into_discovery_server())
+            .add_service(health.clone());
+        Ok(Services {
+            authz,
+            network,
+            local: Routes::new(control.into_server()).add_service(health),
+        })
+    }
+
+    /// Starts the control loops, most of which act only on the leader.
+    pub(crate) fn spawn_controllers(&self, tasks: &mut TaskGroup) {
+        let (context, stop) = (|| self.context.clone(), tasks.stop_token());
+        let stop = || stop.clone();
+        tasks.spawn("orchestration", leader::run(context(), stop()));
+        let maintenance = leader::run_maintenance(context(), self.ca.clone(), stop());
+        tasks.spawn("root rotation and key ring", maintenance);
+        tasks.spawn("membership", gate::run(context(), stop()));
+        tasks.spawn(
+            "clock offset recording",
+            freshness::record_clock_offsets(context(), stop()),
+        );
+        let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
+        tasks.spawn("external signers", signers);
+        let collection = image_store::collect_garbage(self.registry.clone(), context(), stop());
+        tasks.spawn("image collection", collection);
+    }
+}

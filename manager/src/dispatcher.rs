@@ -1,0 +1,266 @@
+//! The dispatcher serves workers. Every manager does this from its own replica, as long as that replica is up
+//! to date.
+
+pub mod assignments;
+pub mod endpoints;
+pub mod execs;
+mod ownership;
+pub(crate) mod published;
+mod rate_limit;
+pub mod reports;
+mod secrets;
+mod session;
+mod session_fencing;
+mod sessions;
+mod standby;
+#[cfg(test)]
+mod tests;
+mod worker;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
+use bulkhead_proto::wire::{
+    BlobChunk, CertifyTasksRequest, CertifyTasksResponse, DeregisterRequest, DeregisterResponse, ExecInput,
+    ExecOutput, FetchBlobRequest, LivenessReport, LogUp, PushLogsResponse, RenewRequest, RenewResponse,
+    SessionDown, SessionUp, StandbyHeartbeatRequest, StandbyHeartbeatResponse, WorkerAge, exec_output,
+};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::{State, unchanged};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::auth::authz::Principal;
+use crate::ca::{EnrollmentService, request_id};
+use crate::context::Context;
+use crate::controllers::orchestrator::{Step, removal};
+use crate::image_store::{self, Registry};
+use crate::replication::peers::Peers;
+use crate::ticker::Ticker;
+
+pub use reports::{ReportCommitter, ReportSender, reports};
+pub use sessions::Sessions;
+use worker::Worker;
+
+/// Capacity of the queue of messages to a worker.
+const SEND_QUEUE_CAPACITY: usize = 16;
+/// Timeout for the first message of a log or exec stream, which identifies the stream.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a follower reports its workers' heartbeats to the leader. The node timeout spans several
+/// intervals.
+const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The gRPC service.
+#[derive(Debug, Clone)]
+pub(crate) struct DispatcherService {
+    context: Arc<Context>,
+    registry: Registry,
+    enrollment: EnrollmentService,
+}
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+impl DispatcherService {
+    /// Creates the server for workers and standbys. `enrollment` renews the certificates of all roles.
+    pub(crate) fn server(
+        context: Arc<Context>,
+        registry: Registry,
+        enrollment: EnrollmentService,
+    ) -> DispatcherServer<Self> {
+        let service = Self {
+            context,
+            registry,
+            enrollment,
+        };
+        DispatcherServer::new(service)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+    }
+}
+
+#[tonic::async_trait]
+impl Dispatcher for DispatcherService {
+    type SessionStream = ReceiverStream<Result<SessionDown, Status>>;
+
+    async fn session(&self, request: Request<Streaming<SessionUp>>) -> RpcResult<Self::SessionStream> {
+        let context = self.context.clone();
+        let caller = Principal::of(&request)?;
+        let node = caller.node_and_key()?.0.node;
+        let worker = Worker {
+            context,
+            caller,
+            node,
+        };
+        let (out, down) = mpsc::channel(SEND_QUEUE_CAPACITY);
+        // The task ends with the stream: when the worker disconnects, the authorization layer closes it, or
+        // the server stops.
+        tokio::spawn(session::run_session(worker, request.into_inner(), out));
+        Ok(Response::new(ReceiverStream::new(down)))
+    }
+
+    type FetchBlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
+
+    async fn fetch_blob(&self, request: Request<FetchBlobRequest>) -> RpcResult<Self::FetchBlobStream> {
+        let caller = Principal::of(&request)?;
+        let (subject, _) = caller.node_and_key()?;
+        let request = request.into_inner();
+        let digest = image_store::parse_digest(&request.digest)?;
+        if !assignments::needs_blob(&self.context.replica.state(), subject.node, &digest) {
+            self.context
+                .record_denial(&caller, "blob: no task of this node needs it");
+            return Err(Code::Denied.to_status(
+                "no task of this node needs this blob",
+                "a worker may fetch only the blobs of its assigned tasks",
+            ));
+        }
+        self.registry.fetch(request).await.map(Response::new)
+    }
+
+    async fn standby_heartbeat(
+        &self,
+        request: Request<StandbyHeartbeatRequest>,
+    ) -> RpcResult<StandbyHeartbeatResponse> {
+        let caller = Principal::of(&request)?;
+        standby::handle_heartbeat(&self.context, &caller, request.into_inner()).map(Response::new)
+    }
+
+    async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
+        let caller = Principal::of(&request)?;
+        let renewed = self.enrollment.renew(&caller, request.into_inner()).await;
+        renewed.map(Response::new)
+    }
+
+    async fn certify_tasks(&self, request: Request<CertifyTasksRequest>) -> RpcResult<CertifyTasksResponse> {
+        let (subject, _) = Principal::of(&request)?.node_and_key()?;
+        endpoints::certify(&self.context, subject.node, request.get_ref()).map(Response::new)
+    }
+
+    async fn deregister(&self, request: Request<DeregisterRequest>) -> RpcResult<DeregisterResponse> {
+        let caller = Principal::of(&request)?;
+        let (subject, _) = caller.node_and_key()?;
+        let (id, context) = (request_id(&request.get_ref().request_id)?, &self.context);
+        let decide = |state: &State| {
+            let Some(node) = state.node(subject.node) else {
+                return Ok(None);
+            };
+            // A manager may leave only through the leader's quorum checks, whatever other keys its record
+            // lists.
+            if node.role() != subject.role.to_wire() {
+                context.record_denial(&caller, "leave: the key does not belong to this node's role");
+                return Err(Code::Denied.to_status(
+                    "this node's role differs from the role in the presented certificate",
+                    "a manager leaves with `bulkhead cluster leave` on its own machine",
+                ));
+            }
+            Ok(Some(Step {
+                preconditions: vec![unchanged(node)],
+                changes: removal::remove_node(state, subject.node, context.now_ms()),
+            }))
+        };
+        let index = context.change(&caller.actor, id, decide).await?;
+        if index.is_some() {
+            tracing::info!(target: "audit", node = %subject.node, "this worker left the cluster");
+        }
+        let index = index.unwrap_or_else(|| context.replica.index());
+        Ok(Response::new(DeregisterResponse { index }))
+    }
+
+    async fn push_logs(&self, request: Request<Streaming<LogUp>>) -> RpcResult<PushLogsResponse> {
+        let caller = Principal::of(&request)?;
+        let (subject, _) = caller.node_and_key()?;
+        let mut parts = request.into_inner();
+        let first = timeout(FIRST_MESSAGE_TIMEOUT, parts.message()).await;
+        let mut next = first.map_err(|_| unrequested_stream())??;
+        let stream = next.as_ref().ok_or_else(unrequested_stream)?.stream;
+        // Accept only a stream that this manager requested from this worker.
+        let context = &self.context;
+        let requested = context.sessions.requested_log(subject.node, stream);
+        let (task, reader) = requested.ok_or_else(unrequested_stream)?;
+        let mut refused = None;
+        while let Some(part) = next.filter(|part| part.stream == stream) {
+            let mut part =
+                ownership::validate_log(part, task, context.now_ms()).unwrap_or_else(|foreign| LogUp {
+                    stream,
+                    error: refused.insert(foreign.to_string()).clone(),
+                    ..Default::default()
+                });
+            ownership::retain_own_traffic(&context.replica.state(), subject.node, &mut part.stats);
+            // The reader may have disconnected.
+            if reader.send(part).await.is_err() || refused.is_some() {
+                break;
+            }
+            next = tokio::select! {
+                biased;
+                () = reader.closed() => None,
+                part = parts.message() => part?,
+            };
+        }
+        context.sessions.close_log(stream);
+        let Some(refused) = refused else {
+            return Ok(Response::new(PushLogsResponse {}));
+        };
+        context.record_denial(&caller, "log: lines of another task");
+        Err(Code::Denied.to_status(
+            refused,
+            "a worker may send only the log lines of the requested task",
+        ))
+    }
+
+    type ServeExecStream = BoxStream<'static, Result<ExecInput, Status>>;
+
+    async fn serve_exec(&self, request: Request<Streaming<ExecOutput>>) -> RpcResult<Self::ServeExecStream> {
+        let (subject, _) = Principal::of(&request)?.node_and_key()?;
+        let mut output = request.into_inner();
+        let first = timeout(FIRST_MESSAGE_TIMEOUT, output.message()).await;
+        let Ok(Ok(Some(ExecOutput {
+            message: Some(exec_output::Message::Stream(stream)),
+        }))) = first
+        else {
+            return Err(unrequested_stream());
+        };
+        let sessions = &self.context.sessions;
+        let input = sessions
+            .attach_exec(subject.node, stream, output)
+            .ok_or_else(unrequested_stream)?;
+        Ok(Response::new(input.map(Ok).boxed()))
+    }
+}
+
+fn unrequested_stream() -> Status {
+    Code::Denied.to_status(
+        "this manager did not ask this worker to open this stream",
+        "a worker may open a stream only when it is requested over its session",
+    )
+}
+
+/// Periodically reports to the leader how long ago each of this manager's workers sent a heartbeat. Does
+/// nothing on the leader.
+pub(crate) async fn report_liveness(context: Arc<Context>, peers: Peers, stop: CancellationToken) {
+    let (replica, mut ticker) = (&context.replica, Ticker::new(LIVENESS_REPORT_INTERVAL, &stop));
+    while ticker.next().await {
+        let leader = replica.leadership().borrow().leader;
+        let leader = leader.filter(|id| *id != replica.member());
+        let Some(mut client) = leader.and_then(|id| peers.client(id)) else {
+            continue;
+        };
+        let ages = context.heartbeats.ages(context.clock.monotonic()).into_iter();
+        let workers = ages.map(|(node, age)| WorkerAge {
+            node_id: node.to_wire(),
+            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+        });
+        let workers = workers.collect();
+        // The next report replaces a lost one. The leader extends the deadlines of a silent manager's
+        // workers.
+        let _ = timeout(
+            replica.freshness() / 2,
+            client.report_liveness(LivenessReport { workers }),
+        )
+        .await;
+    }
+}

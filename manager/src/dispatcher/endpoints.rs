@@ -1,0 +1,660 @@
+//! Computes the upstreams and allowed clients of a node's tasks, and issues certificates for those tasks.
+//!
+//! The upstream service decides which clients may connect to it. A node learns a service's endpoints only if
+//! one of its tasks declares that upstream and is allowed by it, so the nodes to notify of a change can be
+//! derived from the upstream alone. Services that share a network may connect to each other without declaring
+//! anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use bulkhead_identity::x509::csr::PublicKey;
+use bulkhead_identity::x509::workload::{Workload, WorkloadPath};
+use bulkhead_proto::egress::Host;
+use bulkhead_proto::wire::{
+    CertifyTasksRequest, CertifyTasksResponse, Kind, NetworkMember, Node, Service, ServiceAliases,
+    ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
+};
+use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
+use bulkhead_raft::state::{Difference, Key, State, Stored as _, current_spec};
+use tonic::Status;
+
+use super::ownership;
+use crate::auth::authz::stale_replica_error;
+use crate::context::Context;
+use crate::queries;
+
+/// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
+/// tasks are not ready while a service starts.
+const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
+
+/// Returns what the node must know about its tasks' own services and their upstreams.
+pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices {
+    // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
+    // running and need their service's inbound policy. Most tasks on a node share their spec with other
+    // tasks.
+    let mut specs = BTreeMap::new();
+    for task in
+        queries::tasks_of(state, node).filter(|task| task.is_live() || task.state() == TaskState::Lost)
+    {
+        let key = (&task.service_id, task.spec_version);
+        specs.entry(key).or_insert(task);
+    }
+    let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
+    for task in specs.into_values() {
+        let (Some(spec), Some(own)) = (
+            queries::spec_of(state, task),
+            queries::newest_spec_of(state, task),
+        ) else {
+            continue;
+        };
+        if has_inbound_rules(own) {
+            let entry = services.entry(&own.name).or_insert_with(|| empty_entry(own));
+            let members = network_peers(state, own).map(|(_, spec)| &spec.name);
+            let members = members.filter(|name| !own.allow_from.contains(name));
+            entry.callers = own.allow_from.iter().chain(members).cloned().collect();
+            entry.policy.clone_from(&own.policy);
+        }
+        let declared = spec
+            .upstreams
+            .iter()
+            .filter_map(|call| service_by_name(state, &call.service));
+        let declared = declared.filter(|(_, upstream_spec)| may_connect(own, upstream_spec));
+        let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
+        for (upstream, upstream_spec, aliases) in declared.chain(peers_with_aliases(state, own)) {
+            let entry = services
+                .entry(&upstream_spec.name)
+                .or_insert_with(|| empty_entry(upstream_spec));
+            if !aliases.is_empty() && entry.aliases.iter().all(|entry| entry.service != own.name) {
+                entry.aliases.push(ServiceAliases {
+                    service: own.name.clone(),
+                    names: aliases,
+                });
+            }
+            if !entry.local_sources.contains(&own.name) {
+                entry.local_sources.push(own.name.clone());
+            }
+            if entry.tasks.is_empty() {
+                let mut tasks: Vec<_> = serving_tasks(state, upstream, node.as_bytes())
+                    .filter_map(|task| task_endpoint(state, task))
+                    .take(limits::MAX_UPSTREAM_ENDPOINTS)
+                    .collect();
+                tasks.sort_unstable_by(|a, b| a.task_id.cmp(&b.task_id));
+                entry.tasks = tasks;
+            }
+        }
+    }
+    UpstreamServices {
+        services: services.into_values().collect(),
+    }
+}
+
+/// Returns whether the service has any inbound rules: allowed clients, a policy or a network.
+fn has_inbound_rules(spec: &ServiceSpec) -> bool {
+    !spec.allow_from.is_empty() || spec.policy.is_some() || !spec.networks.is_empty()
+}
+
+fn may_connect(caller: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+    policy::callers(upstream).any(|name| name == caller.name) || share_network(caller, upstream)
+}
+
+/// Returns the other services on the networks of `spec`, without duplicates.
+fn network_peers<'a>(
+    state: &'a State,
+    spec: &'a ServiceSpec,
+) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec)> {
+    let networks = spec.networks.iter();
+    let keys = networks.filter_map(|network| Key::parse(Kind::Network, &network.network_id));
+    let services = keys.flat_map(|key| state.users::<Service>(key));
+    let others = services.filter_map(|service| Some((service, current_spec(service)?)));
+    let others: BTreeMap<&str, _> = others.map(|peer| (&*peer.1.name, peer)).collect();
+    others.into_values().filter(|(_, peer)| peer.name != spec.name)
+}
+
+/// Returns whether two services share a network.
+fn share_network(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let mut own = one.networks.iter();
+    own.any(|ours| {
+        other
+            .networks
+            .iter()
+            .any(|theirs| theirs.network_id == ours.network_id)
+    })
+}
+
+/// Returns the network peers of `own`, each with its additional DNS names, or its full name if it has no
+/// others.
+///
+/// Each name resolves to one service. An alias cannot shadow the name of another service, of the client
+/// itself, of an egress destination, or of an upstream that the client declares.
+fn peers_with_aliases<'a>(
+    state: &'a State,
+    own: &'a ServiceSpec,
+) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec, Vec<String>)> {
+    let members: Vec<_> = network_peers(state, own).collect();
+    let hosts = own.egress.iter().filter_map(|egress| egress.host.parse().ok());
+    let hosts: Vec<Host> = hosts.filter(|host| *host != Host::Any).collect();
+    let mut names = dns_names(own, own);
+    names.retain(|(rank, _)| *rank != NameRank::Alias);
+    let is_reserved = |name: &str| {
+        let mut calls = own.upstreams.iter();
+        let is_egress = hosts.iter().any(|host| host.matches_name(name));
+        is_egress
+            || names.iter().any(|(_, own)| own == name)
+            || calls.any(|upstream| upstream.service == name || upstream.alias == name)
+    };
+    let mut owners: BTreeMap<String, (NameRank, usize)> = BTreeMap::new();
+    for (number, (_, peer)) in members.iter().enumerate() {
+        for (rank, name) in dns_names(own, peer) {
+            let owner = owners.entry(name).or_insert((rank, number));
+            *owner = (rank, number).min(*owner);
+        }
+    }
+    let mut known = vec![Vec::new(); members.len()];
+    for (name, (rank, number)) in owners {
+        if rank != NameRank::Full && !is_reserved(&name) {
+            known[number].push(name);
+        }
+    }
+    let both = members.into_iter().zip(known);
+    both.map(|((service, spec), names)| match names.is_empty() {
+        true => (service, spec, vec![spec.name.clone()]),
+        false => (service, spec, names),
+    })
+}
+
+/// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NameRank {
+    Full,
+    /// The name without the stack prefix, for a client in the same stack.
+    Short,
+    /// The name qualified with the stack, such as `db.shop`.
+    WithStack,
+    Alias,
+}
+
+/// Returns the DNS names under which `caller` can reach a service on a shared network.
+fn dns_names(caller: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(NameRank, String)> {
+    let is_common = |network: &&NetworkMember| {
+        caller
+            .networks
+            .iter()
+            .any(|own| own.network_id == network.network_id)
+    };
+    let common = upstream.networks.iter().filter(is_common);
+    let aliases = common.flat_map(|network| network.aliases.iter().cloned());
+    let stack = &upstream.stack;
+    let own = upstream.name.strip_prefix(&**stack);
+    let own = own.and_then(|rest| rest.strip_prefix('_'));
+    let short = own.filter(|_| caller.stack == *stack).map(str::to_owned);
+    let with_stack = own.map(|own| format!("{own}.{stack}"));
+    let names = [
+        (NameRank::Full, Some(upstream.name.clone())),
+        (NameRank::Short, short),
+        (NameRank::WithStack, with_stack),
+    ];
+    let names = names.into_iter().filter_map(|(rank, name)| Some((rank, name?)));
+    names
+        .chain(aliases.map(|alias| (NameRank::Alias, alias)))
+        .collect()
+}
+
+fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
+    ServiceEndpoints {
+        name: spec.name.clone(),
+        ..Default::default()
+    }
+}
+
+fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
+    let service = state.named(name)?;
+    Some((service, current_spec(service)?))
+}
+
+/// Returns the serving tasks of a service, starting at id `from` and wrapping around. Ids are random, so
+/// nodes that each start at their own id get different subsets of a large service.
+pub(super) fn serving_tasks<'a>(
+    state: &'a State,
+    service: &'a Service,
+    from: &'a [u8],
+) -> impl Iterator<Item = &'a Task> {
+    let all = service.key().into_iter().flat_map(move |key| {
+        let after = state.users_from::<Task>(key, from);
+        let before = state.users::<Task>(key);
+        after.chain(before.take_while(move |task| task.id[..] < *from))
+    });
+    all.take(MAX_SCANNED_TASKS).filter(|task| task.is_serving())
+}
+
+/// Returns the task's endpoint, or `None` if its node's mesh address is not known yet.
+pub(super) fn task_endpoint(state: &State, task: &Task) -> Option<TaskEndpoint> {
+    let node = state.by_id(&task.node_id)?;
+    Some(TaskEndpoint {
+        task_id: task.id.clone(),
+        address: mesh_address(node)?.to_string(),
+    })
+}
+
+/// Returns the address on which a node accepts mesh connections.
+pub(super) fn mesh_address(node: &Node) -> Option<SocketAddr> {
+    let port = node.description.as_ref()?.mesh_port;
+    Some((node_ip(node)?, u16::try_from(port).ok()?).into())
+}
+
+pub(super) fn node_ip(node: &Node) -> Option<IpAddr> {
+    match node.address.parse::<SocketAddr>() {
+        Ok(address) => Some(address.ip()),
+        Err(_) => node.address.parse().ok(),
+    }
+}
+
+/// Checks each upstream of a service, and reports why a connection would fail and how to allow it.
+pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
+    let verdict = |name: &str, port| {
+        let mut verdict = UpstreamCheck {
+            service: name.to_owned(),
+            port,
+            ..Default::default()
+        };
+        let Some((service, upstream)) = service_by_name(state, name) else {
+            verdict.denial_reason = "there is no such service".into();
+            return verdict;
+        };
+        let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
+        let permissions = enforced.flat_map(|policy| &policy.permissions);
+        let own = permissions.filter(|permission| permission.allow.contains(&spec.name));
+        verdict.permissions = own.cloned().collect();
+        if !may_connect(spec, upstream) {
+            verdict.denial_reason = "it does not allow connections from this service".into();
+            verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
+            return verdict;
+        }
+        let serving = state.users_of::<Task>(service).filter(|task| task.is_serving());
+        verdict.ready_tasks = u32::try_from(serving.count()).unwrap_or(u32::MAX);
+        if verdict.ready_tasks == 0 {
+            verdict.denial_reason = "none of its replicas is running".into();
+        }
+        verdict
+    };
+    let declared = spec
+        .upstreams
+        .iter()
+        .map(|upstream| verdict(&upstream.service, upstream.port));
+    let members = network_peers(state, spec).map(|(_, peer)| &peer.name);
+    let members = members.filter(|name| spec.upstreams.iter().all(|call| call.service != **name));
+    declared.chain(members.map(|name| verdict(name, 0))).collect()
+}
+
+/// If the change is a task that started or stopped serving, returns the latest spec of its service.
+pub(super) fn serving_changed<'a>(state: &'a State, difference: &Difference<'_>) -> Option<&'a ServiceSpec> {
+    let (old, new) = difference.of::<Task>()?;
+    let changed = old.is_some_and(Task::is_serving) != new.is_some_and(Task::is_serving);
+    queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
+}
+
+/// Returns the names of the services whose nodes must be notified of a change. Clients are notified when an
+/// upstream's endpoints or inbound rules change.
+pub(super) fn affected_services<'a>(state: &'a State, difference: &Difference<'a>) -> Vec<&'a str> {
+    let mut upstreams = Vec::from_iter(serving_changed(state, difference));
+    if let Some((old, new)) = difference.of::<Node>() {
+        if old.is_some() && old.and_then(mesh_address) != new.and_then(mesh_address) {
+            let tasks = new.into_iter().flat_map(|node| state.users_of(node));
+            let services = tasks.filter_map(|task| queries::newest_spec_of(state, task));
+            let services: BTreeMap<&str, _> = services.map(|spec| (&*spec.name, spec)).collect();
+            upstreams.extend(services.into_values());
+        }
+    } else if let Some((old, new)) = difference.of::<Service>() {
+        let [old, new] = [old, new].map(|service| service.and_then(current_spec));
+        let inbound_rules = |spec: &'a ServiceSpec| (&spec.allow_from, &spec.policy, &spec.networks);
+        if old.map(inbound_rules) != new.map(inbound_rules) {
+            upstreams.extend(old.into_iter().chain(new));
+        }
+    }
+    let reachable = upstreams.into_iter().filter(|spec| has_inbound_rules(spec));
+    let affected = |spec: &'a ServiceSpec| {
+        let members = network_peers(state, spec).map(|(_, peer)| &*peer.name);
+        policy::callers(spec).chain([&*spec.name]).chain(members)
+    };
+    reachable.flat_map(affected).collect()
+}
+
+/// Returns the nodes that have tasks of these services.
+pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
+    let services = services.iter().filter_map(|name| state.named::<Service>(name));
+    let tasks = services.flat_map(|service| state.users_of::<Task>(service));
+    tasks
+        .filter_map(|task| task.node_id[..].try_into().ok())
+        .collect()
+}
+
+/// Returns the identity that a node may get a certificate for: one of its live tasks or, without a task id,
+/// its ingress identity.
+fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Option<WorkloadPath> {
+    if task_key.task_id.is_empty() {
+        return Some(WorkloadPath::Ingress(node));
+    }
+    let id = TaskId::try_from(&task_key.task_id[..]).ok()?;
+    let task = ownership::assigned_task(state, node, id).ok()??;
+    let spec = queries::spec_of(state, task).filter(|_| task.is_live())?;
+    let service = queries::newest_spec_of(state, task)?.name.clone();
+    match task_key.program {
+        true => spec.workload_api.then_some(WorkloadPath::Application { service }),
+        false => Some(WorkloadPath::Task { service, task: id }),
+    }
+}
+
+/// Issues certificates for the keys of a node's own tasks.
+pub(super) fn certify(
+    context: &Context,
+    node: NodeId,
+    request: &CertifyTasksRequest,
+) -> Result<CertifyTasksResponse, Status> {
+    let keys = request.tasks.len();
+    let most = limits::MAX_TASK_KEYS;
+    if keys > most {
+        let why = format!("too many task keys in one request: {keys} (the limit is {most})");
+        return Err(Code::Invalid.to_status(why, "send the remaining keys in another request"));
+    }
+    let state = context.replica.state();
+    let cluster = state.cluster().ok_or_else(stale_replica_error)?;
+    let issuers = context.key_ring.issuers(cluster).map_err(|error| {
+        tracing::error!(%error, "cannot issue task certificates");
+        stale_replica_error()
+    })?;
+    let issuer = issuers.last().ok_or_else(stale_replica_error)?;
+    let now = context.now_ms();
+    let certificate = |task_key: &TaskKey| {
+        let workload = Workload {
+            cluster: ClusterId::try_from(&cluster.id[..]).ok()?,
+            path: authorized_identity(&state, node, task_key)?,
+        };
+        let key = PublicKey::from_spki(&task_key.public_key).ok()?;
+        issuer.issue(&workload, &key, now).ok()
+    };
+    let certificates = request.tasks.iter().map(certificate);
+    Ok(CertifyTasksResponse {
+        certificates: certificates.map(Option::unwrap_or_default).collect(),
+        issuers: issuers.iter().map(|issuer| issuer.der().to_vec()).collect(),
+    })
+}
+#[cfg(test)]
+pub(super) mod testing {
+    use bulkhead_proto::wire::{DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus, Upstream};
+
+    use super::*;
+    pub(in crate::dispatcher) use crate::testing::commit;
+
+    pub(in crate::dispatcher) fn node(n: u8) -> Node {
+        Node {
+            id: vec![n; 16],
+            name: format!("n{n}"),
+            role: Role::Worker.into(),
+            address: format!("10.0.0.{n}"),
+            description: Some(NodeDescription {
+                mesh_port: 7_444,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    pub(in crate::dispatcher) fn service(n: u8, name: &str, calls: &[&str], callers: &[&str]) -> Service {
+        let calls = calls.iter().map(|name| Upstream {
+            service: (*name).into(),
+            port: 0,
+            alias: String::new(),
+        });
+        let spec = ServiceSpec {
+            name: name.into(),
+            upstreams: calls.collect(),
+            allow_from: callers.iter().map(|caller| (*caller).into()).collect(),
+            ..Default::default()
+        };
+        Service {
+            id: vec![n; 16],
+            versions: vec![ServiceVersion {
+                number: 1,
+                spec: Some(spec),
+                created_at: 0,
+            }],
+            ..Default::default()
+        }
+    }
+
+    pub(in crate::dispatcher) fn task(n: u8, service: u8, node: u8, run: TaskState) -> Task {
+        Task {
+            id: vec![n; 16],
+            service_id: vec![service; 16],
+            node_id: vec![node; 16],
+            spec_version: 1,
+            desired: DesiredState::Running.into(),
+            status: Some(TaskStatus {
+                state: run.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Change, DesiredState};
+    use bulkhead_raft::state::{create, replace};
+
+    use super::testing::{commit, node, service, task};
+    use super::*;
+
+    /// `web` on node 1 has the upstreams `api` (node 2) and `db` (node 3). Only `api` allows it.
+    fn fixture() -> State {
+        let mut state = State::default();
+        let mut changes: Vec<_> = (1..=3).map(|n| create(node(n))).collect();
+        changes.extend([
+            create(service(11, "web", &["api", "db", "nobody"], &[])),
+            create(service(12, "api", &[], &["web", "admin"])),
+            create(service(13, "db", &[], &["api"])),
+            create(task(21, 11, 1, TaskState::Starting)),
+            create(task(22, 12, 2, TaskState::Running)),
+            create(task(24, 12, 3, TaskState::Starting)),
+            create(task(23, 13, 3, TaskState::Running)),
+        ]);
+        commit(&mut state, changes);
+        state
+    }
+
+    fn describe_services(state: &State, node: u8) -> Vec<String> {
+        let sent = services_for_node(state, NodeId::from_bytes([node; 16]));
+        let one = |service: &ServiceEndpoints| {
+            let tasks: Vec<_> = service.tasks.iter().map(|task| &*task.address).collect();
+            let (callers, here) = (service.callers.join(","), service.local_sources.join(","));
+            format!(
+                "{} from {callers} here {here} at {}",
+                service.name,
+                tasks.join(",")
+            )
+        };
+        sent.services.iter().map(one).collect()
+    }
+
+    #[test]
+    fn node_receives_allowed_upstreams_and_clients() {
+        let state = fixture();
+        assert_eq!(
+            describe_services(&state, 1),
+            ["api from  here web at 10.0.0.2:7444"]
+        );
+        let own = "api from web,admin here  at ";
+        assert_eq!(describe_services(&state, 2), [own]);
+        assert_eq!(describe_services(&state, 3), [own, "db from api here  at "]);
+    }
+
+    #[test]
+    fn network_peers_resolve_by_short_name() {
+        let mut state = State::default();
+        let network = |n: u8| bulkhead_proto::wire::Network {
+            id: vec![n; 16],
+            name: format!("n{n}"),
+            ..Default::default()
+        };
+        let member = |n: u8, stack: &str, own: &str, networks: &[u8]| {
+            let mut service = service(n, &format!("{stack}_{own}"), &[], &[]);
+            let spec = service.versions[0].spec.as_mut().expect("one");
+            spec.stack = stack.into();
+            spec.egress = vec![bulkhead_proto::wire::Egress {
+                host: "api.example.com".into(),
+                port: 443,
+            }];
+            spec.networks = networks
+                .iter()
+                .map(|network| NetworkMember {
+                    network_id: vec![*network; 16],
+                    // These aliases must not shadow another service or an egress destination.
+                    aliases: match own {
+                        "db" => vec!["tables".into()],
+                        "proxy" => vec![
+                            "web".into(),
+                            "db".into(),
+                            "shop_db".into(),
+                            "api.example.com".into(),
+                        ],
+                        _ => Vec::new(),
+                    },
+                    ..Default::default()
+                })
+                .collect();
+            service
+        };
+        let changes = vec![
+            create(network(31)),
+            create(network(32)),
+            create(node(1)),
+            create(node(2)),
+            create(member(11, "shop", "web", &[31, 32])),
+            create(member(12, "shop", "db", &[31])),
+            create(member(13, "edge", "proxy", &[32])),
+            create(task(21, 11, 1, TaskState::Running)),
+            create(task(22, 12, 2, TaskState::Running)),
+            create(task(23, 13, 2, TaskState::Running)),
+        ];
+        commit(&mut state, changes);
+        let known = |node: u8| {
+            let sent = services_for_node(&state, NodeId::from_bytes([node; 16]));
+            let all = sent.services.iter().flat_map(|called| {
+                called.aliases.iter().map(|aliases| {
+                    let (names, tasks) = (aliases.names.join(","), called.tasks.len());
+                    format!("{} knows {} as {names} at {tasks}", aliases.service, called.name)
+                })
+            });
+            all.collect::<Vec<_>>()
+        };
+        let expected = [
+            "shop_web knows edge_proxy as proxy.edge at 1",
+            "shop_web knows shop_db as db,db.shop,tables at 1",
+        ];
+        assert_eq!(known(1), expected);
+        let expected = [
+            "shop_db knows shop_web as web,web.shop at 1",
+            "edge_proxy knows shop_web as web.shop at 1",
+        ];
+        assert_eq!(
+            known(2),
+            expected,
+            "the proxy and the database have no network in common"
+        );
+        let (_, db) = service_by_name(&state, "shop_db").expect("it is there");
+        let checks: Vec<_> = check_upstreams(&state, db)
+            .into_iter()
+            .map(|check| (check.service, check.ready_tasks))
+            .collect();
+        assert_eq!(checks, [("shop_web".to_owned(), 1)]);
+    }
+
+    #[test]
+    fn denied_upstream_reports_reason_and_fix() {
+        let state = fixture();
+        let (_, web) = service_by_name(&state, "web").expect("it is there");
+        let checks: Vec<_> = check_upstreams(&state, web)
+            .into_iter()
+            .map(|check| {
+                format!(
+                    "{} {} {}{}",
+                    check.service, check.ready_tasks, check.denial_reason, check.fix
+                )
+            })
+            .collect();
+        let fix = "bulkhead service update db --allow-from-add web";
+        let expected = [
+            "api 1 ".to_owned(),
+            format!("db 0 it does not allow connections from this service{fix}"),
+            "nobody 0 there is no such service".to_owned(),
+        ];
+        assert_eq!(checks, expected);
+    }
+
+    #[test]
+    fn clients_are_notified_of_endpoint_and_policy_changes() {
+        let before = fixture();
+        let notified = |changes: Vec<Change>| {
+            let mut after = before.clone();
+            commit(&mut after, changes);
+            let differences: Vec<_> = after.since(&before).collect();
+            let services = differences
+                .iter()
+                .flat_map(|difference| affected_services(&after, difference))
+                .collect();
+            nodes_of(&after, &services)
+                .into_iter()
+                .map(|node| node.as_bytes()[0])
+                .collect::<BTreeSet<u8>>()
+        };
+        let nodes = |nodes: &[u8]| nodes.iter().copied().collect::<BTreeSet<u8>>();
+        let stopping = Task {
+            desired: DesiredState::Shutdown.into(),
+            ..task(22, 12, 2, TaskState::Running)
+        };
+        let mut ending = before.clone();
+        commit(&mut ending, vec![replace(stopping.clone())]);
+        assert_eq!(
+            describe_services(&ending, 2),
+            describe_services(&before, 2),
+            "open connections are allowed to finish"
+        );
+        assert_eq!(notified(vec![replace(stopping)]), nodes(&[1, 2, 3]));
+        assert_eq!(
+            notified(vec![replace(service(12, "api", &[], &["admin"]))]),
+            nodes(&[1, 2, 3])
+        );
+        assert_eq!(
+            notified(vec![replace(service(12, "api", &["db"], &["web", "admin"]))]),
+            nodes(&[])
+        );
+        assert_eq!(
+            notified(vec![replace(service(11, "web", &["api"], &[]))]),
+            nodes(&[])
+        );
+    }
+
+    #[test]
+    fn node_is_certified_only_for_own_tasks_and_ingress() {
+        let (state, node) = (fixture(), NodeId::from_bytes([2; 16]));
+        let identity = |task_id: &[u8], program| {
+            let task_key = TaskKey {
+                task_id: task_id.into(),
+                program,
+                ..Default::default()
+            };
+            authorized_identity(&state, node, &task_key)
+        };
+        assert!(
+            matches!(identity(&[22; 16], false), Some(WorkloadPath::Task { service, .. }) if service == "api")
+        );
+        assert_eq!(
+            identity(&[22; 16], true),
+            None,
+            "the service has not enabled the Workload API"
+        );
+        assert_eq!(identity(&[21; 16], false), None, "a task of another node");
+        assert_eq!(identity(&[], false), Some(WorkloadPath::Ingress(node)));
+    }
+}

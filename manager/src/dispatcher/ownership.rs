@@ -1,0 +1,91 @@
+//! Checks that a worker refers only to its own tasks and its own address.
+//!
+//! Does no I/O. Every report, log line and address from a worker passes through here, and anything that
+//! belongs to another node is rejected. A worker's requests are authorized in [`super::assignments`], based
+//! on what its tasks need.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::wire::{LogUp, Node, Role, Task, TrafficStats};
+use bulkhead_proto::{NodeId, TaskId, limits};
+use bulkhead_raft::state::State;
+
+use crate::queries;
+
+/// Maximum length of a message from a worker about a task, in characters.
+const MAX_MESSAGE_CHARS: usize = 1_024;
+
+/// A worker referred to something that it does not own.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotOwnerError {
+    /// The task is not assigned to the worker.
+    #[error("task {0} belongs to another node")]
+    Task(TaskId),
+    /// A log line belongs to a task other than the requested one.
+    #[error("the worker sent log lines of another task; the rest of this log is not shown")]
+    Line,
+    /// The address belongs to another worker.
+    #[error("{0} is another worker's address")]
+    Address(IpAddr),
+}
+
+/// Returns the task if it is assigned to `node`, or `None` if it no longer exists.
+pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<Option<&Task>, NotOwnerError> {
+    match state.task(id) {
+        Some(task) if task.node_id != node.as_bytes() => Err(NotOwnerError::Task(id)),
+        found => Ok(found),
+    }
+}
+
+/// Validates a log chunk for the requested task, and clamps its timestamps. Readers resume after the newest
+/// timestamp that they received, so a line from the future would hide later lines of all tasks.
+pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
+    let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
+    if foreign && !is_injected(Bug::TakesForeignLines) {
+        return Err(NotOwnerError::Line);
+    }
+    let latest = now_ms.saturating_add(millis(limits::MAX_CLOCK_SKEW));
+    for line in &mut part.lines {
+        line.at = line.at.min(latest);
+    }
+    part.error = truncate_message(&part.error);
+    Ok(part)
+}
+
+/// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
+pub(super) fn retain_own_traffic(state: &State, node: NodeId, counted: &mut Vec<TrafficStats>) {
+    let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
+    let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
+    let own: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
+    counted.retain(|stats| own.contains(&*stats.source) || own.contains(&*stats.destination));
+    counted.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
+}
+
+/// Truncates a worker's message to the stored length.
+pub(super) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+/// Returns the address of a worker's published ports: the advertised address, or else the connection's source
+/// address. A worker may not advertise another worker's address unless it connects from that address.
+pub(super) fn validate_address(
+    state: &State,
+    node: NodeId,
+    advertised: &str,
+    source: Option<IpAddr>,
+) -> Result<Option<IpAddr>, NotOwnerError> {
+    let Ok(advertised) = advertised.parse::<IpAddr>() else {
+        return Ok(source);
+    };
+    let text = advertised.to_string();
+    let taken =
+        |other: &Node| other.role() == Role::Worker && other.id != node.as_bytes() && other.address == text;
+    if source != Some(advertised) && state.nodes().any(taken) {
+        Err(NotOwnerError::Address(advertised))
+    } else {
+        Ok(Some(advertised))
+    }
+}

@@ -1,0 +1,59 @@
+//! Handles standby heartbeats. A standby receives only the managers' addresses, the root certificates and its
+//! desired role.
+
+use bulkhead_proto::KeyId;
+use bulkhead_proto::wire::{Node, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
+use tonic::Status;
+
+use super::worker::with_trust;
+use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::{manager_addresses, trust};
+use crate::context::Context;
+use crate::controllers::orchestrator::Step;
+
+/// Responds to a standby heartbeat, and records which roots the standby trusts.
+pub(super) fn handle_heartbeat(
+    context: &Context,
+    caller: &Principal,
+    request: StandbyHeartbeatRequest,
+) -> Result<StandbyHeartbeatResponse, Status> {
+    let (subject, _) = caller.node_and_key()?;
+    let state = context.replica.state();
+    let (Some(node), Some(cluster)) = (state.node(subject.node), state.cluster()) else {
+        return Err(stale_replica_error());
+    };
+    // A manager that is being demoted polls for its role. It reports its trusted roots only once its store is
+    // deleted and it has become a standby.
+    let is_standby = node.role() == Role::Standby && !request.trusts.is_empty();
+    if is_standby {
+        context.heartbeats.record(subject.node, context.clock.monotonic());
+    }
+    let new = with_trust(context, cluster, node, caller, &request.trusts);
+    // A manager that is still being demoted records its own trusted roots.
+    if is_standby && new != *node {
+        spawn_node_update(context, caller, node, new);
+    }
+    Ok(StandbyHeartbeatResponse {
+        role: node.role,
+        wanted_role: node.wanted_role,
+        managers: manager_addresses(&state),
+        roots: trust::roots(cluster),
+        issuer: trust::key_id(trust::issuer(cluster).root).map_or_else(|_| Vec::new(), KeyId::to_wire),
+        index: state.index(),
+    })
+}
+
+/// Commits the updated node in the background. The response does not depend on it, and the next heartbeat
+/// retries a failure.
+fn spawn_node_update(context: &Context, caller: &Principal, old: &Node, new: Node) {
+    let Some(request) = context.request_id() else {
+        return;
+    };
+    let step = Step::replacing(old, new);
+    let (proposer, actor) = (context.proposer.clone(), caller.actor.clone());
+    tokio::spawn(async move {
+        if let Err(error) = proposer.propose_for_client(&actor, request, step).await {
+            tracing::debug!(%error, "failed to commit a standby's trusted roots; will retry");
+        }
+    });
+}

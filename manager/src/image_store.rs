@@ -1,0 +1,256 @@
+//! The cluster's own image store. It copies blobs to the managers that need them, and checks that an image is
+//! complete.
+//!
+//! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
+//! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use.
+
+mod gc;
+mod image;
+pub(crate) mod registry_client;
+mod store;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use bulkhead_proto::wire::peer_client::PeerClient;
+use bulkhead_proto::wire::{Image, ReplicateBlobRequest, ReplicateBlobResponse};
+use bulkhead_proto::{Code, Digest, MemberId};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code as Grpc, Status};
+
+pub(crate) use gc::collect_garbage;
+pub use image::{ImageError, blobs, describe};
+pub use store::BlobError;
+use store::{BlobStore, disk_error};
+
+use crate::api::status_error::{error_status, internal};
+
+/// Timeout for transferring one blob between managers. One GiB at 20 MiB/s takes 51 s.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A source of channels to the other managers.
+pub trait Peers: Send + Sync {
+    /// Returns all other managers, reachable or not, because the majority is counted over all of them.
+    fn others(&self) -> Vec<(MemberId, Channel)>;
+}
+
+/// The image store of one manager.
+#[derive(Clone)]
+pub struct Registry {
+    store: Arc<BlobStore>,
+    peers: Arc<dyn Peers>,
+    /// Per-digest locks, so that fifty workers starting one service do not copy its layers fifty times.
+    pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
+}
+
+impl std::fmt::Debug for Registry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Registry").finish_non_exhaustive()
+    }
+}
+
+impl Registry {
+    /// Opens the store in this manager's data directory.
+    pub(crate) fn open(directory: &Path, peers: Arc<dyn Peers>) -> Result<Self, BlobError> {
+        Ok(Self {
+            store: BlobStore::open(directory).map_err(disk_error("be opened"))?,
+            peers,
+            pulls: Arc::default(),
+        })
+    }
+
+    /// Handles `Peer.ReplicateBlob`: fetches a blob, preferably from the manager `from`. The blob is kept for
+    /// at least the grace period of unreferenced blobs.
+    pub(crate) async fn store_from_peer(
+        &self,
+        request: ReplicateBlobRequest,
+        from: MemberId,
+    ) -> Result<ReplicateBlobResponse, Status> {
+        let mut others = self.peers.others();
+        others.sort_by_key(|(member, _)| *member != from);
+        self.fetch_from_peers(parse_digest(&request.digest)?, others)
+            .await?;
+        Ok(ReplicateBlobResponse {})
+    }
+
+    /// Reads and validates the image with this manifest digest, fetching missing blobs from peers.
+    pub(crate) async fn describe(&self, manifest: Digest, size: u64) -> Result<Image, ImageError> {
+        image::check_size("manifest", size)?;
+        let content = self.load_document(manifest, size).await?;
+        let (config, parsed) = image::parse(manifest, &content)?;
+        let config = self.load_document(config, parsed.config_size).await?;
+        let image = describe(manifest, &content, &config)?;
+        for (digest, size) in blobs(&image) {
+            self.ensure_with_size(digest, size).await?;
+        }
+        Ok(image)
+    }
+
+    /// Reads a manifest or config.
+    async fn load_document(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
+        self.ensure_with_size(digest, size).await?;
+        Ok(self.store.read_document(digest).await?)
+    }
+
+    /// Ensures that the blob is stored locally and has the size in its descriptor.
+    async fn ensure_with_size(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
+        self.ensure(digest).await?;
+        match self.store.touch(digest).await {
+            Some(found) if found == size => Ok(()),
+            Some(found) => Err(ImageError::Size { digest, size, found }),
+            None => Err(BlobError::NotFound(digest).into()),
+        }
+    }
+
+    /// Ensures that the blob is stored locally, fetching it from a peer if needed.
+    pub(crate) async fn ensure(&self, digest: Digest) -> Result<(), BlobError> {
+        self.fetch_from_peers(digest, self.peers.others()).await
+    }
+
+    async fn fetch_from_peers(
+        &self,
+        digest: Digest,
+        others: Vec<(MemberId, Channel)>,
+    ) -> Result<(), BlobError> {
+        if self.store.touch(digest).await.is_some() {
+            return Ok(());
+        }
+        let pull_lock = self.pull_lock(digest);
+        let _guard = pull_lock.lock().await;
+        if self.store.touch(digest).await.is_some() {
+            return Ok(());
+        }
+        for (member, channel) in others {
+            match timeout(
+                TRANSFER_TIMEOUT,
+                transfer::fetch_from_peer(&self.store, digest, channel),
+            )
+            .await
+            {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(error)) => {
+                    tracing::debug!(%digest, %member, error = %error.message(), "failed to fetch blob from peer")
+                }
+                Err(_) => tracing::warn!(%digest, %member, "timed out fetching blob from peer"),
+            }
+        }
+        Err(BlobError::NotFound(digest))
+    }
+
+    fn pull_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+        let mut pulls = lock(&self.pulls);
+        pulls.retain(|_, mutex| mutex.strong_count() > 0);
+        let mutex = pulls.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
+        pulls.insert(digest, Arc::downgrade(&mutex));
+        mutex
+    }
+
+    /// Copies these blobs to other managers until a majority holds them. All must be stored locally.
+    pub(crate) async fn replicate(&self, blobs: &[Digest]) -> Result<(), Status> {
+        let others = self.peers.others();
+        let managers = others.len() + 1;
+        let needed = managers / 2 + 1;
+        let mut holding = 1;
+        let mut copies: FuturesUnordered<_> = others
+            .into_iter()
+            .map(|(member, channel)| async move { (member, copy(blobs, channel).await) })
+            .collect();
+        // Cancel the remaining copies once a majority is reached. Those managers fetch blobs on demand.
+        while holding < needed {
+            match copies.next().await {
+                Some((_, Ok(()))) => holding += 1,
+                Some((member, Err(error))) => {
+                    tracing::warn!(%member, error = %error.message(), "failed to copy image to peer");
+                }
+                None => {
+                    let why = format!(
+                        "{holding} of {managers} managers hold the image's blobs; {needed} are needed"
+                    );
+                    let hint = "bring more managers up, then retry; blobs that were already copied are kept";
+                    return Err(error_status(Code::NoQuorum, Grpc::Unavailable, why, hint));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asks a peer to fetch the blobs that it is missing.
+async fn copy(blobs: &[Digest], channel: Channel) -> Result<(), Status> {
+    let mut peer = PeerClient::new(channel);
+    for digest in blobs {
+        let digest = digest.as_bytes().to_vec();
+        let held = timeout(
+            TRANSFER_TIMEOUT,
+            peer.replicate_blob(ReplicateBlobRequest { digest }),
+        );
+        held.await
+            .map_err(|_| Status::deadline_exceeded("the copy took too long"))??;
+    }
+    Ok(())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs blocking work on the blocking thread pool.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match bulkhead_identity::platform::environment::blocking(work).await {
+        Ok(value) => value,
+        Err(ended) => match ended.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            // The work is canceled only at runtime shutdown, when no caller needs the result.
+            Err(_) => futures::future::pending().await,
+        },
+    }
+}
+
+/// Parses a digest in a request.
+pub(crate) fn parse_digest(bytes: &[u8]) -> Result<Digest, Status> {
+    bytes.try_into().map(Digest::from_bytes).map_err(|_| {
+        let why = format!("a digest must have 32 bytes, got {}", bytes.len());
+        let hint = "send the SHA-256 of the blob";
+        error_status(Code::Invalid, Grpc::InvalidArgument, why, hint)
+    })
+}
+
+/// Converts a blob error to the status for the caller.
+impl From<BlobError> for Status {
+    fn from(error: BlobError) -> Self {
+        let (code, grpc, hint) = match &error {
+            BlobError::NotFound(_) => (
+                Code::NotFound,
+                Grpc::NotFound,
+                "push the image again with `bulkhead image load`",
+            ),
+            BlobError::TooLarge { .. } => (
+                Code::OverLimit,
+                Grpc::InvalidArgument,
+                "reduce the size of the layer, or split it",
+            ),
+            BlobError::Corrupt(_) => (
+                Code::DamagedBlob,
+                Grpc::DataLoss,
+                "send the image again; if the error persists, its source is corrupt",
+            ),
+            BlobError::Offset(_) => (Code::Invalid, Grpc::OutOfRange, "fetch the blob from its start"),
+            BlobError::Full { .. } => (
+                Code::StorageFull,
+                Grpc::ResourceExhausted,
+                "free disk space on the managers, or remove images with `bulkhead image rm`",
+            ),
+            BlobError::Disk { .. } => return internal("could not use its blob store", &error),
+        };
+        error_status(code, grpc, error.to_string(), hint)
+    }
+}
+
+#[cfg(test)]
+mod tests;

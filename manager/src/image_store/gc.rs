@@ -1,0 +1,48 @@
+//! Removes blobs that no image refers to, after a grace period in which an image that is being loaded can still claim them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::wire::Image;
+use bulkhead_proto::{Digest, limits};
+use bulkhead_raft::state::State;
+use tokio_util::sync::CancellationToken;
+
+use super::{Registry, blobs, blocking};
+use crate::api::status_error::format_error_chain;
+use crate::context::Context;
+use crate::ticker::Ticker;
+
+/// Interval between collections. Short relative to the grace period, and long enough not to keep an idle
+/// manager busy.
+const GC_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Returns the digests of all blobs that the images in `state` refer to.
+pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
+    let digests = state.all::<Image>().flat_map(|image| blobs(image).into_keys());
+    digests.collect()
+}
+
+/// Removes unreferenced blobs until `stop` is canceled. Skips collection while the replica is stale, because
+/// an image that it has not seen yet would lose its blobs.
+pub(crate) async fn collect_garbage(registry: Registry, context: Arc<Context>, stop: CancellationToken) {
+    let mut ticker = Ticker::new(GC_INTERVAL, &stop);
+    while ticker.next().await {
+        if !context.fresh.is_fresh() {
+            continue;
+        }
+        let referenced = referenced(&context.replica.state());
+        let before = context.now_ms().saturating_sub(millis(limits::BLOB_GRACE));
+        let store = registry.store.clone();
+        match blocking(move || store.collect(&referenced, before)).await {
+            Ok(0) => {}
+            Ok(removed) => tracing::info!(removed, "removed blobs that no image refers to"),
+            Err(error) => tracing::warn!(
+                error = format_error_chain(&error),
+                "could not remove unused blobs"
+            ),
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! Client for external registries: connections and authentication. [`exchange`] pulls and pushes images.
+//!
+//! Only managers contact registries, so no credential ever reaches a worker. Workers fetch blobs from the
+//! managers by digest. Content from a registry is trusted only if its digest matches, and is subject to the
+//! limits of the cluster's own store.
+
+mod exchange;
+mod http;
+mod reference;
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use ::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use ::http::{HeaderValue, StatusCode};
+use bulkhead_identity::DialError;
+use bulkhead_identity::platform::external_tls::{TrustAnchor, TrustAnchorError};
+use bulkhead_proto::Digest;
+use bulkhead_proto::text::printable;
+use data_encoding::BASE64;
+use serde::Deserialize;
+use tokio::time::sleep;
+use zeroize::Zeroizing;
+
+use self::http::{HttpUrl, RegistryResponse, RequestOptions};
+use super::{BlobError, ImageError, lock};
+
+pub(crate) use exchange::{ImageTransfer, TransferProgress};
+pub(crate) use reference::{Reference, address};
+
+/// Maximum number of consecutive redirects. Storage services need one or two.
+const MAX_REDIRECTS: usize = 5;
+/// Maximum number of consecutive attempts without progress.
+const MAX_ATTEMPTS: u32 = 5;
+/// Base delay between attempts, which doubles each time.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Longest `Retry-After` to wait for. A longer one is reported to the operator.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// Minimum transfer rate of a blob, after its first minute.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+/// Maximum size of a token response or an error response.
+const MAX_DOCUMENT_BYTES: usize = 64 << 10;
+const MAX_ERROR_MESSAGE_CHARS: usize = 200;
+
+/// An error from a request to an external registry.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemoteError {
+    /// The connection could not be established.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The connection failed during the request.
+    #[error("the connection broke")]
+    Http(#[from] hyper::Error),
+    /// The registry sent nothing within the idle timeout.
+    #[error("it stopped responding")]
+    Timeout,
+    /// The body was shorter than the blob's size.
+    #[error("its response was truncated")]
+    Truncated,
+    /// A blob transfer is below the minimum rate.
+    #[error("it sends less than 64 KiB per second")]
+    Slow,
+    /// The image does not exist, or this user may not see it.
+    #[error("it has no such image, or the image is private")]
+    NotFound,
+    /// Credentials are missing or invalid.
+    #[error("it requires a login with valid credentials")]
+    Login,
+    /// The registry's rate limit is exceeded.
+    #[error("it rate-limits requests for the next {} s", .0.as_secs())]
+    RateLimited(Duration),
+    /// Any other error status.
+    #[error("it responded with status {status}: {message}")]
+    HttpStatus {
+        /// The HTTP status code.
+        status: u16,
+        /// The registry's error message, truncated.
+        message: String,
+    },
+    /// A redirect is insecure, or there are too many.
+    #[error("it redirects to {0}, which is not safe")]
+    Redirect(String),
+    /// A document exceeds the size limit.
+    #[error("it sends a document of more than {0} bytes")]
+    TooLarge(usize),
+    /// The response violates the specification.
+    #[error("it sends {0}")]
+    Format(&'static str),
+    /// The image is unsupported, or this manager cannot store or read it.
+    #[error(transparent)]
+    Image(#[from] ImageError),
+}
+
+impl From<BlobError> for RemoteError {
+    fn from(error: BlobError) -> Self {
+        Self::Image(error.into())
+    }
+}
+
+impl RemoteError {
+    /// Sleeps before the next attempt for a blob. Returns the error if it is permanent or there were too many
+    /// attempts.
+    async fn backoff(self, tries: u32, digest: Digest) -> Result<(), Self> {
+        // Derive jitter from the digest, so that the layers of an image do not retry at the same time.
+        let spread = 128 + u32::from(digest.as_bytes()[0]);
+        let pause = match self {
+            _ if tries >= MAX_ATTEMPTS => return Err(self),
+            Self::RateLimited(wait) if wait <= MAX_RETRY_AFTER => wait,
+            Self::Dial(_)
+            | Self::Http(_)
+            | Self::Timeout
+            | Self::Truncated
+            | Self::HttpStatus { status: 500.., .. } => INITIAL_BACKOFF * (1 << tries) * spread / 256,
+            _ => return Err(self),
+        };
+        sleep(pause).await;
+        Ok(())
+    }
+}
+
+/// Credentials for a registry.
+pub(crate) struct Login {
+    /// The user name.
+    pub(crate) username: String,
+    /// The password or access token.
+    pub(crate) password: Zeroizing<Vec<u8>>,
+}
+
+/// A client for one external registry.
+pub(crate) struct RemoteRegistry {
+    base_url: HttpUrl,
+    anchor: TrustAnchor,
+    /// Trust anchor for other hosts that the registry redirects to.
+    redirect_anchor: TrustAnchor,
+    login: Option<Login>,
+    /// The `Authorization` header from the last successful authentication.
+    authorization: Mutex<Option<HeaderValue>>,
+}
+
+impl RemoteRegistry {
+    /// Creates a client for `registry`. `ca` is the DER certificate of the only CA to trust for it; if it is
+    /// empty, the public roots are used.
+    ///
+    /// # Errors
+    /// Fails if `ca` is not a valid certificate.
+    pub(crate) fn new(
+        registry: &str,
+        ca: &[u8],
+        plain_http: bool,
+        login: Option<Login>,
+    ) -> Result<Self, TrustAnchorError> {
+        let (anchor, beyond) = match ca.is_empty() {
+            true => (TrustAnchor::public(), TrustAnchor::public()),
+            false => (TrustAnchor::from_der(ca)?, TrustAnchor::public_and(ca)?),
+        };
+        Ok(Self {
+            base_url: HttpUrl {
+                address: address(registry, plain_http),
+                path: "/".into(),
+                tls: !plain_http,
+            },
+            anchor,
+            redirect_anchor: beyond,
+            login,
+            authorization: Mutex::default(),
+        })
+    }
+
+    /// Checks that the registry responds and accepts the credentials ("Determining Support").
+    ///
+    /// # Errors
+    /// Returns [`RemoteError`] if the request fails.
+    pub(crate) async fn check(&self) -> Result<(), RemoteError> {
+        self.send(self.url_for("/v2/".into()), "", &RequestOptions::default())
+            .await
+            .map(drop)
+    }
+
+    fn url_for(&self, path: String) -> HttpUrl {
+        HttpUrl {
+            path,
+            ..self.base_url.clone()
+        }
+    }
+
+    /// Sends a request, authenticating if challenged and following redirects.
+    async fn send(
+        &self,
+        mut url: HttpUrl,
+        scope: &str,
+        options: &RequestOptions<'_>,
+    ) -> Result<RegistryResponse, RemoteError> {
+        let (mut challenged, mut redirects) = (false, 0);
+        loop {
+            let own = self.is_own(&url);
+            let authorization = lock(&self.authorization).clone().filter(|_| own);
+            let mut reply = http::send_request(&url, self.anchor(&url), options, authorization).await?;
+            match reply.response.status() {
+                status if status.is_success() => return Ok(reply),
+                StatusCode::UNAUTHORIZED if own && !challenged => {
+                    challenged = true;
+                    let challenge = reply.header(WWW_AUTHENTICATE).unwrap_or_default().to_owned();
+                    drop(reply);
+                    let accepted = self.authorize(&challenge, scope).await?;
+                    *lock(&self.authorization) = Some(accepted);
+                }
+                status if status.is_redirection() => {
+                    url = self.location(&url, &reply, "a redirect without an address")?;
+                    redirects += 1;
+                    if redirects > MAX_REDIRECTS {
+                        return Err(RemoteError::Redirect(url.address));
+                    }
+                }
+                _ => return Err(error_from_response(&mut reply).await),
+            }
+        }
+    }
+
+    /// Returns the URL in the `Location` header. Plain HTTP is allowed only for a registry that an operator
+    /// configured that way.
+    fn location(
+        &self,
+        from: &HttpUrl,
+        reply: &RegistryResponse,
+        missing: &'static str,
+    ) -> Result<HttpUrl, RemoteError> {
+        let url = from.resolve(reply.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
+        match url.tls || self.is_own(&url) {
+            true => Ok(url),
+            false => Err(RemoteError::Redirect(url.address)),
+        }
+    }
+
+    /// Returns the trust anchor for a URL.
+    fn anchor(&self, url: &HttpUrl) -> &TrustAnchor {
+        match self.is_own(url) {
+            true => &self.anchor,
+            false => &self.redirect_anchor,
+        }
+    }
+
+    fn is_own(&self, url: &HttpUrl) -> bool {
+        (&url.address, url.tls) == (&self.base_url.address, self.base_url.tls)
+    }
+
+    /// Returns the `Authorization` header for a challenge: basic credentials (RFC 7617), or a bearer token
+    /// for `scope`.
+    async fn authorize(&self, challenge: &str, scope: &str) -> Result<HeaderValue, RemoteError> {
+        let (scheme, parameters) = challenge.split_once(' ').unwrap_or((challenge, ""));
+        if scheme.eq_ignore_ascii_case("basic") {
+            return self.basic().ok_or(RemoteError::Login);
+        }
+        let realm = parameter(parameters, "realm").filter(|_| scheme.eq_ignore_ascii_case("bearer"));
+        let realm = realm.ok_or(RemoteError::Format("an unknown authentication scheme"))?;
+        let mut url = self.base_url.resolve(&realm)?;
+        if !url.tls && self.base_url.tls {
+            return Err(RemoteError::Redirect(url.address));
+        }
+        let service = parameter(parameters, "service").unwrap_or_default();
+        for (name, value) in [("service", service.as_str()), ("scope", scope)] {
+            if !value.is_empty() {
+                url.add_query(name, value);
+            }
+        }
+        let options = RequestOptions {
+            accept: "application/json",
+            ..RequestOptions::default()
+        };
+        let mut reply = http::send_request(&url, self.anchor(&url), &options, self.basic()).await?;
+        match reply.response.status() {
+            StatusCode::OK => bearer(&reply.read_to_end(MAX_DOCUMENT_BYTES).await?),
+            _ => Err(error_from_response(&mut reply).await),
+        }
+    }
+
+    fn basic(&self) -> Option<HeaderValue> {
+        let login = self.login.as_ref()?;
+        let pair = Zeroizing::new([login.username.as_bytes(), b":", &login.password].concat());
+        let text = Zeroizing::new(format!("Basic {}", BASE64.encode(&pair)));
+        sensitive_header(&text)
+    }
+}
+
+/// Creates a header value that is marked as sensitive, so that it is never printed.
+fn sensitive_header(text: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::from_str(text).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
+    #[derive(Deserialize)]
+    struct Token {
+        token: Option<String>,
+        access_token: Option<String>,
+    }
+    let found = serde_json::from_slice::<Token>(document).ok();
+    let token = found
+        .and_then(|body| body.token.or(body.access_token))
+        .map(Zeroizing::new);
+    let header = token.and_then(|token| sensitive_header(&Zeroizing::new(format!("Bearer {}", *token))));
+    header.ok_or(RemoteError::Format("no token where one was expected"))
+}
+
+/// Returns the value of `name="value"` in a challenge (RFC 9110, 11.2).
+fn parameter(parameters: &str, name: &str) -> Option<String> {
+    let mut rest = parameters;
+    while let Some((key, after)) = rest.split_once('=') {
+        let (value, next) = match after.strip_prefix('"') {
+            Some(quoted) => quoted.split_once('"')?,
+            None => after.split_once(',').unwrap_or((after, "")),
+        };
+        if key.trim_matches([' ', ',']).eq_ignore_ascii_case(name) {
+            return Some(value.to_owned());
+        }
+        rest = next;
+    }
+    None
+}
+
+async fn error_from_response(reply: &mut RegistryResponse) -> RemoteError {
+    let status = reply.response.status();
+    match status {
+        StatusCode::NOT_FOUND => return RemoteError::NotFound,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return RemoteError::Login,
+        StatusCode::TOO_MANY_REQUESTS => {
+            let after = reply.header(RETRY_AFTER).and_then(|value| value.parse().ok());
+            return RemoteError::RateLimited(Duration::from_secs(after.unwrap_or(3_600)));
+        }
+        _ => {}
+    }
+    let document = reply.read_to_end(MAX_DOCUMENT_BYTES).await.unwrap_or_default();
+    let document: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
+    let detail = document["errors"][0]["message"]
+        .as_str()
+        .filter(|text| !text.is_empty());
+    let detail = printable(detail.unwrap_or("no reason given"));
+    RemoteError::HttpStatus {
+        status: status.as_u16(),
+        message: detail.chars().take(MAX_ERROR_MESSAGE_CHARS).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

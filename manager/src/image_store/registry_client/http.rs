@@ -1,0 +1,279 @@
+//! Sends one HTTP request to a registry. The size and duration of the response are bounded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::platform::external_tls::{self, TrustAnchor};
+use bulkhead_proto::Digest;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use http::header::{
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, RANGE, USER_AGENT,
+};
+use http::{HeaderValue, Method, Request, Response, Uri};
+use http_body::Frame;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::Incoming;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{MIN_BYTES_PER_SECOND, RemoteError, TransferProgress};
+use crate::http_client::exchange;
+use crate::image_store::{BlobError, BlobStore};
+
+/// Maximum size of the response headers. A redirect to a storage service carries a long signature.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// Timeout for the start of a response and between its chunks.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MALFORMED: RemoteError = RemoteError::Format("a malformed address");
+
+/// An HTTP or HTTPS URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct HttpUrl {
+    /// `host:port`.
+    pub(super) address: String,
+    /// Path and query.
+    pub(super) path: String,
+    pub(super) tls: bool,
+}
+
+impl HttpUrl {
+    /// Appends a query parameter.
+    pub(super) fn add_query(&mut self, name: &str, value: &str) {
+        let mark = if self.path.contains('?') { '&' } else { '?' };
+        self.path += &format!("{mark}{name}={}", percent_encode(value));
+    }
+
+    /// Resolves a URL from a registry relative to this one.
+    pub(super) fn resolve(&self, text: &str) -> Result<Self, RemoteError> {
+        let uri: Uri = text.parse().or(Err(MALFORMED))?;
+        let path = uri
+            .path_and_query()
+            .map_or("/", |target| target.as_str())
+            .to_owned();
+        let Some(authority) = uri.authority() else {
+            return match path.starts_with('/') {
+                true => Ok(Self { path, ..self.clone() }),
+                false => Err(MALFORMED),
+            };
+        };
+        // Reject credentials embedded in the URL.
+        if authority.as_str().contains('@') {
+            return Err(MALFORMED);
+        }
+        let tls = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") => false,
+            _ => return Err(MALFORMED),
+        };
+        let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        Ok(Self {
+            address: format!("{}:{port}", authority.host()),
+            path,
+            tls,
+        })
+    }
+}
+
+/// Percent-encodes a query value (RFC 3986, 2.1).
+fn percent_encode(text: &str) -> String {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~/:".contains(&b);
+    let byte = |b: u8| match plain(b) {
+        true => char::from(b).to_string(),
+        false => format!("%{b:02X}"),
+    };
+    text.bytes().map(byte).collect()
+}
+
+/// The parts of a request other than its URL.
+#[derive(Default)]
+pub(super) struct RequestOptions<'a> {
+    pub(super) method: Method,
+    pub(super) accept: &'a str,
+    /// Offset from which to resume a download.
+    pub(super) offset: u64,
+    pub(super) content: Option<RequestBody>,
+}
+
+impl RequestOptions<'_> {
+    pub(super) fn with_method(method: Method) -> Self {
+        Self {
+            method,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn put(content: RequestBody) -> Self {
+        Self {
+            content: Some(content),
+            ..Self::with_method(Method::PUT)
+        }
+    }
+}
+
+/// The body of a request.
+pub(super) enum RequestBody {
+    /// A media type and its bytes.
+    Document(String, Bytes),
+    /// A stored blob with its size, and the progress tracker to update.
+    Blob(Arc<BlobStore>, Digest, u64, TransferProgress),
+}
+
+type Body = UnsyncBoxBody<Bytes, BlobError>;
+
+fn full_body(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+impl RequestBody {
+    /// Returns the media type, the size, and a body that starts at the first byte.
+    async fn open(&self) -> Result<(&str, u64, Body), BlobError> {
+        let (store, digest, size, progress) = match self {
+            Self::Document(kind, bytes) => return Ok((kind, bytes.len() as u64, full_body(bytes.clone()))),
+            Self::Blob(store, digest, size, progress) => (store, *digest, *size, progress.clone()),
+        };
+        let mut sent = 0;
+        let frames = store.read(digest, 0).await?.map_ok(move |chunk| {
+            sent += chunk.len() as u64;
+            progress.set(digest, sent.min(size.saturating_sub(1)), size); // complete only once the registry accepts it
+            Frame::data(Bytes::from(chunk))
+        });
+        Ok((
+            "application/octet-stream",
+            size,
+            StreamBody::new(frames).boxed_unsync(),
+        ))
+    }
+}
+
+/// A response whose body has not been read yet.
+pub(super) struct RegistryResponse {
+    pub(super) response: Response<Incoming>,
+    /// Keeps the connection's task alive.
+    _connection: AbortOnDropHandle<()>,
+}
+
+/// Sends one request without following redirects, so `authorization` goes only to `url`.
+pub(super) async fn send_request(
+    url: &HttpUrl,
+    anchor: &TrustAnchor,
+    options: &RequestOptions<'_>,
+    authorization: Option<HeaderValue>,
+) -> Result<RegistryResponse, RemoteError> {
+    let mut request = Request::builder()
+        .method(&options.method)
+        .uri(&url.path)
+        .header(HOST, &url.address)
+        .header(USER_AGENT, concat!("bulkhead/", env!("CARGO_PKG_VERSION")))
+        .header(CONNECTION, "close");
+    let (kind, size, body) = match &options.content {
+        Some(content) => content.open().await?,
+        None => ("", 0, full_body(Bytes::new())),
+    };
+    for (name, value) in [(ACCEPT, options.accept), (CONTENT_TYPE, kind)] {
+        if !value.is_empty() {
+            request = request.header(name, value);
+        }
+    }
+    if options.offset > 0 {
+        request = request.header(RANGE, format!("bytes={}-", options.offset));
+    }
+    if let Some(authorization) = authorization {
+        request = request.header(AUTHORIZATION, authorization);
+    }
+    if size > 0 {
+        request = request.header(CONTENT_LENGTH, size);
+    }
+    let request = request.body(body).or(Err(MALFORMED))?;
+    let sent = async {
+        let stream = match url.tls {
+            true => Either::Left(external_tls::connect_anonymously(&url.address, anchor).await?),
+            false => Either::Right(external_tls::reach_plain(&url.address).await?),
+        };
+        Ok::<_, RemoteError>(exchange(stream, request, MAX_HEADER_BYTES).await?)
+    };
+    let sent = timeout(
+        IDLE_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND),
+        sent,
+    )
+    .await;
+    let (response, connection) = sent.map_err(|_| RemoteError::Timeout)??;
+    Ok(RegistryResponse {
+        response,
+        _connection: connection,
+    })
+}
+
+impl RegistryResponse {
+    /// Returns the next chunk of the body, or `None` at its end.
+    pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, RemoteError> {
+        loop {
+            let frame = timeout(IDLE_TIMEOUT, self.response.body_mut().frame()).await;
+            let frame = frame.map_err(|_| RemoteError::Timeout)?;
+            match frame.transpose()?.map(http_body::Frame::into_data) {
+                None => return Ok(None),
+                Some(Ok(data)) if !data.is_empty() => return Ok(Some(data)),
+                Some(_) => {} // trailers
+            }
+        }
+    }
+
+    /// Reads the whole body, which may have at most `limit` bytes.
+    pub(super) async fn read_to_end(&mut self, limit: usize) -> Result<Vec<u8>, RemoteError> {
+        let mut all = Vec::new();
+        while let Some(data) = self.chunk().await? {
+            if all.len() + data.len() > limit {
+                return Err(RemoteError::TooLarge(limit));
+            }
+            all.extend_from_slice(&data);
+        }
+        Ok(all)
+    }
+
+    /// Returns a header's value if it is valid text.
+    pub(super) fn header(&self, name: impl http::header::AsHeaderName) -> Option<&str> {
+        self.response.headers().get(name)?.to_str().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_values_are_percent_encoded() {
+        assert_eq!(percent_encode("a b&c=ä"), "a%20b%26c%3D%C3%A4");
+    }
+
+    #[test]
+    fn urls_resolve_relative_to_request() {
+        let here = HttpUrl {
+            address: "r.example:5000".into(),
+            path: "/v2/x".into(),
+            tls: true,
+        };
+        let check = |text: &str, want: Option<(&str, &str, bool)>| {
+            let found = here.resolve(text).ok();
+            let found = found.as_ref().map(|url| (&*url.address, &*url.path, url.tls));
+            assert_eq!(found, want, "{text}");
+        };
+        check("/blob?a=b", Some(("r.example:5000", "/blob?a=b", true)));
+        check(
+            "https://cdn.example/x?sig=%2F",
+            Some(("cdn.example:443", "/x?sig=%2F", true)),
+        );
+        check("http://cdn.example", Some(("cdn.example:80", "/", false)));
+        check("https://[::1]:7443/", Some(("[::1]:7443", "/", true)));
+        for bad in [
+            "",
+            "file:///etc/passwd",
+            "https://me:pw@r.example/",
+            "x y",
+            "ftp://r.example/",
+        ] {
+            check(bad, None);
+        }
+    }
+}

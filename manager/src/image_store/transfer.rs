@@ -1,0 +1,111 @@
+//! Blobs over gRPC: receiving one from an operator, sending one to a worker or peer, and fetching one from a peer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_proto::wire::push_blob_request::Message as Part;
+use bulkhead_proto::wire::{BlobChunk, BlobHeader, FetchBlobRequest, PushBlobRequest, PushBlobResponse};
+use bulkhead_proto::{Code, Digest};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{BlobError, BlobStore, Registry, parse_digest};
+use crate::api::status_error::error_status;
+
+/// Idle timeout for a sender, which holds one of the few receive slots.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn out_of_order() -> Status {
+    let (why, hint) = (
+        "a blob stream must consist of one header followed by data",
+        "send the header first",
+    );
+    error_status(Code::Invalid, tonic::Code::InvalidArgument, why, hint)
+}
+
+async fn next(
+    parts: &mut (impl Stream<Item = Result<PushBlobRequest, Status>> + Unpin),
+) -> Result<Option<Part>, Status> {
+    match timeout(IDLE_TIMEOUT, parts.next()).await {
+        Ok(None) => Ok(None),
+        Ok(Some(part)) => part?.message.map(Some).ok_or_else(out_of_order),
+        Err(_) => Err(error_status(
+            Code::Unreachable,
+            tonic::Code::DeadlineExceeded,
+            format!("no data was received for {} s", IDLE_TIMEOUT.as_secs()),
+            "send the blob again",
+        )),
+    }
+}
+
+/// A stream of blob chunks from a manager.
+pub(crate) type BlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
+
+impl Registry {
+    /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists.
+    pub(crate) async fn push(
+        &self,
+        mut parts: impl Stream<Item = Result<PushBlobRequest, Status>> + Send + Unpin,
+    ) -> Result<PushBlobResponse, Status> {
+        let Some(Part::Header(BlobHeader { digest: bytes, size })) = next(&mut parts).await? else {
+            return Err(out_of_order());
+        };
+        let digest = parse_digest(&bytes)?;
+        match self.store.touch(digest).await {
+            Some(found) if found == size => return Ok(PushBlobResponse { existed: true }),
+            Some(_) => return Err(BlobError::Corrupt(digest).into()),
+            None => {}
+        }
+        let incoming = self.store.receive(digest, Some(size)).await?;
+        while let Some(part) = next(&mut parts).await? {
+            match part {
+                Part::Data(data) => incoming.write(data).await?,
+                Part::Header(_) => return Err(out_of_order()),
+            }
+        }
+        incoming.finish().await?;
+        Ok(PushBlobResponse { existed: false })
+    }
+
+    /// Handles `Peer.PullBlob`: streams a locally stored blob.
+    pub(crate) async fn pull(&self, request: FetchBlobRequest) -> Result<BlobStream, Status> {
+        let chunks = self
+            .store
+            .read(parse_digest(&request.digest)?, request.offset)
+            .await?;
+        Ok(chunks.map(|data| Ok(BlobChunk { data: data?.into() })).boxed())
+    }
+
+    /// Handles `Dispatcher.FetchBlob`: streams a blob, first fetching it from a peer if needed. The caller
+    /// must already be authorized.
+    pub(crate) async fn fetch(&self, request: FetchBlobRequest) -> Result<BlobStream, Status> {
+        self.ensure(parse_digest(&request.digest)?).await?;
+        self.pull(request).await
+    }
+}
+
+/// Fetches a blob from a peer. The peer is not trusted: the digest is verified.
+pub(super) async fn fetch_from_peer(
+    store: &Arc<BlobStore>,
+    digest: Digest,
+    channel: Channel,
+) -> Result<(), Status> {
+    let mut peer = crate::replication::peers::client(channel);
+    let request = FetchBlobRequest {
+        digest: digest.as_bytes().to_vec(),
+        offset: 0,
+    };
+    let late = |_| Status::deadline_exceeded("timed out waiting for data");
+    let response = timeout(IDLE_TIMEOUT, peer.pull_blob(request))
+        .await
+        .map_err(late)?;
+    let mut chunks = response?.into_inner();
+    let incoming = store.receive(digest, None).await?;
+    while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.message()).await.map_err(late)?? {
+        incoming.write(chunk.data).await?;
+    }
+    Ok(incoming.finish().await?)
+}

@@ -1,0 +1,4 @@
+//! The key ring that encrypts secrets, and the unlock keys of autolock.
+
+pub(crate) mod autolock;
+pub mod key_ring;

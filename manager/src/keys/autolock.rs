@@ -1,0 +1,254 @@
+//! Autolock decisions, without I/O: which unlock keys the cluster keeps, and which one the managers use.
+//!
+//! With autolock on, each manager encrypts its key file with the latest unlock key. That key is not on its
+//! disk, so after a restart the manager waits for it. The unlock keys are stored in the replicated state,
+//! encrypted under the key ring, so a running manager can switch to a new key automatically and an operator
+//! can display one. No manager uses a key until an operator confirms having seen it; otherwise a crash could
+//! lock the managers out permanently. A manager that was down during a key change still needs the previous
+//! key, so that key is kept until the manager reports a newer one.
+
+use bulkhead_identity::UnlockKey;
+use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_proto::wire::{Autolock, Cluster, SealedUnlockKey};
+use bulkhead_raft::state::State;
+
+use crate::controllers::orchestrator::Step;
+use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
+use crate::queries;
+
+/// Maximum number of unlock keys that are kept. At the limit, a manager that still uses the oldest key must
+/// be removed before the key can rotate again.
+pub(crate) const KEYS: usize = 16;
+
+/// An error from changing the autolock state.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AutolockError {
+    /// There is nothing to rotate or show.
+    #[error("autolock is off")]
+    Off,
+    /// A manager has been down for so long that its unlock key would be discarded.
+    #[error("a manager may still be locked with unlock key {0}, the oldest of {KEYS} that are kept")]
+    Behind(u32),
+    /// The key ring failed to encrypt or decrypt.
+    #[error("this manager cannot open the key ring")]
+    KeyRing(#[from] KeyRingError),
+}
+
+/// Returns the autolock state with a new key, which takes effect once it is confirmed.
+///
+/// # Errors
+/// Returns [`AutolockError`] if too many keys are kept or the key ring fails.
+pub(crate) fn with_new_key(
+    cluster: &Cluster,
+    ring: &KeyRing,
+    entropy: &dyn Entropy,
+) -> Result<Autolock, AutolockError> {
+    let mut lock = cluster.autolock.clone().unwrap_or_default();
+    if let (true, Some(oldest)) = (lock.keys.len() >= KEYS, lock.keys.first()) {
+        return Err(AutolockError::Behind(oldest.generation));
+    }
+    lock.on = true;
+    lock.generation += 1;
+    let key = UnlockKey::generate(lock.generation, entropy).map_err(KeyRingError::from)?;
+    lock.keys.push(SealedUnlockKey {
+        generation: lock.generation,
+        key: Some(ring.seal_in_cluster(cluster, key.expose())?),
+    });
+    Ok(lock)
+}
+
+/// Returns the autolock state with `generation` confirmed, or `None` if that is not the latest key or is
+/// already confirmed.
+pub(crate) fn confirm(cluster: &Cluster, generation: u32) -> Option<Autolock> {
+    let lock = cluster.autolock.clone().filter(|lock| lock.on)?;
+    (lock.generation == generation && lock.confirmed != generation).then_some(Autolock {
+        confirmed: generation,
+        ..lock
+    })
+}
+
+/// Returns the generation of the key that awaits an operator's confirmation, or 0 if there is none.
+pub(crate) fn pending(cluster: &Cluster) -> u32 {
+    match &cluster.autolock {
+        Some(lock) if lock.on && lock.confirmed != lock.generation => lock.generation,
+        _ => 0,
+    }
+}
+
+/// Returns the autolock state after turning it off. The keys are kept for managers that are down and still
+/// locked.
+pub(crate) fn disable(cluster: &Cluster) -> Option<Autolock> {
+    let mut lock = cluster.autolock.clone().filter(|lock| lock.on)?;
+    lock.on = false;
+    lock.confirmed = 0;
+    Some(lock)
+}
+
+/// Returns the key with which managers must encrypt their key file, or `None` if it is stored unencrypted.
+///
+/// # Errors
+/// Returns [`KeyRingError`] if this manager cannot decrypt the key.
+pub(crate) fn active_key(cluster: &Cluster, ring: &KeyRing) -> Result<Option<UnlockKey>, KeyRingError> {
+    match generation(cluster) {
+        0 => Ok(None),
+        generation => key(cluster, ring, generation),
+    }
+}
+
+/// Returns the generation of the active unlock key, or 0 if there is none.
+pub(crate) fn generation(cluster: &Cluster) -> u32 {
+    match &cluster.autolock {
+        Some(lock) if lock.on => lock.confirmed,
+        _ => 0,
+    }
+}
+
+/// Returns the unlock key of a generation, if it is still kept.
+///
+/// # Errors
+/// Returns [`KeyRingError`] if this manager cannot decrypt the key.
+pub(crate) fn key(
+    cluster: &Cluster,
+    ring: &KeyRing,
+    generation: u32,
+) -> Result<Option<UnlockKey>, KeyRingError> {
+    let mut kept = cluster.autolock.iter().flat_map(|lock| &lock.keys);
+    let sealed = kept.find_map(|entry| entry.key.as_ref().filter(|_| entry.generation == generation));
+    let Some(sealed) = sealed else { return Ok(None) };
+    let opened = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
+    Ok(UnlockKey::from_bytes(generation, &opened))
+}
+
+/// Plans the removal of keys that no manager needs anymore. A manager re-encrypts its file before it reports
+/// doing so, so it may need any key from the reported generation on.
+pub(crate) fn plan(state: &State) -> Option<(Step, &'static str)> {
+    let cluster = state.cluster()?;
+    // Fast path: the latest key is always kept, and this runs on every commit.
+    let lock = cluster.autolock.as_ref().filter(|lock| lock.keys.len() > 1)?;
+    let oldest = queries::managers(state)
+        .map(|node| node.unlock_key_generation)
+        .min()?;
+    let needed = |generation: u32| generation >= oldest;
+    if lock.keys.iter().all(|key| needed(key.generation)) {
+        return None;
+    }
+    let mut new = cluster.clone();
+    let kept = new.autolock.get_or_insert_default();
+    kept.keys.retain(|key| needed(key.generation));
+    let step = Step::replacing(cluster, new);
+    Some((step, "removing unlock keys that no manager needs"))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{change::Change, object::Object as Any};
+    use bulkhead_raft::state::create;
+
+    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_proto::wire::{Node, Role};
+
+    use super::*;
+    use crate::testing;
+
+    fn ring() -> KeyRing {
+        testing::ring(1)
+    }
+
+    fn cluster() -> Cluster {
+        testing::cluster_of(&ring(), [9; 16], 0)
+    }
+
+    fn renew(cluster: &mut Cluster) -> u32 {
+        cluster.autolock = Some(with_new_key(cluster, &ring(), &SystemEntropy).expect("renewed"));
+        let new = pending(cluster);
+        assert_ne!(generation(cluster), new, "not confirmed yet");
+        assert_eq!(confirm(cluster, new + 1), None);
+        cluster.autolock = confirm(cluster, new);
+        assert_eq!((generation(cluster), pending(cluster)), (new, 0));
+        assert_eq!(confirm(cluster, new), None, "a retry changes nothing");
+        new
+    }
+
+    fn state(cluster: &Cluster, locked_with: &[u32]) -> State {
+        let nodes = locked_with.iter().zip(1u8..).map(|(generation, n)| {
+            Any::Node(Box::new(Node {
+                id: vec![n; 16],
+                name: format!("m{n}"),
+                role: Role::Manager.into(),
+                unlock_key_generation: *generation,
+                ..Default::default()
+            }))
+        });
+        testing::state(nodes.chain([Any::Cluster(Box::new(cluster.clone()))]).map(create))
+    }
+
+    #[test]
+    fn keys_are_unique_and_readable_while_kept() {
+        let mut cluster = cluster();
+        assert!(active_key(&cluster, &ring()).expect("nothing to open").is_none());
+        assert_eq!((renew(&mut cluster), renew(&mut cluster)), (1, 2));
+        let first = key(&cluster, &ring(), 1).expect("opens").expect("kept");
+        let newest = active_key(&cluster, &ring()).expect("opens").expect("it is on");
+        assert_eq!(newest.generation(), 2);
+        assert_ne!(first.expose(), newest.expose());
+        assert!(key(&cluster, &ring(), 3).expect("nothing to open").is_none());
+        cluster.autolock = disable(&cluster);
+        assert!(active_key(&cluster, &ring()).expect("nothing to open").is_none());
+        assert!(
+            key(&cluster, &ring(), 2).expect("opens").is_some(),
+            "kept for managers that are down"
+        );
+        assert_eq!(disable(&cluster), None);
+        assert_eq!(renew(&mut cluster), 3, "a generation is never used again");
+    }
+
+    #[test]
+    fn key_is_kept_while_a_manager_needs_it() {
+        let mut cluster = cluster();
+        for _ in 0..3 {
+            renew(&mut cluster);
+        }
+        let kept = |cluster: &Cluster, locked_with: &[u32]| {
+            let (mut step, _) = plan(&state(cluster, locked_with))?;
+            let change = step.changes.remove(0).change;
+            let Some(Change::Replace(object)) = change else {
+                panic!("it replaces")
+            };
+            let Some(Any::Cluster(new)) = object.object else {
+                panic!("the cluster")
+            };
+            let keys = new.autolock.expect("a lock").keys;
+            Some(keys.iter().map(|key| key.generation).collect::<Vec<_>>())
+        };
+        assert_eq!(kept(&cluster, &[1, 2, 3]), None);
+        assert_eq!(
+            kept(&cluster, &[1, 3, 3]),
+            None,
+            "the manager may have switched to key 2 without reporting it yet"
+        );
+        assert_eq!(kept(&cluster, &[2, 3, 3]), Some(vec![2, 3]));
+        assert_eq!(kept(&cluster, &[0, 3, 3]), None, "a manager that has just joined");
+        assert_eq!(kept(&cluster, &[3, 3, 3]), Some(vec![3]));
+        let mut unconfirmed = cluster.clone();
+        unconfirmed.autolock = Some(with_new_key(&cluster, &ring(), &SystemEntropy).expect("renewed"));
+        assert_eq!(kept(&unconfirmed, &[3, 3, 3]), Some(vec![3, 4]));
+        cluster.autolock = disable(&cluster);
+        assert_eq!(
+            kept(&cluster, &[3, 0, 0]),
+            None,
+            "kept for managers that are down"
+        );
+    }
+
+    #[test]
+    fn rotation_fails_at_key_limit() {
+        let mut cluster = cluster();
+        for _ in 0..KEYS {
+            renew(&mut cluster);
+        }
+        assert_eq!(
+            with_new_key(&cluster, &ring(), &SystemEntropy),
+            Err(AutolockError::Behind(1))
+        );
+    }
+}

@@ -1,0 +1,474 @@
+//! The cluster's key ring: the keys that encrypt secrets and the root's private key inside the replicated
+//! state.
+//!
+//! Each epoch has one random key, which is wrapped in an envelope (HPKE, RFC 9180) for each manager's X25519
+//! key. The state, its snapshots and its backups therefore contain no plaintext. Epoch keys are unwrapped on
+//! first use and zeroized when the ring is dropped.
+
+mod renewal;
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bulkhead_identity::LockedMemory;
+use bulkhead_identity::platform::environment::{Entropy, EntropyError, random};
+use bulkhead_identity::x509::workload::Issuer;
+use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
+use bulkhead_proto::{ClusterId, NodeId};
+use bulkhead_raft::state::{Key, Stored as _};
+use chacha20poly1305::XChaCha20Poly1305;
+use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
+use hpke::aead::ChaCha20Poly1305;
+use hpke::kdf::HkdfSha256;
+use hpke::kem::X25519HkdfSha256;
+use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use zeroize::Zeroizing;
+
+pub(crate) use renewal::{count_stale_values, envelope_recipients, next_step};
+
+type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
+type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
+type Encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey;
+
+/// Size of an epoch key and of an X25519 key.
+const KEY_BYTES: usize = 32;
+const NONCE_BYTES: usize = 24;
+
+/// One key of the ring.
+pub type EpochKey = LockedMemory<[u8; KEY_BYTES]>;
+
+/// A manager's X25519 private key, which opens its envelopes. Any 32 bytes are a valid key (RFC 7748 §5
+/// clamps them).
+pub type EnvelopeKey = LockedMemory<[u8; KEY_BYTES]>;
+
+/// An error from encrypting or decrypting with the key ring.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum KeyRingError {
+    /// The ring has no epoch yet.
+    #[error("the cluster has no key ring")]
+    Empty,
+    /// The epoch has no envelope for this manager.
+    #[error("key-ring epoch {0} has no envelope for this manager")]
+    NoEnvelope(u32),
+    /// The envelope or value cannot be decrypted: it is corrupt, belongs to another object, or uses another
+    /// key.
+    #[error(
+        "a value encrypted under key-ring epoch {0} cannot be decrypted: it is corrupt or belongs to \
+         another object"
+    )]
+    Decrypt(u32),
+    /// The public key is invalid.
+    #[error("this is not an X25519 public key")]
+    PublicKey,
+    /// The system's random number generator failed.
+    #[error(transparent)]
+    Entropy(#[from] EntropyError),
+}
+
+/// One manager's access to the key ring. Clones share the cache of unwrapped keys.
+#[derive(Debug, Clone)]
+pub struct KeyRing {
+    node: NodeId,
+    key: Arc<EnvelopeKey>,
+    entropy: Arc<dyn Entropy>,
+    epoch_keys: Arc<Mutex<BTreeMap<u32, EpochKey>>>,
+}
+
+impl KeyRing {
+    /// Creates a key ring that opens envelopes with this manager's key.
+    pub fn new(node: NodeId, key: EnvelopeKey, entropy: Arc<dyn Entropy>) -> Self {
+        Self {
+            node,
+            key: Arc::new(key),
+            entropy,
+            epoch_keys: Arc::default(),
+        }
+    }
+
+    /// Returns the id of the manager whose envelopes this ring opens.
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Returns this manager's public envelope key.
+    pub fn public(&self) -> [u8; KEY_BYTES] {
+        X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()
+    }
+
+    fn private(&self) -> PrivateKey {
+        PrivateKey::from_bytes(self.key.as_slice()).expect("any 32 bytes are an X25519 key")
+    }
+
+    /// Returns the latest epoch, after checking that this manager can open its envelope.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if the ring is empty or the envelope cannot be opened.
+    pub fn newest(&self, cluster: &Cluster) -> Result<u32, KeyRingError> {
+        let newest = cluster.key_ring.last().ok_or(KeyRingError::Empty)?.epoch;
+        self.with_epoch(cluster, newest, |_| ())?;
+        Ok(newest)
+    }
+
+    /// Encrypts a value under the latest epoch, bound to one object of the state.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if the epoch key or random bytes are unavailable.
+    pub fn seal(&self, cluster: &Cluster, object: Key, plaintext: &[u8]) -> Result<Sealed, KeyRingError> {
+        let epoch = self.newest(cluster)?;
+        let nonce: [u8; NONCE_BYTES] = random(&*self.entropy)?;
+        let payload = Payload {
+            msg: plaintext,
+            aad: &associated_data(cluster, object, epoch),
+        };
+        let encrypt = |key: &EpochKey| cipher(key).encrypt(&nonce.into(), payload);
+        let ciphertext = self.with_epoch(cluster, epoch, encrypt)?;
+        Ok(Sealed {
+            epoch,
+            nonce: nonce.to_vec(),
+            ciphertext: ciphertext.expect("the plaintext is far below the cipher's size limit"),
+        })
+    }
+
+    /// Encrypts a value that is stored in the cluster object: a root key or an unlock key.
+    pub(crate) fn seal_in_cluster(&self, cluster: &Cluster, value: &[u8]) -> Result<Sealed, KeyRingError> {
+        self.seal(cluster, cluster_object_key(cluster)?, value)
+    }
+
+    /// Decrypts a value that was encrypted for `object`.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if the epoch key is unavailable or authentication fails. No plaintext is
+    /// returned in that case.
+    pub fn open(
+        &self,
+        cluster: &Cluster,
+        object: Key,
+        sealed: &Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, KeyRingError> {
+        let decrypt_error = KeyRingError::Decrypt(sealed.epoch);
+        let nonce: [u8; NONCE_BYTES] = sealed.nonce.as_slice().try_into().map_err(|_| decrypt_error)?;
+        let payload = Payload {
+            msg: &sealed.ciphertext,
+            aad: &associated_data(cluster, object, sealed.epoch),
+        };
+        let decrypt = |key: &EpochKey| cipher(key).decrypt(&nonce.into(), payload);
+        let opened = self.with_epoch(cluster, sealed.epoch, decrypt)?;
+        opened.map(Zeroizing::new).map_err(|_| decrypt_error)
+    }
+
+    /// Returns a ring that uses these epoch keys directly, without envelopes. Used to restore a backup.
+    pub fn with_keys(mut self, keys: impl IntoIterator<Item = (u32, EpochKey)>) -> Self {
+        self.epoch_keys = Arc::new(Mutex::new(keys.into_iter().collect()));
+        self
+    }
+
+    /// Returns all epoch keys in plaintext, for a backup. The caller must encrypt them before they leave the
+    /// manager.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if any key cannot be unwrapped, because the backup would be unusable without
+    /// it.
+    pub fn keys(&self, cluster: &Cluster) -> Result<Vec<(u32, EpochKey)>, KeyRingError> {
+        let epochs = cluster.key_ring.iter().map(|epoch| epoch.epoch);
+        epochs
+            .map(|epoch| Ok((epoch, self.with_epoch(cluster, epoch, EpochKey::clone)?)))
+            .collect()
+    }
+
+    /// Returns the ring with an envelope for `node` in every epoch, replacing its existing envelopes.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if this manager cannot open an epoch or the public key is invalid.
+    pub fn with_envelopes_for(
+        &self,
+        cluster: &Cluster,
+        node: NodeId,
+        public: &[u8],
+    ) -> Result<Vec<KeyRingEpoch>, KeyRingError> {
+        let mut ring = cluster.key_ring.clone();
+        for epoch in &mut ring {
+            let wrap = |key: &EpochKey| self.envelope(key, cluster, epoch.epoch, node, public);
+            let envelope = self.with_epoch(cluster, epoch.epoch, wrap)??;
+            epoch
+                .envelopes
+                .retain(|existing| existing.node_id != node.as_bytes());
+            epoch.envelopes.push(envelope);
+        }
+        Ok(ring)
+    }
+
+    /// Returns the ring with a new epoch, wrapped for the public keys of `managers`. Also creates a new
+    /// cluster's first epoch.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if a public key is invalid or the random number generator fails.
+    pub fn with_next_epoch(
+        &self,
+        cluster: &Cluster,
+        managers: &[(NodeId, &[u8])],
+        now_ms: i64,
+    ) -> Result<Vec<KeyRingEpoch>, KeyRingError> {
+        let epoch = cluster.key_ring.last().map_or(0, |last| last.epoch) + 1;
+        let key = EpochKey::try_fill(|key| self.entropy.fill(key))?;
+        let wrap = |(node, public): &(NodeId, &[u8])| self.envelope(&key, cluster, epoch, *node, public);
+        let next = KeyRingEpoch {
+            epoch,
+            envelopes: managers.iter().map(wrap).collect::<Result<_, _>>()?,
+            created_at: now_ms,
+        };
+        Ok(cluster.key_ring.iter().cloned().chain([next]).collect())
+    }
+
+    /// Returns the issuers of task certificates: one per epoch, with the latest last.
+    ///
+    /// # Errors
+    /// Returns [`KeyRingError`] if this manager cannot open an epoch.
+    pub fn issuers(&self, cluster: &Cluster) -> Result<Vec<Issuer>, KeyRingError> {
+        let id = ClusterId::try_from(&cluster.id[..]).map_err(|_| KeyRingError::Empty)?;
+        let epochs = cluster.key_ring.iter().map(|entry| entry.epoch);
+        let issuer = |epoch| {
+            let derived = self.with_epoch(cluster, epoch, |key| Issuer::derive(id, epoch, key))?;
+            derived.map_err(|_| KeyRingError::Decrypt(epoch))
+        };
+        epochs.map(issuer).collect()
+    }
+
+    /// Re-encrypts a value under the latest epoch.
+    fn reseal(&self, cluster: &Cluster, object: Key, sealed: &Sealed) -> Result<Sealed, KeyRingError> {
+        self.seal(cluster, object, &self.open(cluster, object, sealed)?)
+    }
+
+    /// Calls `work` with the key of an epoch, unwrapping it on first use. Caching is safe because an epoch's
+    /// key never changes.
+    fn with_epoch<T>(
+        &self,
+        cluster: &Cluster,
+        epoch: u32,
+        work: impl FnOnce(&EpochKey) -> T,
+    ) -> Result<T, KeyRingError> {
+        let mut opened = self.epoch_keys.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(work(match opened.entry(epoch) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.open_envelope(cluster, epoch)?),
+        }))
+    }
+
+    fn envelope(
+        &self,
+        key: &EpochKey,
+        cluster: &Cluster,
+        epoch: u32,
+        node: NodeId,
+        public: &[u8],
+    ) -> Result<Envelope, KeyRingError> {
+        let recipient = PublicKey::from_bytes(public).map_err(|_| KeyRingError::PublicKey)?;
+        let mut seed = Zeroizing::new([0; 32]);
+        self.entropy.fill(seed.as_mut())?;
+        let sealed = hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256, _>(
+            &OpModeS::Base,
+            &recipient,
+            &envelope_info(cluster, epoch, node),
+            key.as_slice(),
+            &[],
+            &mut StdRng::from_seed(*seed),
+        );
+        // Fails for a point of small order (RFC 9180 §7.1.4).
+        let (encapsulated, ciphertext) = sealed.map_err(|_| KeyRingError::PublicKey)?;
+        Ok(Envelope {
+            node_id: node.to_wire(),
+            encapsulated_key: encapsulated.to_bytes().to_vec(),
+            ciphertext,
+        })
+    }
+
+    /// Unwraps the key of an epoch from this manager's envelope.
+    fn open_envelope(&self, cluster: &Cluster, epoch: u32) -> Result<EpochKey, KeyRingError> {
+        let of_epoch = cluster.key_ring.iter().find(|entry| entry.epoch == epoch);
+        let mut envelopes = of_epoch.into_iter().flat_map(|entry| &entry.envelopes);
+        let own = envelopes.find(|envelope| envelope.node_id == self.node.as_bytes());
+        let own = own.ok_or(KeyRingError::NoEnvelope(epoch))?;
+        let decrypt_error = KeyRingError::Decrypt(epoch);
+        let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
+            &OpModeR::Base,
+            &self.private(),
+            &Encapsulated::from_bytes(&own.encapsulated_key).map_err(|_| decrypt_error)?,
+            &envelope_info(cluster, epoch, self.node),
+            &own.ciphertext,
+            &[],
+        );
+        EpochKey::from_slice(&Zeroizing::new(opened.map_err(|_| decrypt_error)?)).ok_or(decrypt_error)
+    }
+}
+
+fn cipher(key: &EpochKey) -> XChaCha20Poly1305 {
+    XChaCha20Poly1305::new((&**key).into())
+}
+
+/// Returns the object key to which the cluster object's encrypted values are bound.
+pub(crate) fn cluster_object_key(cluster: &Cluster) -> Result<Key, KeyRingError> {
+    cluster.key().ok_or(KeyRingError::Empty)
+}
+
+/// Returns the associated data that binds a value to its cluster, kind, object and epoch. All fields have a
+/// fixed length, so the encoding is unambiguous.
+fn associated_data(cluster: &Cluster, object: Key, epoch: u32) -> Vec<u8> {
+    let kind = i32::from(object.kind()).to_be_bytes();
+    [&cluster.id[..], &kind, object.id(), &epoch.to_be_bytes()].concat()
+}
+
+/// Returns the HPKE `info`, which binds an envelope to its cluster, epoch and node.
+fn envelope_info(cluster: &Cluster, epoch: u32, node: NodeId) -> Vec<u8> {
+    const PURPOSE: &[u8] = b"bulkhead key ring 1";
+    [PURPOSE, &cluster.id, &epoch.to_be_bytes(), node.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{self, ring};
+    use bulkhead_proto::wire::Kind;
+
+    const CLUSTER: Key = Key::new(Kind::Cluster, [1; 16]);
+    const SECRET: Key = Key::new(Kind::Secret, [2; 16]);
+
+    fn node(n: u8) -> NodeId {
+        NodeId::from_bytes([n; 16])
+    }
+
+    fn cluster(first: &KeyRing) -> Cluster {
+        let mut cluster = testing::cluster_of(first, [1; 16], 0);
+        cluster.root_key = Some(first.seal(&cluster, CLUSTER, b"the root's key").expect("sealed"));
+        cluster
+    }
+
+    #[test]
+    fn first_manager_decrypts_initial_values() {
+        let cluster = cluster(&ring(1));
+        let sealed = cluster.root_key.clone().expect("sealed");
+        assert_eq!(
+            ring(1)
+                .open(&cluster, CLUSTER, &sealed)
+                .expect("its own")
+                .as_slice(),
+            b"the root's key"
+        );
+        assert_eq!(ring(1).newest(&cluster), Ok(1));
+        assert_eq!(
+            ring(2).open(&cluster, CLUSTER, &sealed),
+            Err(KeyRingError::NoEnvelope(1))
+        );
+    }
+
+    #[test]
+    fn second_manager_needs_envelope_to_decrypt() {
+        let first = ring(1);
+        let mut cluster = cluster(&first);
+        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("opened");
+        assert_eq!(ring(2).newest(&cluster), Err(KeyRingError::NoEnvelope(1)));
+        for _ in 0..2 {
+            cluster.key_ring = first
+                .with_envelopes_for(&cluster, node(2), &ring(2).public())
+                .expect("a key");
+            assert_eq!(cluster.key_ring[0].envelopes.len(), 2);
+        }
+        assert_eq!(
+            ring(2)
+                .open(&cluster, SECRET, &sealed)
+                .expect("enveloped")
+                .as_slice(),
+            b"hunter2"
+        );
+    }
+
+    #[test]
+    fn exported_keys_let_another_manager_decrypt() {
+        let first = ring(1);
+        let mut cluster = cluster(&first);
+        let sealed = first.seal(&cluster, SECRET, b"hunter2").expect("opened");
+        let keys = first.keys(&cluster).expect("all open");
+        assert_eq!(ring(2).keys(&cluster).map(drop), Err(KeyRingError::NoEnvelope(1)));
+        let second = ring(2).with_keys(keys);
+        cluster.key_ring = second
+            .with_envelopes_for(&cluster, node(2), &second.public())
+            .expect("all open");
+        let opened = ring(2).open(&cluster, SECRET, &sealed).expect("enveloped");
+        assert_eq!(opened.as_slice(), b"hunter2");
+    }
+
+    #[test]
+    fn sealed_value_is_bound_to_object_and_cluster() {
+        let ring = ring(1);
+        let cluster = cluster(&ring);
+        let sealed = ring.seal(&cluster, SECRET, b"hunter2").expect("opened");
+        let elsewhere = [Key::new(Kind::Secret, [3; 16]), Key::new(Kind::Cluster, [2; 16])];
+        for object in elsewhere {
+            assert_eq!(
+                ring.open(&cluster, object, &sealed),
+                Err(KeyRingError::Decrypt(1)),
+                "{object:?}"
+            );
+        }
+        let other = Cluster {
+            id: vec![9; 16],
+            ..cluster.clone()
+        };
+        assert_eq!(ring.open(&other, SECRET, &sealed), Err(KeyRingError::Decrypt(1)));
+        for bit in 0..sealed.ciphertext.len() * 8 {
+            let mut corrupt = sealed.clone();
+            corrupt.ciphertext[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(
+                ring.open(&cluster, SECRET, &corrupt),
+                Err(KeyRingError::Decrypt(1)),
+                "bit {bit}"
+            );
+        }
+    }
+
+    #[test]
+    fn envelope_is_bound_to_node_epoch_and_cluster() {
+        let cluster = cluster(&ring(1));
+        let change = |change: &dyn Fn(&mut Cluster)| {
+            let mut changed = cluster.clone();
+            change(&mut changed);
+            ring(1).newest(&changed)
+        };
+        assert_eq!(
+            change(&|cluster| cluster.id = vec![9; 16]),
+            Err(KeyRingError::Decrypt(1))
+        );
+        assert_eq!(
+            change(&|cluster| cluster.key_ring[0].epoch = 2),
+            Err(KeyRingError::Decrypt(2))
+        );
+        assert_eq!(
+            change(&|cluster| cluster.key_ring[0].envelopes[0].ciphertext[0] ^= 1),
+            Err(KeyRingError::Decrypt(1))
+        );
+        assert_eq!(
+            change(&|cluster| cluster.key_ring[0].envelopes[0].encapsulated_key = vec![]),
+            Err(KeyRingError::Decrypt(1))
+        );
+        assert_eq!(
+            change(&|cluster| cluster.key_ring.clear()),
+            Err(KeyRingError::Empty)
+        );
+    }
+
+    #[test]
+    fn invalid_public_key_is_rejected() {
+        let first = ring(1);
+        for bad in [vec![], vec![1; 31], vec![0; 32]] {
+            let got = first
+                .with_envelopes_for(&cluster(&first), node(2), &bad)
+                .map(|_| ());
+            assert_eq!(got, Err(KeyRingError::PublicKey), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn debug_output_redacts_keys() {
+        assert!(!format!("{:?}", ring(0xAB)).contains("171"));
+    }
+}

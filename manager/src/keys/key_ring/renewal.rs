@@ -1,0 +1,380 @@
+//! Plans key ring rotation, without I/O: start a new epoch, re-encrypt every value under it, then remove the
+//! old epochs.
+//!
+//! A new epoch starts when an operator requests one, when the latest epoch reaches its lifetime, or when it
+//! has an envelope for a former manager. That manager could decrypt everything up to then, including the root
+//! key, so a root rotation follows. Any leader can continue a rotation that another leader started.
+
+use std::time::Duration;
+
+use bulkhead_proto::wire::{Cluster, Kind, Node, Role, Sealed, Secret};
+use bulkhead_proto::{NodeId, limits};
+use bulkhead_raft::state::{Key, State, Stored as _};
+use prost::Message as _;
+
+use super::{KeyRing, KeyRingError, cluster_object_key};
+use crate::ca::{CaError, rotation};
+use crate::controllers::orchestrator::Step;
+use crate::queries;
+
+/// Bytes of values to re-encrypt per transaction. Leaves space for one more value of the maximum size.
+const RESEAL_BATCH_BYTES: usize = 256 << 10;
+
+/// Delay from the epoch that a manager's departure started to the root rotation. The departing manager needs
+/// its old certificate to learn that it was removed, and polls several times a second for a few seconds.
+const ROOT_ROTATION_DELAY: Duration = Duration::from_secs(5);
+
+/// Like [`ROOT_ROTATION_DELAY`], but after a restore or recovery. Gives workers time to rejoin with the root
+/// that they know before it is rotated.
+const RECOVERY_ROOT_ROTATION_DELAY: Duration =
+    limits::WORKER_RECONNECT_GRACE.saturating_add(ROOT_ROTATION_DELAY);
+
+/// The next step of a key ring rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RenewalAction {
+    /// Start a new epoch.
+    StartEpoch {
+        /// Whether a former manager can open the latest epoch.
+        exposed: bool,
+    },
+    /// Re-encrypt the values of older epochs.
+    Reseal,
+    /// Remove the older epochs, which no value uses anymore.
+    RemoveOldEpochs,
+    /// Start a root rotation, because a former manager could decrypt the root key.
+    RotateRoot,
+}
+
+/// Returns the action that is due, if any.
+fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
+    let cluster = state.cluster()?;
+    let newest = cluster.key_ring.last()?;
+    let is_manager = |id: &[u8]| {
+        let node = Key::parse(Kind::Node, id).and_then(|key| state.one::<Node>(key));
+        node.is_some_and(|node| node.role() == Role::Manager && node.quarantined_at == 0)
+    };
+    if newest
+        .envelopes
+        .iter()
+        .any(|envelope| !is_manager(&envelope.node_id))
+    {
+        return Some(RenewalAction::StartEpoch { exposed: true });
+    }
+    if cluster.key_ring.len() > 1 {
+        return Some(match count_stale_values(state) {
+            0 => RenewalAction::RemoveOldEpochs,
+            _ => RenewalAction::Reseal,
+        });
+    }
+    let age = Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0));
+    // Wait for managers that missed the last root rotation: they could not rejoin after a second one.
+    let is_recovering = cluster.reenroll_until > now_ms;
+    let wait = if is_recovering {
+        RECOVERY_ROOT_ROTATION_DELAY
+    } else {
+        ROOT_ROTATION_DELAY
+    };
+    let exposed = rotation::is_exposed(cluster) && cluster.rotation.is_none() && age >= wait;
+    if exposed && rotation::find_lagging_manager(state).is_none() {
+        return Some(RenewalAction::RotateRoot);
+    }
+    (age >= lifetime(cluster)).then_some(RenewalAction::StartEpoch { exposed: false })
+}
+
+/// Returns the transaction for the action that is due, with a description for the log.
+pub(crate) fn next_step(
+    ring: &KeyRing,
+    state: &State,
+    now: i64,
+) -> Result<Option<(Step, &'static str)>, CaError> {
+    let (Some(due), Some(cluster)) = (due_action(state, now), state.cluster()) else {
+        return Ok(None);
+    };
+    let mut new = cluster.clone();
+    let what = match due {
+        RenewalAction::StartEpoch { exposed } => {
+            new.key_ring = ring.with_next_epoch(cluster, &envelope_recipients(state), now)?;
+            new.root_exposed |= exposed;
+            "starting a new key ring epoch"
+        }
+        RenewalAction::Reseal => {
+            let what = "re-encrypting values under the latest key ring epoch";
+            return Ok(Some((reseal_batch(ring, state, cluster)?, what)));
+        }
+        RenewalAction::RemoveOldEpochs => {
+            let newest = new.key_ring.pop();
+            new.key_ring = newest.into_iter().collect();
+            new.reseal += 1;
+            "removing old key ring epochs"
+        }
+        RenewalAction::RotateRoot => {
+            new.rotation = Some(rotation::after_exposure(cluster, ring, now)?);
+            new.root_exposed = false;
+            "starting a root rotation: a manager that had access to the root key has left"
+        }
+    };
+    Ok(Some((Step::replacing(cluster, new), what)))
+}
+
+/// Re-encrypts one batch of values: first those in the cluster object, then as many secrets as fit.
+fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<Step, KeyRingError> {
+    let newest = ring.newest(cluster)?;
+    let mut new = cluster.clone();
+    for sealed in old_in_cluster(&mut new, newest) {
+        *sealed = ring.reseal(cluster, cluster_object_key(cluster)?, sealed)?;
+    }
+    if new != *cluster {
+        return Ok(Step::replacing(cluster, new));
+    }
+    // Require an unchanged ring, so that no value is encrypted under an epoch that was removed.
+    let mut step = Step::default();
+    step.unless_changed(cluster);
+    let mut bytes = 0;
+    for secret in old_secrets(state, newest) {
+        if bytes > RESEAL_BATCH_BYTES {
+            break;
+        }
+        bytes += secret.encoded_len();
+        if let (Some(object), Some(sealed)) = (secret.key(), &secret.value) {
+            step.unless_changed(secret);
+            step.replace(Secret {
+                value: Some(ring.reseal(cluster, object, sealed)?),
+                ..secret.clone()
+            });
+        }
+    }
+    Ok(step)
+}
+
+/// Returns the age at which an epoch is replaced.
+fn lifetime(cluster: &Cluster) -> Duration {
+    match cluster
+        .settings
+        .as_ref()
+        .map_or(0, |settings| settings.key_rotation_ms)
+    {
+        0 => limits::KEY_ROTATION_INTERVAL,
+        set => Duration::from_millis(set),
+    }
+}
+
+/// Returns the managers that have an envelope key, with their public keys.
+pub(crate) fn envelope_recipients(state: &State) -> Vec<(NodeId, &[u8])> {
+    queries::managers(state)
+        .filter(|node| !node.envelope_key.is_empty())
+        .filter_map(|node: &Node| Some((NodeId::try_from(node.id.as_slice()).ok()?, &node.envelope_key[..])))
+        .collect()
+}
+
+/// Returns the number of values that are still encrypted under an older epoch.
+pub(crate) fn count_stale_values(state: &State) -> usize {
+    // With a single epoch there are no older values, so skip scanning the secrets.
+    let Some(cluster) = state.cluster().filter(|cluster| cluster.key_ring.len() > 1) else {
+        return 0;
+    };
+    let newest = cluster.key_ring.last().map_or(0, |last| last.epoch);
+    old_in_cluster(&mut cluster.clone(), newest).count() + old_secrets(state, newest).count()
+}
+
+/// Returns the values in the cluster object that are encrypted under an epoch before `newest`.
+fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &mut Sealed> {
+    let next_root = cluster.rotation.iter_mut().map(|rotation| &mut rotation.root_key);
+    let roots = std::iter::once(&mut cluster.root_key).chain(next_root);
+    let unlock_keys = cluster.autolock.iter_mut().flat_map(|lock| &mut lock.keys);
+    let all = roots
+        .chain(unlock_keys.map(|unlock_key| &mut unlock_key.key))
+        .flatten();
+    all.filter(move |sealed| sealed.epoch < newest)
+}
+
+/// Returns the secrets that are encrypted under an epoch before `newest`.
+fn old_secrets(state: &State, newest: u32) -> impl Iterator<Item = &Secret> {
+    state
+        .secrets()
+        .filter(move |secret| secret.value.as_ref().is_some_and(|sealed| sealed.epoch < newest))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::Authority;
+    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::change::Change as One;
+    use bulkhead_proto::wire::{Change, Precondition, Transaction};
+    use bulkhead_raft::state::{IntoObject as _, create, replace};
+
+    use super::*;
+    use crate::keys::autolock;
+    use crate::testing::{self, ring};
+
+    const NOW: i64 = 1_700_000_000_000;
+
+    fn manager(n: u8) -> Node {
+        Node {
+            id: vec![n; 16],
+            name: format!("m{n}"),
+            role: Role::Manager.into(),
+            envelope_key: ring(n).public().to_vec(),
+            ..Default::default()
+        }
+    }
+
+    fn commit(state: &mut State, preconditions: Vec<Precondition>, changes: Vec<Change>) {
+        let index = state.index() + 1;
+        let transaction = Transaction {
+            feature_version: 1,
+            at: NOW,
+            preconditions,
+            changes,
+            ..Default::default()
+        };
+        let applied = state
+            .apply(index, 1, &transaction.encode_to_vec())
+            .expect("a supported feature version");
+        assert_eq!(applied.outcome.rejection, None);
+    }
+
+    fn cluster(state: &State) -> &Cluster {
+        state.cluster().expect("a cluster")
+    }
+
+    /// Returns a state with two managers, a root, an unlock key and `secrets` secrets, some of them large.
+    fn state(secrets: u8) -> State {
+        let id = [9; 16];
+        let authority = Authority::generate(ClusterId::from_bytes(id), NOW).expect("a root");
+        let mut new = testing::cluster_of(&ring(1), id, NOW);
+        new.root_certificate = authority.root_der().to_vec();
+        let root_key = ring(1).seal_in_cluster(&new, authority.key_pkcs8());
+        new.root_key = Some(root_key.expect("sealed"));
+        let second = NodeId::from_bytes([2; 16]);
+        new.key_ring = ring(1)
+            .with_envelopes_for(&new, second, &ring(2).public())
+            .expect("enveloped");
+        new.autolock = Some(autolock::with_new_key(&new, &ring(1), &SystemEntropy).expect("locked"));
+        let mut state = State::default();
+        let nodes = [1, 2].map(|n| create(manager(n)));
+        let changes = nodes.into_iter().chain([create(new)]).collect();
+        commit(&mut state, Vec::new(), changes);
+        for n in 0..secrets {
+            let value = vec![n; if n % 5 == 0 { limits::MAX_SECRET_BYTES } else { 100 }];
+            let object = Key::new(Kind::Secret, [n + 100; 16]);
+            let secret = Secret {
+                id: vec![n + 100; 16],
+                name: format!("secret-{n}"),
+                value: Some(ring(1).seal(cluster(&state), object, &value).expect("sealed")),
+                ..Default::default()
+            };
+            commit(&mut state, Vec::new(), vec![create(secret)]);
+        }
+        state
+    }
+
+    /// Commits due steps, alternating the leader, until none is left. Returns their descriptions in order.
+    fn settle(state: &mut State, now: i64) -> Vec<&'static str> {
+        let mut done = Vec::new();
+        for step in 0..60 {
+            let leader = ring(1 + step % 2);
+            let Some((step, what)) = next_step(&leader, state, now).expect("it opens") else {
+                return done;
+            };
+            if done.last() != Some(&what) {
+                done.push(what);
+            }
+            commit(state, step.preconditions, step.changes);
+        }
+        panic!("rotation did not finish: {done:?}")
+    }
+
+    fn assert_opens(state: &State, epoch: u32) {
+        let cluster = cluster(state);
+        let epochs: Vec<u32> = cluster.key_ring.iter().map(|entry| entry.epoch).collect();
+        assert_eq!((epochs, count_stale_values(state)), (vec![epoch], 0));
+        let reader = ring(2);
+        for secret in state.secrets() {
+            let object = Key::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
+            let sealed = secret.value.as_ref().expect("a value");
+            let value = reader
+                .open(cluster, object, sealed)
+                .expect("the new epoch opens it");
+            assert!(
+                value.iter().all(|byte| *byte == secret.id[0] - 100),
+                "{}",
+                secret.name
+            );
+        }
+        let root = cluster.root_key.as_ref().expect("a root's key");
+        let object = cluster_object_key(cluster).expect("an id");
+        let pkcs8 = reader
+            .open(cluster, object, root)
+            .expect("the new epoch opens it");
+        Authority::from_parts(&cluster.root_certificate, &pkcs8).expect("the root's own key");
+        assert!(autolock::key(cluster, &reader, 1).expect("opens").is_some());
+    }
+
+    #[test]
+    fn expired_epoch_is_rotated_without_data_loss() {
+        let mut state = state(12);
+        let age = i64::try_from(limits::KEY_ROTATION_INTERVAL.as_millis()).expect("small");
+        assert_eq!(settle(&mut state, NOW + age - 1), Vec::<&str>::new());
+        assert_eq!(
+            settle(&mut state, NOW + age),
+            [
+                "starting a new key ring epoch",
+                "re-encrypting values under the latest key ring epoch",
+                "removing old key ring epochs"
+            ]
+        );
+        assert_opens(&state, 2);
+        assert_eq!(
+            cluster(&state).reseal,
+            1,
+            "managers must also re-encrypt their stores"
+        );
+        assert!(!cluster(&state).root_exposed && cluster(&state).rotation.is_none());
+    }
+
+    #[test]
+    fn former_manager_cannot_decrypt_new_values() {
+        let away =
+            |state: &mut State, change: One| commit(state, Vec::new(), vec![Change { change: Some(change) }]);
+        let mut third = manager(3);
+        for quarantined in [false, true] {
+            let mut state = state(3);
+            let ring_of_three = ring(1)
+                .with_envelopes_for(cluster(&state), NodeId::from_bytes([3; 16]), &ring(3).public())
+                .expect("enveloped");
+            let with_third = Cluster {
+                key_ring: ring_of_three,
+                ..cluster(&state).clone()
+            };
+            commit(
+                &mut state,
+                Vec::new(),
+                vec![replace(with_third), create(manager(3))],
+            );
+            assert_eq!(settle(&mut state, NOW), Vec::<&str>::new());
+            third.quarantined_at = NOW;
+            third.envelope_key.clear();
+            let key = Key::new(Kind::Node, [3; 16]);
+            match quarantined {
+                true => away(&mut state, One::Replace(third.clone().into_object())),
+                false => away(&mut state, One::Delete(key.to_wire())),
+            }
+            let done = settle(&mut state, NOW);
+            assert_eq!(done.len(), 3, "{done:?}");
+            let later = i64::try_from(ROOT_ROTATION_DELAY.as_millis()).expect("small");
+            assert_eq!(settle(&mut state, NOW + later - 1), Vec::<&str>::new());
+            assert_eq!(
+                settle(&mut state, NOW + later).len(),
+                1,
+                "the root rotation starts after the delay"
+            );
+            assert!(cluster(&state).rotation.is_some() && !cluster(&state).root_exposed);
+            assert_opens(&state, 2);
+            let secret = state.secrets().next().expect("a secret");
+            let object = Key::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
+            let opened = ring(3).open(cluster(&state), object, secret.value.as_ref().expect("a value"));
+            assert_eq!(opened, Err(KeyRingError::NoEnvelope(2)));
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Backups, and recovery from the loss of quorum.
+
+pub(crate) mod backup;
+pub(crate) mod new_epoch;

@@ -1,0 +1,278 @@
+//! Backups: a state of the cluster and the keys that decrypt its secrets, encrypted to the recovery key.
+//!
+//! A backup is written from an immutable clone of the state, so it is consistent however long it takes and
+//! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
+//! in the snapshot format.
+
+use bulkhead_identity::backup::{BackupError, Opener, SealError, Sealer};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
+use bulkhead_raft::state::{self, Decoder, SnapshotError, State};
+use prost::Message as _;
+use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::keys::key_ring::{EpochKey, KeyRing, KeyRingError};
+
+/// An error from creating a backup.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CreateBackupError {
+    /// The cluster has no recovery key, so the backup could never be decrypted.
+    #[error("the cluster has no recovery key")]
+    NoRecoveryKey,
+    /// This manager cannot decrypt the key ring.
+    #[error("this manager cannot decrypt the key ring")]
+    KeyRing(#[from] KeyRingError),
+    /// Encryption failed.
+    #[error("the backup cannot be encrypted")]
+    Seal(#[from] SealError),
+}
+
+/// Creates a backup of `state`, and returns the parts of its file.
+///
+/// # Errors
+/// See [`CreateBackupError`]. The returned iterator cannot fail.
+pub(crate) fn create_backup(
+    state: &State,
+    cluster: &Cluster,
+    ring: &KeyRing,
+    entropy: &dyn Entropy,
+    now_ms: i64,
+) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, CreateBackupError> {
+    let recovery = cluster
+        .recovery_key
+        .as_ref()
+        .ok_or(CreateBackupError::NoRecoveryKey)?;
+    let keys = ring.keys(cluster)?;
+    let header = BackupHeader {
+        cluster_id: cluster.id.clone(),
+        epoch: cluster.epoch,
+        index: state.index(),
+        at: now_ms,
+        recovery_key: recovery.public.clone(),
+        images: false,
+        feature_version: cluster.feature_version,
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let (mut sealer, head) = Sealer::begin(&header, entropy)?;
+    let manifest = encode(state, &keys);
+    let mut chunks = std::iter::once(manifest)
+        .chain(state::chunks(state).map(Zeroizing::new))
+        .peekable();
+    let sealed = std::iter::from_fn(move || {
+        let chunk = chunks.next()?;
+        Some(sealer.chunk(&chunk, chunks.peek().is_none()))
+    });
+    Ok(std::iter::once(head).chain(sealed))
+}
+
+fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
+    let keys = keys.iter().map(|(epoch, key)| BackupKey {
+        epoch: *epoch,
+        key: key.to_vec(),
+    });
+    let mut manifest = BackupManifest {
+        objects: state.count(),
+        digest: state.objects_digest().to_vec(),
+        keys: keys.collect(),
+    };
+    let encoded = Zeroizing::new(manifest.encode_to_vec());
+    manifest.keys.iter_mut().for_each(|entry| entry.key.zeroize());
+    encoded
+}
+
+/// The contents of a backup.
+#[derive(Debug)]
+pub(crate) struct Backup {
+    /// The authenticated header.
+    pub(crate) header: BackupHeader,
+    /// The state.
+    pub(crate) state: State,
+    /// The keys of the key ring, by epoch.
+    pub(crate) keys: Vec<(u32, EpochKey)>,
+}
+
+/// An error from reading a backup.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    /// The file is invalid or cannot be decrypted.
+    #[error(transparent)]
+    File(#[from] BackupError),
+    /// The state cannot be decoded.
+    #[error("the backup's state is inconsistent: {0}")]
+    State(#[from] SnapshotError),
+    /// The manifest is missing or malformed.
+    #[error("the backup's manifest cannot be decoded")]
+    Manifest,
+    /// The header does not match the state, so the file was not written by a genuine manager.
+    #[error("the backup's header does not match its state")]
+    Header,
+}
+
+/// A streaming reader for a backup file.
+#[derive(Debug)]
+pub(crate) struct Reader<'k> {
+    opener: Opener<'k>,
+    keys: Option<Vec<(u32, EpochKey)>>,
+    decoder: Option<Decoder>,
+}
+
+impl<'k> Reader<'k> {
+    /// Creates a reader that decrypts with `key`.
+    pub(crate) fn new(key: &'k RecoveryKey) -> Self {
+        Self {
+            opener: Opener::new(key),
+            keys: None,
+            decoder: None,
+        }
+    }
+
+    /// Processes the next bytes of the file.
+    ///
+    /// # Errors
+    /// See [`ReadError`]. The reader is unusable after an error.
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadError> {
+        for chunk in self.opener.push(bytes)? {
+            match (&self.keys, &mut self.decoder) {
+                (None, _) => self.keys = Some(keys(&chunk)?),
+                (Some(_), None) => self.decoder = Some(Decoder::new(&chunk)?),
+                (Some(_), Some(decoder)) => decoder.push(&chunk)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the backup, if it is complete.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub(crate) fn finish(self) -> Result<Backup, ReadError> {
+        let header = self.opener.header().cloned();
+        self.opener.finish()?;
+        let keys = self.keys.ok_or(ReadError::Manifest)?;
+        let state = self.decoder.ok_or(ReadError::Manifest)?.finish()?;
+        let header = header.ok_or(ReadError::Header)?;
+        let cluster = state.cluster().ok_or(ReadError::Header)?;
+        if (&cluster.id, cluster.epoch, state.index()) != (&header.cluster_id, header.epoch, header.index) {
+            return Err(ReadError::Header);
+        }
+        Ok(Backup { header, state, keys })
+    }
+}
+
+fn keys(manifest: &[u8]) -> Result<Vec<(u32, EpochKey)>, ReadError> {
+    let mut manifest = BackupManifest::decode(manifest).map_err(|_| ReadError::Manifest)?;
+    let keys = manifest.keys.iter_mut().map(|entry| {
+        let key = EpochKey::from_slice(&entry.key);
+        entry.key.zeroize();
+        key.map(|key| (entry.epoch, key)).ok_or(ReadError::Manifest)
+    });
+    keys.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_proto::wire::{
+        Change, Kind, RecoveryKey as Public, Secret, change::Change as Step, object::Object as Any,
+    };
+    use bulkhead_raft::state::IntoObject as _;
+    use bulkhead_raft::state::Key;
+
+    use super::*;
+    use crate::testing::{self, InitialCluster, apply};
+
+    /// Returns a cluster with a recovery key and four secrets of 400 KiB.
+    fn founded(recovery: Option<&RecoveryKey>) -> (State, KeyRing) {
+        let founded = InitialCluster::new(1_700_000_000_000);
+        let mut state = founded.state;
+        let mut cluster = state.cluster().expect("founded").clone();
+        cluster.recovery_key = recovery.map(|key| Public {
+            public: key.public().to_vec(),
+            since: 1,
+        });
+        let secrets = (1..=4_u8).map(|n| {
+            let object_key = Key::new(Kind::Secret, [n; 16]);
+            let value = founded.ring.seal(&cluster, object_key, &vec![n; 400 << 10]);
+            Step::Create(
+                Secret {
+                    id: vec![n; 16],
+                    name: format!("secret-{n}"),
+                    value: Some(value.expect("sealed")),
+                    ..Default::default()
+                }
+                .into_object(),
+            )
+        });
+        let steps = secrets.chain([Step::Replace(cluster.clone().into_object())]);
+        let changes = steps.map(|step| Change { change: Some(step) }).collect();
+        apply(&mut state, 9, changes);
+        (state, founded.ring)
+    }
+
+    fn parts(state: &State, ring: &KeyRing) -> Result<Vec<Vec<u8>>, CreateBackupError> {
+        let cluster = state.cluster().expect("founded");
+        create_backup(state, cluster, ring, &SystemEntropy, 5).map(Iterator::collect)
+    }
+
+    fn read(file: &[u8], key: &RecoveryKey) -> Result<Backup, ReadError> {
+        let mut reader = Reader::new(key);
+        for part in file.chunks(100_000) {
+            reader.push(part)?;
+        }
+        reader.finish()
+    }
+
+    #[test]
+    fn backup_round_trips_state_and_keys() {
+        let key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let (state, ring) = founded(Some(&key));
+        let parts = parts(&state, &ring).expect("made");
+        assert!(parts.len() > 3, "{} parts", parts.len());
+        let file = parts.concat();
+        assert!(!file.windows(8).any(|bytes| bytes == b"secret-1"));
+        let backup = read(&file, &key).expect("whole");
+        assert_eq!(backup.state.digest(), state.digest());
+        assert_eq!(backup.state.index(), 9);
+        let epochs: Vec<u32> = backup.keys.iter().map(|(epoch, _)| *epoch).collect();
+        assert_eq!(epochs, [1]);
+        assert_eq!((backup.header.at, backup.header.images), (5, false));
+        // Another manager, whose own key cannot decrypt any envelope.
+        let cluster = backup.state.cluster().expect("founded");
+        let object_key = Key::new(Kind::Secret, [3; 16]);
+        let Some(Any::Secret(secret)) = &backup.state.get(object_key).expect("there").object else {
+            panic!("a secret");
+        };
+        let sealed = secret.value.as_ref().expect("sealed");
+        let other = testing::ring(9).with_keys(backup.keys);
+        assert_eq!(
+            other.open(cluster, object_key, sealed).expect("opens").as_slice(),
+            vec![3; 400 << 10]
+        );
+    }
+
+    #[test]
+    fn truncated_backup_or_wrong_key_is_rejected() {
+        let key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let (state, ring) = founded(Some(&key));
+        let parts = parts(&state, &ring).expect("made");
+        let cut = parts[..parts.len() - 1].concat();
+        assert!(matches!(
+            read(&cut, &key),
+            Err(ReadError::File(BackupError::Truncated { .. }))
+        ));
+        let other = RecoveryKey::generate(&SystemEntropy).expect("random");
+        assert!(matches!(
+            read(&parts.concat(), &other),
+            Err(ReadError::File(BackupError::Key { .. }))
+        ));
+        let (none, ring) = founded(None);
+        let cluster = none.cluster().expect("founded");
+        let result = create_backup(&none, cluster, &ring, &SystemEntropy, 5).map(drop);
+        assert!(matches!(result, Err(CreateBackupError::NoRecoveryKey)));
+        let foreign_ring = testing::ring(9);
+        let cluster = state.cluster().expect("founded");
+        let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5).map(drop);
+        assert!(matches!(result, Err(CreateBackupError::KeyRing(_))));
+    }
+}

@@ -1,0 +1,347 @@
+//! Computes the state from which a cluster continues after losing its quorum, either from a backup (restore)
+//! or from one surviving manager (recover). The result is a pure function of the old state.
+//!
+//! The epoch is incremented, so managers and workers ignore managers of the old epoch. One manager becomes
+//! the only voter, with a new member id. The other managers' records and keys are deleted, as are all join
+//! tokens. The key ring and the root are rotated next, because the lost managers or anyone with the backup
+//! could decrypt them. Log indexes start far above any that the old epoch can have reached, so no version,
+//! fence or member id is reused.
+
+use bulkhead_identity::platform::environment::millis;
+use bulkhead_proto::selector::Selector;
+use bulkhead_proto::wire::{self, Change, Cluster, Node, Role, Transaction};
+use bulkhead_proto::{NodeId, limits};
+use bulkhead_raft::state::{State, create, delete, replace};
+use prost::Message as _;
+
+use crate::controllers::orchestrator::removal;
+use crate::queries;
+
+/// Number of log indexes per epoch. Lasts three years at 10,000 commits per second; a new epoch starts above
+/// the last index in any case.
+const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
+
+/// Options for starting a new epoch.
+#[derive(Debug)]
+pub(crate) struct NewEpochOptions<'a> {
+    /// The recovering manager, which keeps its node id, key and name. `None` if a new manager starts the
+    /// epoch.
+    pub(crate) keep: Option<NodeId>,
+    /// Nodes and operators that must not rejoin, by name or id.
+    pub(crate) forget: &'a [String],
+    /// The new cluster object, with a root that this manager can sign with and key ring envelopes for this
+    /// manager. The other managers' envelopes remain, which makes the leader start a key ring epoch that
+    /// excludes them and then rotate the root.
+    pub(crate) cluster: &'a Cluster,
+    /// The current time, in Unix milliseconds.
+    pub(crate) now_ms: i64,
+    /// The actor to record in the audit log.
+    pub(crate) actor: &'a str,
+}
+
+/// The result of starting a new epoch.
+#[derive(Debug)]
+pub(crate) struct NewEpoch {
+    /// The initial state of the new epoch. Its index is the manager's new Raft member id.
+    pub(crate) state: State,
+    /// A summary of the effects on the other nodes.
+    pub(crate) report: wire::RecoverySummary,
+}
+
+/// Why a node cannot be forgotten.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ForgetNodeError {
+    /// No node or operator matches the selector.
+    #[error("there is no node or operator '{0}' to forget")]
+    Unknown(String),
+    /// The selector matches several nodes.
+    #[error("'{0}' matches several nodes: {1}")]
+    Ambiguous(String, String),
+    /// The selector matches the recovering manager.
+    #[error("cannot forget '{0}': it is the manager that the cluster is recovered from")]
+    Kept(String),
+}
+
+/// Starts a new epoch. `initial_members` receives the state after the removals, and returns the records of
+/// the manager and of any other nodes to create.
+///
+/// # Errors
+/// Returns [`ForgetNodeError`], an error from `initial_members`, or an error if the state machine rejects a
+/// change.
+pub(crate) fn start_new_epoch(
+    from: &State,
+    options: NewEpochOptions<'_>,
+    initial_members: impl FnOnce(&State) -> anyhow::Result<Vec<Node>>,
+) -> anyhow::Result<NewEpoch> {
+    let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
+    let mut forgotten = Vec::new();
+    let mut changes = Vec::new();
+    for selector in options.forget {
+        let named = find(from, selector)?;
+        for node in [named].into_iter().chain(from.by_id(&named.companion_id)) {
+            anyhow::ensure!(!is_kept(node), ForgetNodeError::Kept(selector.clone()));
+            if node.role() != Role::Manager {
+                changes.extend(removal::remove_node(from, id(node), options.now_ms));
+            }
+            forgotten.push(node);
+        }
+    }
+    // A record's member id never changes, so the surviving manager gets a new record too.
+    changes.extend(queries::managers(from).map(delete));
+    changes.extend(from.join_tokens().map(delete));
+
+    let mut state = from.clone();
+    let epoch = options.cluster.epoch + 1;
+    let mut index = (epoch - 1).saturating_mul(INDEXES_PER_EPOCH).max(from.index()) + 1;
+    let transaction = |changes| Transaction {
+        feature_version: options.cluster.feature_version.max(1),
+        at: options.now_ms,
+        actor: options.actor.to_owned(),
+        changes,
+        ..Default::default()
+    };
+    for chunk in changes.chunks(limits::MAX_CHANGES) {
+        apply(&mut state, index, &transaction(chunk.to_vec()))?;
+        index += 1;
+    }
+    let return_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
+    let mut changes: Vec<Change> = vec![replace(Cluster {
+        epoch,
+        desired_voters: vec![index],
+        root_exposed: true,
+        reenroll_until: return_until,
+        ..options.cluster.clone()
+    })];
+    changes.extend(initial_members(&state)?.into_iter().map(create));
+    apply(&mut state, index, &transaction(changes))?;
+
+    let may_rejoin = |node: &&Node| {
+        let is_forgotten = forgotten.iter().any(|other| other.id == node.id);
+        matches!(node.role(), Role::Worker | Role::Standby) && node.quarantined_at == 0 && !is_forgotten
+    };
+    let report = wire::RecoverySummary {
+        epoch,
+        from_index: from.index(),
+        index,
+        reenroll_until: return_until,
+        managers: sorted_names(queries::managers(from).filter(|node| !is_kept(node))),
+        workers: sorted_names(from.nodes().filter(may_rejoin)),
+        forgotten: forgotten.iter().map(|node| node.name.clone()).collect(),
+        join_tokens: u32::try_from(from.join_tokens().count()).unwrap_or(u32::MAX),
+        new_root: from.cluster().map(|cluster| &cluster.root_certificate)
+            != Some(&options.cluster.root_certificate),
+    };
+    Ok(NewEpoch { state, report })
+}
+
+/// Applies a transaction to a state that no replica holds yet. A rejection is an error.
+pub(crate) fn apply(state: &mut State, index: u64, transaction: &Transaction) -> anyhow::Result<()> {
+    let applied = state.apply(index, 0, &transaction.encode_to_vec())?;
+    match applied.outcome.rejection {
+        None => Ok(()),
+        Some(rejection) => anyhow::bail!("the cluster state rejects the change: {}", rejection.detail),
+    }
+}
+
+fn sorted_names<'a>(nodes: impl Iterator<Item = &'a Node>) -> Vec<String> {
+    let mut names: Vec<String> = nodes.map(|node| node.name.clone()).collect();
+    names.sort();
+    names
+}
+
+fn id(node: &Node) -> NodeId {
+    NodeId::try_from(node.id.as_slice()).expect("a stored object has a valid id")
+}
+
+fn find<'a>(state: &'a State, selector: &str) -> Result<&'a Node, ForgetNodeError> {
+    let parsed = Selector::parse(selector);
+    let named = || selector.chars().take(limits::MAX_NAME_CHARS).collect();
+    let mut found = state
+        .nodes()
+        .filter(|node| parsed.matches(&node.id, Some(if node.holds_name() { &node.name } else { "" })));
+    match (found.next(), found.next()) {
+        (Some(node), None) => Ok(node),
+        (None, _) => Err(ForgetNodeError::Unknown(named())),
+        (Some(one), Some(other)) => {
+            let each = [one, other].map(|node| format!("{} ({})", node.name, id(node)));
+            Err(ForgetNodeError::Ambiguous(named(), each.join(" and ")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{JoinToken, NodeKey, Task, TaskState, TaskStatus};
+
+    use super::*;
+    use crate::ca::bootstrap::record;
+    use crate::testing::{InitialCluster, apply};
+
+    const NOW: i64 = 1_700_000_000_000;
+
+    fn key(n: u8) -> NodeKey {
+        NodeKey {
+            key_id: vec![n; 32],
+            ..Default::default()
+        }
+    }
+
+    fn node(n: u8, role: bulkhead_proto::Role, name: &str) -> Node {
+        record(NodeId::from_bytes([n; 16]), role, name.into(), key(n), NOW)
+    }
+
+    /// Returns a cluster with manager 1, operator `admin`, managers 3 and 4, workers 5 and 6, standby 8 and
+    /// two join tokens. Worker 6 has a task.
+    fn fixture() -> InitialCluster {
+        use bulkhead_proto::Role::{Manager, Standby, Worker};
+        let mut founded = InitialCluster::new(NOW);
+        let join_tokens = [1_u8, 2].map(|n| {
+            create(JoinToken {
+                id: vec![n; 16],
+                ..Default::default()
+            })
+        });
+        let nodes = [
+            node(3, Manager, "manager-2"),
+            node(4, Manager, "manager-3"),
+            node(5, Worker, "worker-1"),
+            node(6, Worker, "worker-2"),
+            node(8, Standby, "standby-1"),
+        ]
+        .map(create);
+        let service = create(wire::Service {
+            id: vec![7; 16],
+            versions: vec![wire::ServiceVersion {
+                number: 1,
+                spec: Some(wire::ServiceSpec {
+                    name: "web".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        let task = create(Task {
+            id: vec![8; 16],
+            service_id: vec![7; 16],
+            node_id: vec![6; 16],
+            status: Some(TaskStatus {
+                state: TaskState::Running.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let all = nodes.into_iter().chain(join_tokens).chain([service, task]);
+        apply(&mut founded.state, 20, all.collect());
+        founded
+    }
+
+    fn epoch_options<'a>(founded: &'a InitialCluster, forget: &'a [String]) -> NewEpochOptions<'a> {
+        let cluster = founded.state.cluster().expect("a cluster");
+        NewEpochOptions {
+            keep: Some(founded.node),
+            forget,
+            cluster,
+            now_ms: NOW,
+            actor: "local/0",
+        }
+    }
+
+    fn own(founded: &InitialCluster) -> Node {
+        founded.state.node(founded.node).expect("listed").clone()
+    }
+
+    fn recovered(founded: &InitialCluster, forget: &[&str]) -> anyhow::Result<NewEpoch> {
+        let forget: Vec<String> = forget.iter().map(|name| (*name).to_owned()).collect();
+        start_new_epoch(&founded.state, epoch_options(founded, &forget), |_| {
+            Ok(vec![own(founded)])
+        })
+    }
+
+    #[test]
+    fn recovery_keeps_one_manager_with_new_member_id() {
+        let founded = fixture();
+        let outcome = recovered(&founded, &[]).expect("recovered");
+        let cluster = outcome.state.cluster().expect("a cluster");
+        assert_eq!((cluster.epoch, outcome.report.epoch), (2, 2));
+        let managers: Vec<&Node> = queries::managers(&outcome.state).collect();
+        let [manager] = managers.as_slice() else {
+            panic!("{managers:?}");
+        };
+        assert_eq!(manager.member_id, outcome.report.index);
+        assert!(outcome.report.index > INDEXES_PER_EPOCH && outcome.state.index() == outcome.report.index);
+        assert_eq!(cluster.desired_voters, [outcome.report.index]);
+        assert_eq!(
+            manager.keys,
+            own(&founded).keys,
+            "it keeps its key and certificate"
+        );
+        assert_eq!(outcome.state.join_tokens().count(), 0);
+        assert!(cluster.root_exposed && cluster.reenroll_until > NOW);
+        let report = outcome.report;
+        assert_eq!(report.managers, ["manager-2", "manager-3"]);
+        assert_eq!(report.workers, ["standby-1", "worker-1", "worker-2"]);
+        assert_eq!((report.join_tokens, report.from_index), (2, 20));
+    }
+
+    #[test]
+    fn repeated_recovery_never_reuses_indexes() {
+        let founded = fixture();
+        let first = recovered(&founded, &[]).expect("recovered");
+        let again = InitialCluster {
+            state: first.state,
+            ..founded
+        };
+        let second = recovered(&again, &[]).expect("recovered");
+        assert!(second.report.index > first.report.index);
+        assert_eq!(second.state.cluster().expect("a cluster").epoch, 3);
+    }
+
+    #[test]
+    fn forgotten_nodes_are_removed_and_their_tasks_lost() {
+        let founded = fixture();
+        let outcome = recovered(&founded, &["worker-2", "admin", "manager-2"]).expect("recovered");
+        let names: Vec<&str> = outcome.state.nodes().map(|node| node.name.as_str()).collect();
+        assert_eq!(names, ["manager-1", "worker-1", "standby-1"]);
+        let task = outcome
+            .state
+            .task(bulkhead_proto::TaskId::from_bytes([8; 16]))
+            .expect("its record stays");
+        assert_eq!(task.status.as_ref().map(TaskStatus::state), Some(TaskState::Lost));
+        assert_eq!(outcome.report.workers, ["standby-1", "worker-1"]);
+        let by_id = NodeId::from_bytes([5; 16]).to_string();
+        assert_eq!(
+            recovered(&founded, &[&by_id])
+                .expect("recovered")
+                .report
+                .forgotten,
+            ["worker-1"]
+        );
+    }
+
+    #[test]
+    fn forgetting_unknown_or_recovering_node_fails() {
+        let founded = fixture();
+        let refused = |name| recovered(&founded, &[name]).expect_err("refused").downcast();
+        assert!(matches!(refused("worker-9"), Ok(ForgetNodeError::Unknown(name)) if name == "worker-9"));
+        assert!(matches!(refused("manager-1"), Ok(ForgetNodeError::Kept(name)) if name == "manager-1"));
+    }
+
+    #[test]
+    fn restore_replaces_all_managers() {
+        let founded = fixture();
+        let outcome = start_new_epoch(
+            &founded.state,
+            NewEpochOptions {
+                keep: None,
+                ..epoch_options(&founded, &[])
+            },
+            |state| {
+                assert_eq!(queries::managers(state).count(), 0, "its name is free");
+                Ok(vec![node(9, bulkhead_proto::Role::Manager, "manager-1")])
+            },
+        );
+        let outcome = outcome.expect("recovered");
+        assert_eq!(outcome.report.managers, ["manager-1", "manager-2", "manager-3"]);
+    }
+}

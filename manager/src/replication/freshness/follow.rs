@@ -1,0 +1,173 @@
+//! The loop that keeps a replica fresh, and the handle through which other modules check that it is.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::Clock;
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
+use bulkhead_raft::Replica;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::clocks::is_skewed;
+use super::{ClockMonitor, Freshness};
+use crate::api::status_error;
+use crate::replication::peers::Peers;
+
+/// The requests also carry clock readings, which expire after two seconds.
+const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay between read index requests while there is no leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Handle for checking whether this manager's replica is fresh. Clones share their state.
+#[derive(Debug, Clone)]
+pub struct FreshnessMonitor {
+    state: Arc<Mutex<Freshness>>,
+    replica: Replica,
+    clock: Arc<dyn Clock>,
+    clocks: Arc<ClockMonitor>,
+    dropped: Arc<Notify>,
+}
+
+impl FreshnessMonitor {
+    /// Creates a monitor. The replica is stale until [`FreshnessMonitor::follow`] gets a response from the
+    /// leader.
+    pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
+        FreshnessMonitor {
+            state: Arc::new(Mutex::new(Freshness::new(replica.freshness()))),
+            replica,
+            clock,
+            clocks: Arc::default(),
+            dropped: Arc::default(),
+        }
+    }
+
+    /// Resolves once the leader reports that the root of this manager's certificate was rotated out. Wakes
+    /// only one waiter.
+    pub async fn root_dropped(&self) {
+        self.dropped.notified().await;
+    }
+
+    /// Returns whether the replica is recent enough to base decisions on.
+    pub fn is_fresh(&self) -> bool {
+        self.state().is_fresh(self.clock.monotonic())
+    }
+
+    /// Returns the time since the replica became stale, or `Duration::MAX` if it was never fresh.
+    pub(crate) fn time_since_fresh(&self) -> Duration {
+        let now = self.clock.monotonic();
+        let until = self.state().fresh_until();
+        until.map_or(Duration::MAX, |until| now.saturating_sub(until))
+    }
+
+    /// Returns how long the replica has been stale: zero while it is fresh, and the process uptime if it was
+    /// never fresh.
+    pub(crate) fn stale_for(&self) -> Duration {
+        self.time_since_fresh().min(self.clock.monotonic())
+    }
+
+    /// Returns the length of the current or recently ended stale period, or `Duration::MAX` just after
+    /// startup.
+    pub(crate) fn stale_duration(&self) -> Duration {
+        self.state().stale_duration(self.clock.monotonic())
+    }
+
+    /// Returns whether this manager is the leader and its clock is skewed. If so, it must not evaluate expiry
+    /// times while it transfers leadership.
+    pub fn is_clock_skewed(&self) -> bool {
+        is_skewed(self.clocks.own_ahead_ms(self.clock.monotonic()))
+    }
+
+    /// Returns the clock samples of the nodes.
+    pub fn clocks(&self) -> &ClockMonitor {
+        &self.clocks
+    }
+
+    /// Requests a read index and waits until it is applied, so that the replica reflects everything committed
+    /// before the call. Returns `false` on failure or timeout.
+    pub(crate) async fn catch_up(&self, peers: &Peers) -> bool {
+        let caught_up = async {
+            let index = self.read_index(peers).await?.index;
+            self.replica.wait_applied(index).await;
+            Some(())
+        };
+        matches!(timeout(self.replica.freshness(), caught_up).await, Ok(Some(())))
+    }
+
+    /// Like [`FreshnessMonitor::catch_up`], but retries long enough to outlast a leader election.
+    pub(crate) async fn catch_up_with_retry(&self, peers: &Peers) -> bool {
+        let end = Instant::now() + self.replica.freshness();
+        while !self.catch_up(peers).await {
+            if Instant::now() + RETRY_INTERVAL >= end {
+                return false;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Polls the leader for read indexes until `stop` is canceled.
+    pub(crate) async fn follow(self, peers: Peers, stop: CancellationToken) {
+        let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() * 3 / 10));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // Requests run concurrently, so that a slow response does not delay the next request.
+        let mut requests = JoinSet::new();
+        loop {
+            // Cancel-safe: a tick or a finished request that is not handled now is handled in the next
+            // iteration.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                Some(_) = requests.join_next() => {}
+                _ = ticks.tick() => {
+                    let (fresh, peers) = (self.clone(), peers.clone());
+                    requests.spawn(async move { fresh.poll_leader(&peers).await });
+                }
+            }
+        }
+    }
+
+    async fn poll_leader(&self, peers: &Peers) {
+        let sent_at = self.clock.monotonic();
+        let Ok(Some(response)) = timeout(self.replica.freshness(), self.read_index(peers)).await else {
+            return;
+        };
+        // Stay stale while the clock is skewed: this manager would accept expired credentials or reject valid
+        // ones.
+        if !is_skewed(response.ahead_ms) {
+            self.state().record_read_index(sent_at, response.index);
+        } else if self.clocks.should_log_skew(sent_at) {
+            tracing::error!(
+                ahead_ms = response.ahead_ms,
+                "this manager's clock differs from the other managers' clocks, so it rejects requests; \
+                 set its clock"
+            );
+        }
+    }
+
+    /// Returns the read index and this manager's clock offset from the median. A leader with a skewed clock
+    /// keeps responding until it has transferred leadership, so that the cluster stays available.
+    async fn read_index(&self, peers: &Peers) -> Option<ReadIndexResponse> {
+        let leader = self.replica.leadership().borrow().leader?;
+        if leader == self.replica.member() {
+            let index = self.replica.read_index().await.ok()?;
+            return Some(ReadIndexResponse { index, ahead_ms: 0 });
+        }
+        let now = self.clock.now_ms();
+        let response = peers.client(leader)?.read_index(ReadIndexRequest { now }).await;
+        if response.as_ref().err().and_then(status_error::code) == Some(Code::NotReady) {
+            self.dropped.notify_one();
+        }
+        Some(response.ok()?.into_inner())
+    }
+
+    /// Locks the freshness state and updates it with the replica's applied index.
+    fn state(&self) -> MutexGuard<'_, Freshness> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.record_applied(self.replica.index());
+        state
+    }
+}

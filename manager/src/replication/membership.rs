@@ -1,0 +1,441 @@
+//! Decides which managers vote: when a learner joins the quorum, and when a voter leaves it.
+//!
+//! The desired voters are replicated state (`Cluster.desired_voters`), and the leader moves the Raft
+//! configuration toward them one step at a time. A manager becomes a desired voter only after it has
+//! committed that it can open the latest key ring epoch, because a quorum that cannot decrypt secrets would
+//! be useless.
+
+pub(crate) mod gate;
+mod watched;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::wire::{Availability, Node, NodeStatus, Role as WireRole};
+use bulkhead_proto::{Code, Role};
+use bulkhead_raft::Members;
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use crate::api::status_error::failed_precondition;
+use crate::ca::role_of;
+use crate::controllers::orchestrator::Step;
+use crate::queries;
+
+/// The leader's next membership action.
+#[derive(Debug, PartialEq)]
+enum MembershipAction {
+    /// Commit a change to the desired state.
+    Commit(Step),
+    /// Change the Raft configuration to these voters, and remove members that have no record.
+    Reconcile {
+        /// The desired voters.
+        voters: BTreeSet<u64>,
+        /// The learners and voters to remove.
+        to_remove: BTreeSet<u64>,
+    },
+}
+
+/// Returns the leader's next action, or `None` if the Raft configuration matches the desired state.
+fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
+    let cluster = state.cluster()?;
+    let desired: BTreeSet<u64> = cluster.desired_voters.iter().copied().collect();
+    let managers = managers(state);
+    let all: BTreeSet<u64> = raft.voters.union(&raft.learners).copied().collect();
+    let newest = cluster.key_ring.iter().map(|epoch| epoch.epoch).max();
+    let ready = managers.iter().filter(|(member, node)| {
+        let holds_ring = Some(node.opened_epoch) >= newest && !node.envelope_key.is_empty();
+        all.contains(member) && holds_ring && !is_leaving(node)
+    });
+    let mut next: BTreeSet<u64> = ready.map(|(member, _)| *member).collect();
+    // A voter whose record is gone was removed on purpose.
+    next.extend(desired.iter().filter(|member| managers.contains_key(member)));
+    if next.is_empty() {
+        return None; // never plan a cluster without voters, whatever the state contains
+    }
+    if next != desired {
+        let mut new = cluster.clone();
+        new.desired_voters = next.into_iter().collect();
+        return Some(MembershipAction::Commit(Step::replacing(cluster, new)));
+    }
+    let votes = |member| desired.contains(member) || raft.voters.contains(member);
+    if let Some((_, node)) = managers.iter().find(|(id, node)| is_leaving(node) && !votes(*id)) {
+        return Some(MembershipAction::Commit(remove_or_demote(node)));
+    }
+    // A joining learner has a record, so a member without one has left.
+    let mut departed = all;
+    departed.retain(|member| !managers.contains_key(member));
+    let settled = raft.voters == desired && !raft.joint && departed.is_empty();
+    (!settled).then_some(MembershipAction::Reconcile {
+        voters: desired,
+        to_remove: departed,
+    })
+}
+
+/// Why a manager may not leave.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LeaveError {
+    /// No manager has this member id.
+    #[error("member {0} is not a manager of this cluster")]
+    Unknown(u64),
+    /// The cluster would have no voters left.
+    #[error("it is the last manager, and a cluster needs at least one")]
+    Last,
+    /// Too few of the remaining managers are reachable to form a quorum.
+    #[error("only {alive} of the {voters} remaining managers are reachable; a quorum needs {needed}")]
+    Quorum {
+        /// Number of remaining voters.
+        voters: usize,
+        /// Number of remaining voters that are reachable.
+        alive: usize,
+        /// Quorum size of the remaining voters.
+        needed: usize,
+    },
+}
+
+/// Plans a manager's departure: removes it from the desired voters and from the key ring's recipients.
+fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, LeaveError> {
+    let cluster = state.cluster().ok_or(LeaveError::Unknown(member))?;
+    let managers = managers(state);
+    let node = managers.get(&member).ok_or(LeaveError::Unknown(member))?;
+    let mut next: BTreeSet<u64> = cluster.desired_voters.iter().copied().collect();
+    next.remove(&member);
+    let (voters, needed) = (next.len(), next.len() / 2 + 1);
+    let alive = next.intersection(alive).count();
+    if voters == 0 {
+        return Err(LeaveError::Last);
+    }
+    if alive < needed {
+        return Err(LeaveError::Quorum {
+            voters,
+            alive,
+            needed,
+        });
+    }
+    // A former manager's envelope makes the leader rotate the key ring and the root. Removing it skips the
+    // rotation.
+    let mut new = cluster.clone();
+    if node.skip_key_rotation {
+        for epoch in &mut new.key_ring {
+            epoch.envelopes.retain(|envelope| envelope.node_id != node.id);
+        }
+    }
+    new.desired_voters = next.into_iter().collect();
+    let mut step = Step::replacing(cluster, new);
+    step.replace(Node {
+        availability: Availability::Drain.into(),
+        opened_epoch: 0,
+        envelope_key: Vec::new(),
+        ..Node::clone(node)
+    });
+    Ok(step)
+}
+
+/// Plans readmitting a manager that lost its store, as a new member that has acknowledged nothing. Returns
+/// `None` if that was already done.
+///
+/// # Errors
+/// Fails if the manager is unknown or leaving, the store id is malformed, or the old member is still
+/// reachable.
+pub(crate) fn readmit(
+    state: &State,
+    node: &[u8],
+    store: &[u8],
+    alive: &BTreeSet<u64>,
+) -> Result<Option<Step>, Status> {
+    let again = "empty its data directory, and join it again with a join token";
+    let Some(record) = queries::managers(state).find(|manager| manager.id == node) else {
+        return Err(failed_precondition(
+            Code::Denied,
+            "the cluster lists no such manager",
+            again,
+        ));
+    };
+    if store.len() != 16 {
+        let hint = "use managers of the same version";
+        return Err(failed_precondition(
+            Code::Invalid,
+            "a store id must have 16 bytes",
+            hint,
+        ));
+    }
+    if record.store == store {
+        return Ok(None);
+    }
+    if is_leaving(record) {
+        return Err(failed_precondition(
+            Code::Denied,
+            "this manager is leaving the quorum",
+            again,
+        ));
+    }
+    if let Some(member) = alive.get(&record.member_id) {
+        return Err(failed_precondition(
+            Code::NotReady,
+            format!(
+                "member {member} is still reachable: a process with this manager's key is running or has just \
+             exited"
+            ),
+            "the caller retries automatically; if another process is running with this key, stop it",
+        ));
+    }
+    let new = Node {
+        store: store.to_vec(),
+        // The new member reports these again.
+        opened_epoch: 0,
+        resealed: 0,
+        ..record.clone()
+    };
+    Ok(Some(Step::replacing(record, new)))
+}
+
+/// Checks against the node records whether a manager may be demoted. The leader checks again when the manager
+/// leaves.
+///
+/// # Errors
+/// Returns [`LeaveError`] if the remaining managers would have no quorum.
+pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), LeaveError> {
+    let alive = queries::managers(state).filter(|node| node.status() != NodeStatus::Down);
+    leave(state, member, &alive.map(|node| node.member_id).collect()).map(drop)
+}
+
+/// Returns whether a manager is leaving. A manager runs no tasks, so draining it has this meaning.
+fn is_leaving(node: &Node) -> bool {
+    node.availability() == Availability::Drain
+}
+
+/// Deletes the record of a manager that no longer votes, which revokes its keys. A manager that is being
+/// demoted becomes a standby instead, and keeps only its standby key.
+fn remove_or_demote(node: &Node) -> Step {
+    let mut keys = node.keys.clone();
+    keys.retain(|key| role_of(key) == Some(Role::Standby));
+    if node.wanted_role() != WireRole::Standby || keys.is_empty() {
+        return Step::deleting(node);
+    }
+    let standby = Node {
+        role: WireRole::Standby.into(),
+        wanted_role: WireRole::Unspecified.into(),
+        availability: Availability::Active.into(),
+        status: NodeStatus::Unknown.into(),
+        keys,
+        skip_key_rotation: false,
+        // While leaving, the manager may have reported again that it can open the key ring.
+        opened_epoch: 0,
+        envelope_key: Vec::new(),
+        unlock_key_generation: 0,
+        resealed: 0,
+        store: Vec::new(),
+        ..node.clone()
+    };
+    Step::replacing(node, standby)
+}
+
+fn managers(state: &State) -> BTreeMap<u64, &Node> {
+    queries::managers(state)
+        .map(|node| (node.member_id, node))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Cluster;
+    use bulkhead_proto::wire::{self, Role};
+    use bulkhead_raft::state::{create, replace};
+    use prost::Message as _;
+
+    use super::*;
+    use crate::api::status_error::code;
+
+    fn manager(member: u64, opened: u32) -> wire::Change {
+        let node = Node {
+            id: vec![u8::try_from(member).expect("small"); 16],
+            name: format!("manager-{member}"),
+            role: Role::Manager.into(),
+            member_id: member,
+            envelope_key: if opened > 0 { vec![1; 32] } else { Vec::new() },
+            opened_epoch: opened,
+            ..Default::default()
+        };
+        create(node)
+    }
+
+    /// Returns a cluster at key ring epoch 1 with the given (member id, opened epoch) managers.
+    fn state(wanted: &[u64], managers: &[(u64, u32)]) -> State {
+        let cluster = Cluster {
+            id: vec![9; 16],
+            key_ring: vec![wire::KeyRingEpoch {
+                epoch: 1,
+                // A manager with an envelope key must have its envelope.
+                envelopes: (1..=3)
+                    .map(|node| wire::Envelope {
+                        node_id: vec![node; 16],
+                        ..Default::default()
+                    })
+                    .collect(),
+                ..Default::default()
+            }],
+            desired_voters: wanted.to_vec(),
+            ..Default::default()
+        };
+        // A manager's member id is the index of the entry that creates it, so use one entry each, in order.
+        let state = managers.iter().fold(State::default(), |state, (member, opened)| {
+            apply(state, vec![manager(*member, *opened)])
+        });
+        apply(state, vec![create(cluster)])
+    }
+
+    fn apply(mut state: State, changes: Vec<wire::Change>) -> State {
+        let transaction = wire::Transaction {
+            feature_version: 1,
+            request_id: vec![u8::try_from(state.index()).expect("small") + 1; 16],
+            changes,
+            ..Default::default()
+        };
+        let index = state.index() + 1;
+        let applied = state
+            .apply(index, 1, &transaction.encode_to_vec())
+            .expect("a supported feature version");
+        assert_eq!(applied.outcome.rejection, None);
+        state
+    }
+
+    fn raft(configurations: &[&[u64]], all: &[u64]) -> Members {
+        Members {
+            voters: configurations.concat().into_iter().collect(),
+            joint: configurations.len() > 1,
+            learners: all.iter().copied().collect(),
+            ..Members::default()
+        }
+    }
+
+    /// Applies planned commits until the plan is a reconciliation or nothing.
+    fn settle(mut state: State, raft: &Members) -> (State, Option<MembershipAction>) {
+        for _ in 0..4 {
+            match plan(&state, raft) {
+                Some(MembershipAction::Commit(step)) => state = apply(state, step.changes),
+                other => return (state, other),
+            }
+        }
+        panic!("the plan never settles")
+    }
+
+    fn reconcile(voters: &[u64], strangers: &[u64]) -> Option<MembershipAction> {
+        Some(MembershipAction::Reconcile {
+            voters: voters.iter().copied().collect(),
+            to_remove: strangers.iter().copied().collect(),
+        })
+    }
+
+    #[test]
+    fn plan_covers_membership_transitions() {
+        let check = |what: &str, state: State, raft: Members, expected: Option<MembershipAction>| {
+            assert_eq!(settle(state, &raft).1, expected, "{what}");
+        };
+        check("settled", state(&[1], &[(1, 1)]), raft(&[&[1]], &[1]), None);
+        check(
+            "a learner that opened the key ring votes",
+            state(&[1], &[(1, 1), (2, 1)]),
+            raft(&[&[1]], &[1, 2]),
+            reconcile(&[1, 2], &[]),
+        );
+        check(
+            "a learner that did not waits",
+            state(&[1], &[(1, 1), (2, 0)]),
+            raft(&[&[1]], &[1, 2]),
+            None,
+        );
+        check(
+            "a manager that Raft does not know yet waits",
+            state(&[1], &[(1, 1), (2, 1)]),
+            raft(&[&[1]], &[1]),
+            None,
+        );
+        check(
+            "a joint configuration left by a crash is flattened",
+            state(&[1, 2], &[(1, 1), (2, 1)]),
+            raft(&[&[1], &[1, 2]], &[1, 2]),
+            reconcile(&[1, 2], &[]),
+        );
+        check(
+            "a removed manager leaves",
+            state(&[1, 2, 3], &[(1, 1), (2, 1)]),
+            raft(&[&[1, 2, 3]], &[1, 2, 3]),
+            reconcile(&[1, 2], &[3]),
+        );
+        check(
+            "never a cluster without voters",
+            state(&[7], &[]),
+            raft(&[&[7]], &[7]),
+            None,
+        );
+    }
+
+    #[test]
+    fn readmitted_manager_replaces_its_old_member() {
+        let three = || state(&[1, 2, 3], &[(1, 1), (2, 1), (3, 1)]);
+        let try_readmit = |state: &State, node: u8, store: &[u8], alive: &[u64]| {
+            readmit(state, &[node; 16], store, &alive.iter().copied().collect())
+        };
+        let error_code = |node, store: &[u8], alive: &[u64]| {
+            code(&try_readmit(&three(), node, store, alive).expect_err("refused"))
+                .expect("an error with a code")
+        };
+        assert_eq!(error_code(4, &[7; 16], &[1, 2]), Code::Denied);
+        assert_eq!(error_code(3, &[7; 15], &[1, 2]), Code::Invalid);
+        assert_eq!(error_code(3, &[7; 16], &[1, 2, 3]), Code::NotReady);
+
+        let planned = try_readmit(&three(), 3, &[7; 16], &[1, 2]).expect("readmitted");
+        let taken = apply(three(), planned.expect("to be committed").changes);
+        // A retry changes nothing. A different store id counts as another loss.
+        assert_eq!(
+            try_readmit(&taken, 3, &[7; 16], &[1, 2]).expect("readmitted"),
+            None
+        );
+        let again = try_readmit(&taken, 3, &[8; 16], &[1, 2]).expect("readmitted");
+        assert!(again.is_some());
+        let record = managers(&taken).into_values().find(|node| node.id == [3; 16]);
+        let record = record.expect("its record").clone();
+        assert!(record.member_id > 3 && record.opened_epoch == 0);
+
+        let (left, step) = settle(taken, &raft(&[&[1, 2, 3]], &[1, 2, 3]));
+        assert_eq!(step, reconcile(&[1, 2], &[3]), "the former member leaves");
+        let fresh = record.member_id;
+        let learns = raft(&[&[1, 2]], &[1, 2, fresh]);
+        let (left, step) = settle(left, &learns);
+        assert_eq!(step, None, "the new member has not opened the key ring yet");
+        let proved = managers(&left)[&fresh].clone();
+        let proved = Node {
+            opened_epoch: 1,
+            ..proved
+        };
+        let left = apply(left, vec![replace(proved)]);
+        assert_eq!(settle(left, &learns).1, reconcile(&[1, 2, fresh], &[]));
+    }
+
+    #[test]
+    fn leaving_manager_is_not_made_a_voter_again() {
+        let three = state(&[1, 2, 3], &[(1, 1), (2, 1), (3, 1)]);
+        let step = leave(&three, 3, &[1, 2, 3].into()).expect("it may leave");
+        let (left, step) = settle(apply(three, step.changes), &raft(&[&[1, 2, 3]], &[1, 2, 3]));
+        assert_eq!(step, reconcile(&[1, 2], &[]));
+        // Once it no longer votes, its record is deleted, and then the member is removed.
+        let (left, step) = settle(left, &raft(&[&[1, 2]], &[1, 2, 3]));
+        assert_eq!(step, reconcile(&[1, 2], &[3]));
+        assert!(!managers(&left).contains_key(&3));
+    }
+
+    #[test]
+    fn leave_that_would_lose_quorum_is_rejected() {
+        let two = state(&[1, 2], &[(1, 1), (2, 1)]);
+        let lost = LeaveError::Quorum {
+            voters: 1,
+            alive: 0,
+            needed: 1,
+        };
+        assert_eq!(leave(&two, 2, &[2].into()), Err(lost));
+        assert_eq!(
+            leave(&state(&[1], &[(1, 1)]), 1, &[1].into()),
+            Err(LeaveError::Last)
+        );
+        assert_eq!(leave(&two, 9, &[1].into()), Err(LeaveError::Unknown(9)));
+    }
+}

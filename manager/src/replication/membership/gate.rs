@@ -1,0 +1,98 @@
+//! Executes the decisions of [`plan`]: the leader's membership loop, and its handling of leave requests.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_proto::Code;
+use bulkhead_raft::{MembershipError, ReconcileProgress, Replica};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::watched::ManagerMonitor;
+use super::{LeaveError, MembershipAction, plan};
+use crate::api::status_error::{contention_error, failed_precondition, no_quorum, propose_error_status};
+use crate::context::Context;
+use crate::ticker::Ticker;
+
+/// Interval for detecting changes that have no log entry, such as a member becoming reachable again.
+const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Handles a manager's leave request by removing it from the desired voters. The loop then updates Raft.
+pub(crate) async fn leave(context: &Context, member: u64) -> Result<(), Status> {
+    let (term, replica) = (leading(context)?, &context.replica);
+    let members = replica.members();
+    if member == replica.member() && members.voters.len() > 1 {
+        replica.transfer_leadership(None).await;
+        let why = "the leader must transfer leadership before it leaves";
+        return Err(no_quorum(why, "try again in a moment"));
+    }
+    let step = super::leave(&replica.state(), member, &members.alive).map_err(|error| {
+        let hint = match error {
+            LeaveError::Unknown(_) => "`bulkhead node ls` shows the managers",
+            LeaveError::Last => "to destroy the cluster, delete this manager's data directory",
+            LeaveError::Quorum { .. } => "restore the other managers first, or add a manager",
+        };
+        failed_precondition(Code::Unsafe, error.to_string(), hint)
+    })?;
+    let proposed = context.proposer.propose_in_term(term, step).await;
+    match proposed.map_err(|error| propose_error_status(&error))?.rejection {
+        None => Ok(()),
+        Some(_) => Err(contention_error()),
+    }
+}
+
+/// Reconciles the Raft membership while this manager is the leader, until `stop` is canceled.
+pub(crate) async fn run(context: Arc<Context>, stop: CancellationToken) {
+    let replica = &context.replica;
+    let (mut ticker, mut applied) = (Ticker::new(RESYNC_INTERVAL, &stop), replica.applied());
+    let mut monitor = ManagerMonitor::default();
+    while let Some(tick) = ticker.next_or_applied(&mut applied).await {
+        let Some(term) = context.leading() else {
+            monitor = ManagerMonitor::default();
+            continue;
+        };
+        let (state, members) = (replica.state(), replica.members());
+        if tick.is_periodic {
+            monitor.observe(&state, &members);
+        }
+        let step = monitor.status(&state, &members);
+        let step = step.or_else(|| monitor.evict_overdue(&state, replica.member(), &members));
+        match step
+            .map(MembershipAction::Commit)
+            .or_else(|| plan(&state, &members))
+        {
+            None => {}
+            Some(MembershipAction::Commit(step)) => {
+                // A rejected or failed proposal is planned again on the next tick.
+                let proposed = context.proposer.propose_in_term(term, step).await;
+                tracing::debug!(?proposed, "proposed a change to the managers' records");
+            }
+            Some(MembershipAction::Reconcile { voters, to_remove }) => {
+                if let Err(error) = reconcile(replica, &voters, to_remove).await {
+                    tracing::debug!(%error, "the managers' membership will be checked again");
+                }
+            }
+        }
+    }
+}
+
+async fn reconcile(
+    replica: &Replica,
+    voters: &BTreeSet<u64>,
+    to_remove: BTreeSet<u64>,
+) -> Result<(), MembershipError> {
+    while replica.reconcile_voters(voters).await? == ReconcileProgress::Moved {
+        tracing::info!(?voters, "the voters changed");
+    }
+    for member in to_remove {
+        replica.remove_learner(member).await?;
+    }
+    Ok(())
+}
+
+/// Returns the current term if this manager is the leader, and an error otherwise.
+pub(crate) fn leading(context: &Context) -> Result<u64, Status> {
+    let refusal = || no_quorum("this manager is not the leader", "send the request to the leader");
+    context.leading().ok_or_else(refusal)
+}

@@ -1,0 +1,95 @@
+//! Connections to the other managers: one mTLS connection each, shared by all manager-to-manager RPCs.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_identity::{Identity, PinnedKeys};
+use bulkhead_proto::wire::peer_client::PeerClient;
+use bulkhead_proto::{MemberId, limits};
+use bulkhead_raft::transport::{Dial, DialError};
+use bulkhead_raft::{Member, Replica};
+use tonic::transport::Channel;
+
+use crate::image_store;
+
+/// Connection cache by member id. A connection is replaced when the member's address or this node's
+/// credentials change. The node id is verified on connect, so another machine that takes over an address is
+/// rejected.
+#[derive(Debug, Clone)]
+pub(crate) struct Dialer {
+    identity: Identity,
+    known: PinnedKeys,
+    channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
+}
+
+/// The dialed member, the generation of the credentials used, and the channel.
+type CachedChannel = (Member, u64, Channel);
+
+impl Dialer {
+    /// Creates a dialer that connects as `identity` and verifies managers against the keys in `known`.
+    pub(crate) fn new(identity: Identity, known: PinnedKeys) -> Self {
+        Dialer {
+            identity,
+            known,
+            channels: Arc::default(),
+        }
+    }
+}
+
+impl Dial for Dialer {
+    /// Returns the channel to a member, creating it on first use.
+    fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError> {
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let credentials = *self.identity.changed().borrow();
+        if let Some((known, of, channel)) = channels.get(&id)
+            && (known, *of) == (member, credentials)
+        {
+            return Ok(channel.clone());
+        }
+        let expect = ExpectedServer::Manager(member.node, self.known.clone());
+        let channel = tls::channel(&self.identity, &member.address, expect);
+        let channel = channel.map_err(|error| DialError(error.to_string()))?;
+        channels.insert(id, (member.clone(), credentials, channel.clone()));
+        Ok(channel)
+    }
+}
+
+/// The other members of this manager's cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Peers {
+    pub(crate) replica: Replica,
+    dialer: Dialer,
+}
+
+impl Peers {
+    /// Creates the peer set for the members of `replica`.
+    pub(crate) fn new(replica: Replica, dialer: Dialer) -> Self {
+        Peers { replica, dialer }
+    }
+
+    /// Returns a client for `member`, or `None` if it is not a member or cannot be dialed.
+    pub(crate) fn client(&self, member: u64) -> Option<PeerClient<Channel>> {
+        let members = self.replica.members();
+        let channel = self.dialer.channel(member, members.nodes.get(&member)?).ok()?;
+        Some(client(channel))
+    }
+}
+
+impl image_store::Peers for Peers {
+    fn others(&self) -> Vec<(MemberId, Channel)> {
+        let own = self.replica.member();
+        let members = self.replica.members();
+        let others = members.nodes.iter().filter(|(id, _)| **id != own);
+        others
+            .filter_map(|(id, member)| Some((MemberId(*id), self.dialer.channel(*id, member).ok()?)))
+            .collect()
+    }
+}
+
+/// Creates a peer client with Bulkhead's message size limits.
+pub(crate) fn client(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel)
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+}

@@ -1,0 +1,282 @@
+//! Submits transactions to the Raft log. Any manager forwards a client's transaction to the current leader. A
+//! controller's transaction is accepted only from the leader of the term in which it was planned.
+//!
+//! A `Proposer` can only write, just as a view can only read.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bulkhead_identity::platform::environment::{Clock, Entropy, random};
+use bulkhead_proto::wire::{Change, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction};
+use bulkhead_proto::{Code, NodeId, RequestId, limits};
+use bulkhead_raft::{self as raft, Replica};
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use crate::api::status_error::{self, failed_precondition, propose_error_status};
+use crate::controllers::orchestrator::Step;
+use crate::replication::peers::Peers;
+
+/// Time that a client's transaction waits for a leader. An election takes about a third of a second; after
+/// this long, an error is more useful to the caller.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Poll interval while no leader is known.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for a forwarded transaction, after which its outcome is unknown.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time to wait for the local replica to apply a commit, so that the caller reads its own writes.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between attempts to commit a transaction whose outcome is not known.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The reason why a proposal has no outcome.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// There is no leader: the quorum is lost, or an election is taking too long. Nothing was proposed.
+    #[error("there is no leader")]
+    NoLeader,
+    /// This manager is no longer the leader in the plan's term. Nothing was proposed.
+    #[error("the Raft term in which this was planned is over")]
+    TermOver,
+    /// Too many proposals are in flight. Nothing was proposed.
+    #[error("too many proposals are in flight")]
+    Busy,
+    /// The leader's free disk space is down to its reserve. Nothing was proposed.
+    #[error("the leader's disk is full")]
+    Full,
+    /// The transaction exceeds the size limit. Nothing was proposed.
+    #[error("the transaction is too large: {bytes} bytes (the limit is {limit})", limit = limits::MAX_TRANSACTION_BYTES)]
+    TooLarge {
+        /// The encoded size.
+        bytes: usize,
+    },
+    /// The transaction may or may not be committed. Retry with the same request id.
+    #[error("the outcome is unknown")]
+    Unknown,
+}
+
+/// A write-only handle to the Raft log. Clones share their state.
+#[derive(Debug, Clone)]
+pub struct Proposer {
+    replica: Replica,
+    peers: Peers,
+    clock: Arc<dyn Clock>,
+    entropy: Arc<dyn Entropy>,
+    /// The actor name for this manager's own changes.
+    own_actor: Arc<str>,
+}
+
+impl Proposer {
+    /// Creates a proposer for the manager `node`, which proposes to its own replica or forwards to a peer.
+    pub(crate) fn new(peers: Peers, clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>, node: NodeId) -> Self {
+        Proposer {
+            replica: peers.replica.clone(),
+            peers,
+            clock,
+            entropy,
+            own_actor: format!("manager/{node}").into(),
+        }
+    }
+
+    /// Proposes a client's transaction through the current leader, and returns once the local replica has
+    /// applied it. A transaction that the state machine rejects yields an outcome with a rejection.
+    ///
+    /// # Errors
+    /// Returns [`ProposeError`] if there is no outcome. After `Unknown`, the same `request` may be retried.
+    pub async fn propose_for_client(
+        &self,
+        actor: &str,
+        request: RequestId,
+        step: Step,
+    ) -> Result<Outcome, ProposeError> {
+        let transaction = self.encode(actor, request, 0, step)?;
+        let outcome = self.submit_to_leader(transaction).await?;
+        let applied = self.replica.wait_applied(outcome.index);
+        // If the replica lags longer, reads may be stale, but the response still carries the commit index.
+        let _late = timeout(APPLY_TIMEOUT, applied).await;
+        Ok(outcome)
+    }
+
+    /// Like [`Proposer::propose_for_client`], but maps errors to gRPC statuses. Returns the commit index, or
+    /// `None` if a concurrent change conflicted and the request must be planned again.
+    pub(crate) async fn commit(
+        &self,
+        actor: &str,
+        request: RequestId,
+        step: Step,
+    ) -> Result<Option<u64>, Status> {
+        let proposed = self.propose_for_client(actor, request, step).await;
+        let outcome = proposed.map_err(|error| propose_error_status(&error))?;
+        let Some(rejection) = outcome.rejection else {
+            return Ok(Some(outcome.index));
+        };
+        match rejection.code() {
+            // A task that was assigned concurrently refers to its node without changing the node's record.
+            RejectionCode::Stale | RejectionCode::Referenced => Ok(None),
+            _ => Err(failed_precondition(Code::Conflict, rejection.detail, "try again")),
+        }
+    }
+
+    /// Proposes this manager's own change through the current leader.
+    pub(crate) async fn propose_own(&self, step: Step) -> Result<Outcome, ProposeError> {
+        self.propose_for_client(&self.own_actor, self.request_id()?, step)
+            .await
+    }
+
+    /// Like [`Proposer::propose_own`], but retries until the outcome is known. The changes must be
+    /// idempotent.
+    pub(crate) async fn propose_own_with_retry(&self, changes: Vec<Change>) -> Result<Outcome, ProposeError> {
+        let request = self.request_id()?;
+        loop {
+            let step = Step {
+                changes: changes.clone(),
+                ..Step::default()
+            };
+            match self.propose_for_client(&self.own_actor, request, step).await {
+                Err(error @ ProposeError::TooLarge { .. }) => return Err(error),
+                Err(_) => sleep(RETRY_DELAY).await,
+                known => return known,
+            }
+        }
+    }
+
+    /// Proposes a step that a controller planned in `term`. This manager must still be the leader in that
+    /// term.
+    ///
+    /// # Errors
+    /// Returns [`ProposeError`] if there is no outcome. The caller must plan again from the current state.
+    pub async fn propose_in_term(&self, term: u64, step: Step) -> Result<Outcome, ProposeError> {
+        if self.replica.leadership().borrow().leading != Some(term) {
+            return Err(ProposeError::TermOver);
+        }
+        let transaction = self.encode(&self.own_actor, self.request_id()?, term, step)?;
+        let response = self.propose_here(transaction).await?;
+        response.outcome.ok_or(ProposeError::TermOver)
+    }
+
+    /// Generates a request id. A failure of the random source is reported as `Busy`, so that callers retry.
+    fn request_id(&self) -> Result<RequestId, ProposeError> {
+        let random = random(&*self.entropy).map_err(|_| ProposeError::Busy)?;
+        Ok(RequestId::from_bytes(random))
+    }
+
+    fn encode(&self, actor: &str, request: RequestId, term: u64, step: Step) -> Result<Bytes, ProposeError> {
+        let transaction = Transaction {
+            feature_version: raft::state::FEATURE_VERSION,
+            request_id: request.to_wire(),
+            actor: actor.to_owned(),
+            at: self.clock.now_ms(),
+            proposer: self.replica.member(),
+            preconditions: step.preconditions,
+            changes: step.changes,
+            term,
+        };
+        let bytes = transaction.encoded_len();
+        if bytes > limits::MAX_TRANSACTION_BYTES {
+            return Err(ProposeError::TooLarge { bytes });
+        }
+        Ok(transaction.encode_to_vec().into())
+    }
+
+    /// Submits the transaction to the current leader. Retries only if it was certainly not proposed; in other
+    /// cases the client decides whether to retry.
+    async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
+        let until = Instant::now() + LEADER_TIMEOUT;
+        let mut hint = None;
+        loop {
+            let leader = hint.take().or(self.replica.leadership().borrow().leader);
+            if let Some(leader) = leader {
+                let response = match leader == self.replica.member() {
+                    true => self.propose_here(transaction.clone()).await?,
+                    false => self.forward(leader, transaction.clone()).await?,
+                };
+                if let Some(outcome) = response.outcome {
+                    return Ok(outcome);
+                }
+                hint = Some(response.leader).filter(|other| *other != 0 && *other != leader);
+            }
+            if Instant::now() >= until {
+                return Err(ProposeError::NoLeader);
+            }
+            if hint.is_none() {
+                sleep(LEADER_POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Proposes to the local replica. A response without an outcome means that it is not the leader, and
+    /// names the leader (0 if unknown).
+    pub(crate) async fn propose_here(&self, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
+        let (outcome, leader) = match self.replica.propose(transaction).await {
+            Ok(outcome) => (Some(outcome), self.replica.member()),
+            Err(raft::ProposeError::NotLeader { leader }) => (None, leader.unwrap_or(0)),
+            Err(raft::ProposeError::Busy) => return Err(ProposeError::Busy),
+            Err(raft::ProposeError::Full) => return Err(ProposeError::Full),
+            Err(raft::ProposeError::TooLarge { bytes }) => return Err(ProposeError::TooLarge { bytes }),
+            Err(raft::ProposeError::Unknown | raft::ProposeError::Stopped) => {
+                return Err(ProposeError::Unknown);
+            }
+        };
+        Ok(ForwardResponse { outcome, leader })
+    }
+
+    /// Asks another member to [propose the transaction](Self::propose_here). An unreachable member is treated
+    /// like one that knows no leader.
+    async fn forward(&self, member: u64, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
+        let Some(mut client) = self.peers.client(member) else {
+            return Ok(ForwardResponse::default());
+        };
+        match timeout(FORWARD_TIMEOUT, client.forward(ForwardRequest { transaction })).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => final_error(&status).map_or(Ok(ForwardResponse::default()), Err),
+            Err(_) => Err(ProposeError::Unknown),
+        }
+    }
+}
+
+/// Classifies a failed forward. Returns `None` if the transaction was certainly not proposed and can be
+/// retried. When in doubt, the outcome is unknown.
+fn final_error(status: &Status) -> Option<ProposeError> {
+    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+    match status_error::code(status) {
+        Some(Code::Busy) => Some(ProposeError::Busy),
+        Some(Code::StorageFull) => Some(ProposeError::Full),
+        // Rejected before it was proposed: the other replica is stale or does not know this manager yet, or
+        // this manager's clock is skewed.
+        Some(Code::NoQuorum | Code::UnknownCaller | Code::ClockSkew) => None,
+        _ if causes.any(|error| error.is::<tonic::ConnectError>()) => None,
+        _ => Some(ProposeError::Unknown),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::CODE_KEY;
+
+    use super::*;
+
+    #[test]
+    fn only_unproposed_transactions_are_retried() {
+        let coded = |code: Code| {
+            let mut status = tonic::Status::unavailable("");
+            let value = code.as_str().parse().expect("a code is ASCII");
+            status.metadata_mut().insert(CODE_KEY, value);
+            status
+        };
+        let check = |status, expected| assert_eq!(final_error(&status), expected, "{status:?}");
+        check(coded(Code::Busy), Some(ProposeError::Busy));
+        check(coded(Code::NoQuorum), None);
+        check(coded(Code::ClockSkew), None);
+        check(coded(Code::OutcomeUnknown), Some(ProposeError::Unknown));
+        check(
+            tonic::Status::unavailable("broken pipe"),
+            Some(ProposeError::Unknown),
+        );
+        check(tonic::Status::deadline_exceeded(""), Some(ProposeError::Unknown));
+        let connect = tonic::ConnectError(std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into());
+        check(tonic::Status::from_error(connect.into()), None);
+    }
+}

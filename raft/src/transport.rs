@@ -1,0 +1,110 @@
+//! The Raft transport. [`Network`] sends this member's requests over a [`RaftTransport`], which is gRPC
+//! except in simulations, and [`RaftService`] handles the requests of the other members.
+//!
+//! Each message carries its cluster, epoch, sender and receiver. The receiver rejects a message that is
+//! addressed to another member, or whose sender does not match the client's certificate. The terms and
+//! indexes in it must be plausible ([`Bounds`]).
+
+mod bounds;
+mod in_flight;
+mod message;
+mod network;
+mod rollback_detection;
+mod service;
+#[cfg(test)]
+mod tests;
+mod votes;
+
+use std::time::Duration;
+
+use bulkhead_proto::ClusterId;
+use bulkhead_proto::wire::{AppendEntries, RaftMessage, SnapshotHead};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::Status;
+
+use crate::encoding::{from_head, to_head};
+use bounds::LogThrottle;
+
+pub use bounds::{Bounds, InvalidMessageError};
+pub use network::{Dial, DialError, Network, PendingCall, RaftTransport, Requests};
+pub use rollback_detection::{RollbackDetector, RolledBackError, WatermarkKey};
+pub use service::{BindPeer, RaftService};
+
+/// Time without a response after which an append stream is closed. Allows for several disk flushes; a longer
+/// timeout would only hide a dead peer.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum total size of a snapshot, which a manager has to hold decoded in memory.
+const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
+
+/// The incoming messages of an RPC. An error ends the stream.
+pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;
+
+/// The identity of the local member, which is the same for every message of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Binding {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The cluster epoch. Restore and recovery increment it to fence off older replicas.
+    pub epoch: u64,
+    /// This member's id.
+    pub member: u64,
+}
+
+/// The local end of the transport: this member's identity and its records about the other members.
+#[derive(Debug, Clone)]
+struct LocalPeer {
+    binding: Binding,
+    rollback_detector: RollbackDetector,
+    log_throttle: LogThrottle,
+}
+
+impl LocalPeer {
+    fn new(binding: Binding, witness: RollbackDetector) -> Self {
+        Self {
+            binding,
+            rollback_detector: witness,
+            log_throttle: LogThrottle::default(),
+        }
+    }
+
+    fn encode_message(&self, to: u64, payload: &impl Message) -> RaftMessage {
+        self.wrap_payload(to, payload.encode_to_vec().into())
+    }
+
+    fn wrap_payload(&self, to: u64, payload: Bytes) -> RaftMessage {
+        let mut message = RaftMessage {
+            payload,
+            cluster_id: self.binding.cluster.to_wire(),
+            epoch: self.binding.epoch,
+            from: self.binding.member,
+            to,
+            ..RaftMessage::default()
+        };
+        self.rollback_detector.attach_watermarks(&mut message);
+        message
+    }
+
+    /// Returns whether a message is addressed to this cluster, epoch and member.
+    fn is_recipient_of(&self, message: &RaftMessage) -> bool {
+        message.cluster_id == self.binding.cluster.as_bytes()
+            && message.epoch == self.binding.epoch
+            && message.to == self.binding.member
+    }
+}
+
+/// Fuzzing entry point: parses `bytes` as each message type that needs more than protobuf decoding, and
+/// asserts that valid messages round-trip.
+#[doc(hidden)]
+pub fn read_every_message(bytes: &[u8]) {
+    if let Ok(Ok(request)) = AppendEntries::decode(bytes).map(message::to_append) {
+        let again = message::to_append(message::from_append(&request));
+        assert_eq!(again.map(|again| again.entries), Ok(request.entries));
+    }
+    if let Ok(Ok((vote, meta))) = SnapshotHead::decode(bytes).map(to_head) {
+        assert_eq!(to_head(from_head(Some(&vote), &meta)), Ok((vote, meta)));
+    }
+}

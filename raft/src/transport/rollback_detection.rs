@@ -1,0 +1,389 @@
+//! Detects that this member's store was restored from a copy, before the member votes or acknowledges again.
+//! For this, members remember each other's watermarks: the latest durable vote and log entry.
+//!
+//! Every message carries the sender's own watermark, the watermarks that other members reported to the
+//! sender, and every watermark that the sender has seen for the receiver. A member that receives a watermark
+//! of its own that is ahead of its store was rolled back, and rejects all further messages. This needs one
+//! reachable member that remembers the watermark. The leader forwards the watermarks it knows, so any member
+//! that was in contact with it is enough.
+//!
+//! A member authenticates its own watermarks with an HMAC ([`WatermarkKey`]) and trusts only those with a
+//! valid tag, whoever relays them. Watermarks are stored per reporter, so a member that forges some cannot
+//! displace those reported by others.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bulkhead_proto::wire::{PeerWatermarks, RaftMessage, Watermark, Watermarks};
+use prost::Message as _;
+use ring::hmac;
+use tokio::sync::watch;
+
+use crate::file_system::{File, FileSystem, OpenMode};
+use crate::log_store::DurableWatermark;
+
+/// Maximum number of reporters, and of watermarks per reporter. Exceeds the number of voters, including
+/// replaced ones.
+const MAX_TRACKED_MEMBERS: usize = 32;
+/// Size of the watermark file, which is enough for the maximum number of watermarks.
+const FILE_BYTES: usize = 80 << 10;
+
+/// This member's store is behind a watermark that another member remembers.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the store was restored from a copy: member {by} remembers a vote in term {} and entry {} of term {}, \
+     but the store only has term {} and entry {} of term {}",
+    known.vote_term, known.last_index, known.last_term, own.vote_term, own.last_index, own.last_term
+)]
+pub struct RolledBackError {
+    /// The member that reported the newer watermark.
+    by: u64,
+    /// The reported watermark.
+    known: Watermark,
+    /// The store's actual watermark.
+    own: Watermark,
+}
+
+/// HMAC key with which a member authenticates its own log watermarks. Only that member can create or verify
+/// the tags.
+#[derive(Debug, Clone)]
+pub struct WatermarkKey(hmac::Key);
+
+impl WatermarkKey {
+    /// Derives the key for a member's store from a secret of that member. A restored store must yield the
+    /// same key, so the secret may only change together with the store id.
+    pub fn new(secret: &[u8; 32], store: &[u8; 16], epoch: u64, member: u64) -> Self {
+        let mut name = b"bulkhead store marks".to_vec();
+        name.extend(store);
+        name.extend(epoch.to_be_bytes());
+        name.extend(member.to_be_bytes());
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &name);
+        Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
+    }
+
+    /// Returns the HMAC truncated to 64 bits. An attacker gets one guess per message, and a correct guess
+    /// only forces this member to get a new id.
+    fn tag(&self, numbers: &[u64]) -> u64 {
+        let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
+        let tag = hmac::sign(&self.0, &bytes);
+        tag.as_ref()
+            .first_chunk()
+            .map_or(0, |first| u64::from_be_bytes(*first))
+    }
+
+    fn sign_vote(&self, mark: &Watermark) -> u64 {
+        self.tag(&[mark.vote_term])
+    }
+
+    fn sign_last_entry(&self, mark: &Watermark) -> u64 {
+        self.tag(&[mark.last_term, mark.last_index])
+    }
+}
+
+/// Tracks the watermarks of all members to detect a rollback of this member's store. Clones share the same
+/// state.
+#[derive(Debug, Clone, Default)]
+pub struct RollbackDetector(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    memory: Mutex<WatermarkTable>,
+    rolled_back: watch::Sender<Option<RolledBackError>>,
+    file: Option<Box<dyn File>>,
+    /// If `None`, all watermarks about this member's store are ignored.
+    key: Option<WatermarkKey>,
+}
+
+/// The watermarks that one member reported, its own and relayed ones, keyed by the member that they describe.
+type ReportedWatermarks = BTreeMap<u64, Watermark>;
+
+#[derive(Debug, Default)]
+struct WatermarkTable {
+    own: Option<LocalWatermark>,
+    reported: BTreeMap<u64, ReportedWatermarks>,
+    /// Whether there are changes that have not been written to the file.
+    changed: bool,
+}
+
+#[derive(Debug)]
+struct LocalWatermark {
+    durable: DurableWatermark,
+    key: Option<WatermarkKey>,
+    /// The highest durable watermark since startup. A follower's log may be truncated temporarily.
+    highest: Watermark,
+}
+
+impl LocalWatermark {
+    fn highest(&mut self) -> Watermark {
+        let (mut now, highest) = (self.durable.get(), self.highest);
+        if let Some(key) = &self.key {
+            if now.vote_term > highest.vote_term {
+                now.vote_tag = key.sign_vote(&now);
+            }
+            if last(&now) > last(&highest) {
+                now.last_tag = key.sign_last_entry(&now);
+            }
+        }
+        raise(&mut self.highest, &now);
+        self.highest
+    }
+
+    /// Returns whether `mark` has a valid tag and is ahead of this store, which proves a rollback.
+    fn is_behind(&mut self, mark: &Watermark) -> bool {
+        let own = self.highest();
+        self.key.as_ref().is_some_and(|key| {
+            let voted = mark.vote_term > own.vote_term && mark.vote_tag == key.sign_vote(mark);
+            let held = last(mark) > last(&own) && mark.last_tag == key.sign_last_entry(mark);
+            voted || held
+        })
+    }
+}
+
+impl WatermarkTable {
+    fn remember(&mut self, by: u64, mark: &Watermark) {
+        if self.reported.len() >= MAX_TRACKED_MEMBERS && !self.reported.contains_key(&by) {
+            // Active members have the newest entries, so the oldest watermark belongs to the member that left
+            // first.
+            let oldest = self
+                .reported
+                .iter()
+                .min_by_key(|(by, reported)| reported.get(by).map(last));
+            let gone = oldest.map(|(by, _)| *by);
+            gone.map(|gone| self.reported.remove(&gone));
+        }
+        let reported = self.reported.entry(by).or_default();
+        if reported.len() >= MAX_TRACKED_MEMBERS && !reported.contains_key(&mark.member) {
+            let others = reported.values().filter(|known| known.member != by);
+            let gone = others.min_by_key(|known| last(known)).map(|known| known.member);
+            gone.map(|gone| reported.remove(&gone));
+        }
+        let known = reported.entry(mark.member).or_insert(Watermark {
+            member: mark.member,
+            ..Watermark::default()
+        });
+        self.changed |= raise(known, mark);
+    }
+
+    /// Returns the watermark that each member reported for its own store.
+    fn self_reported(&self) -> impl Iterator<Item = &Watermark> {
+        self.reported.iter().filter_map(|(by, reported)| reported.get(by))
+    }
+}
+
+/// Merges `mark` into `known`, taking each part that is later, or equal and tagged. Returns whether `known`
+/// changed.
+fn raise(known: &mut Watermark, mark: &Watermark) -> bool {
+    let before = *known;
+    if mark.vote_term > known.vote_term || (mark.vote_term == known.vote_term && mark.vote_tag != 0) {
+        (known.vote_term, known.vote_tag) = (mark.vote_term, mark.vote_tag);
+    }
+    if last(mark) > last(known) || (last(mark) == last(known) && mark.last_tag != 0) {
+        (known.last_term, known.last_index) = last(mark);
+        known.last_tag = mark.last_tag;
+    }
+    *known != before
+}
+
+/// Returns the last entry as (term, index), which orders logs as Raft does.
+fn last(mark: &Watermark) -> (u64, u64) {
+    (mark.last_term, mark.last_index)
+}
+
+impl RollbackDetector {
+    /// Opens or creates a detector backed by a file. `key` is the key of this member's store. A corrupt file
+    /// is reset, because the file is not flushed and may be lost on power failure.
+    ///
+    /// # Errors
+    /// Returns any I/O error.
+    pub fn open(fs: &dyn FileSystem, path: &Path, key: WatermarkKey) -> io::Result<Self> {
+        let (file, reported) = match fs.open(path, OpenMode::Write) {
+            Ok(file) => {
+                let reported = read(&*file)?;
+                (file, reported)
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let file = fs.open(path, OpenMode::CreateNew)?;
+                file.write_all_at(&[0; FILE_BYTES], 0)?;
+                file.sync_data()?;
+                (file, BTreeMap::new())
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(Self(Arc::new(Inner {
+            memory: Mutex::new(WatermarkTable {
+                reported,
+                ..WatermarkTable::default()
+            }),
+            rolled_back: watch::Sender::default(),
+            file: Some(file),
+            key: Some(key),
+        })))
+    }
+
+    /// Writes the watermarks if they changed, without a flush. They survive a process crash immediately, and
+    /// a power failure after the kernel's writeback.
+    ///
+    /// # Errors
+    /// Returns any I/O error. The next call retries the write.
+    pub fn persist(&self) -> io::Result<()> {
+        let Some(file) = &self.0.file else {
+            return Ok(());
+        };
+        let bytes = {
+            let mut memory = self.memory();
+            if !std::mem::take(&mut memory.changed) {
+                return Ok(());
+            }
+            encode(&memory.reported)
+        };
+        let written = file.write_all_at(&bytes, 0);
+        if written.is_err() {
+            self.memory().changed = true;
+        }
+        written
+    }
+
+    /// Resolves when a rollback of this member's store is detected.
+    pub async fn rolled_back(&self) -> RolledBackError {
+        let mut seen = self.0.rolled_back.subscribe();
+        let found = seen.wait_for(Option::is_some).await;
+        match found.map(|found| found.clone()) {
+            Ok(Some(found)) => found,
+            Ok(None) | Err(_) => std::future::pending().await, // unreachable: `self` owns the sender
+        }
+    }
+
+    /// Registers this member's opened store. From now on its watermark is sent to other members and compared
+    /// with what they remember.
+    pub(crate) fn register_store(&self, member: u64, durable: DurableWatermark) {
+        let mut memory = self.memory();
+        memory.reported.remove(&member);
+        memory.own = Some(LocalWatermark {
+            durable,
+            key: self.0.key.clone(),
+            highest: Watermark {
+                member,
+                ..Watermark::default()
+            },
+        });
+    }
+
+    /// Returns the last log index of each member, including this one, as reported by the member itself or by
+    /// the leader. Watermarks relayed by other members are only used for rollback detection.
+    pub(crate) fn last_entries(&self, leader: Option<u64>) -> BTreeMap<u64, u64> {
+        let mut memory = self.memory();
+        let own = memory.own.as_mut().map(LocalWatermark::highest);
+        let by_leader = leader.and_then(|leader| memory.reported.get(&leader));
+        let mut marks = BTreeMap::new();
+        for mark in by_leader.into_iter().flat_map(BTreeMap::values) {
+            marks.insert(mark.member, last(mark));
+        }
+        for mark in memory.self_reported().chain(&own) {
+            let known = marks.entry(mark.member).or_default();
+            *known = last(mark).max(*known);
+        }
+        marks
+            .into_iter()
+            .map(|(member, (_, index))| (member, index))
+            .collect()
+    }
+
+    /// Attaches the watermarks to an outgoing message.
+    pub(super) fn attach_watermarks(&self, message: &mut RaftMessage) {
+        let mut memory = self.memory();
+        message.held = memory.own.as_mut().map(LocalWatermark::highest);
+        let to = message.to;
+        let of_receiver = memory.reported.values().filter_map(|reported| reported.get(&to));
+        let of_others = memory.self_reported().filter(|mark| mark.member != to);
+        message.known = of_receiver.chain(of_others).copied().collect();
+    }
+
+    /// Records the watermarks of an incoming message and checks for a rollback. Must be called before the
+    /// message is processed.
+    pub(super) fn check_watermarks(&self, message: &RaftMessage) -> Result<(), RolledBackError> {
+        if let Some(found) = &*self.0.rolled_back.borrow() {
+            return Err(found.clone());
+        }
+        let mut memory = self.memory();
+        for mark in message.known.iter().take(2 * MAX_TRACKED_MEMBERS) {
+            match &mut memory.own {
+                Some(own) if own.highest.member == mark.member => {
+                    if own.is_behind(mark) {
+                        let found = RolledBackError {
+                            by: message.from,
+                            known: *mark,
+                            own: own.highest,
+                        };
+                        self.0.rolled_back.send_replace(Some(found.clone()));
+                        return Err(found);
+                    }
+                }
+                _ => memory.remember(message.from, mark),
+            }
+        }
+        if let Some(held) = &message.held {
+            let of_itself = Watermark {
+                member: message.from,
+                ..*held
+            };
+            memory.remember(message.from, &of_itself);
+        }
+        Ok(())
+    }
+
+    fn memory(&self) -> MutexGuard<'_, WatermarkTable> {
+        self.0.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn encode(reported: &BTreeMap<u64, ReportedWatermarks>) -> Vec<u8> {
+    let reported = reported.iter().map(|(by, reported)| Watermarks {
+        by: *by,
+        marks: reported.values().copied().collect(),
+    });
+    let content = PeerWatermarks {
+        reports: reported.collect(),
+    }
+    .encode_to_vec();
+    let mut bytes = crc32c::crc32c(&content).to_le_bytes().to_vec();
+    bytes.extend(u32::try_from(content.len()).unwrap_or(0).to_le_bytes());
+    bytes.extend(content);
+    bytes
+}
+
+fn read(file: &dyn File) -> io::Result<BTreeMap<u64, ReportedWatermarks>> {
+    let mut bytes = vec![0; FILE_BYTES];
+    match file.read_exact_at(&mut bytes, 0) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            file.write_all_at(&[0; FILE_BYTES], 0)?;
+            return Ok(BTreeMap::new());
+        }
+        read => read?,
+    }
+    let Some(witnessed) = decode(&bytes) else {
+        tracing::warn!(
+            "the file with the other managers' log watermarks is corrupt; starting with an empty one"
+        );
+        return Ok(BTreeMap::new());
+    };
+    let of_one = |marks: Vec<Watermark>| marks.into_iter().map(|mark| (mark.member, mark)).collect();
+    let reported = witnessed.reports.into_iter();
+    Ok(reported
+        .map(|reported| (reported.by, of_one(reported.marks)))
+        .collect())
+}
+
+fn decode(bytes: &[u8]) -> Option<PeerWatermarks> {
+    let (sum, rest) = bytes.split_first_chunk::<4>()?;
+    let (length, rest) = rest.split_first_chunk::<4>()?;
+    let content = rest.get(..usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
+    if crc32c::crc32c(content).to_le_bytes() != *sum {
+        return None;
+    }
+    PeerWatermarks::decode(content).ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,195 @@
+//! Reads the host's allowlist: the directories, files, devices, host network and generic resources (such as
+//! GPUs) that tasks may use.
+//!
+//! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
+//! gets no more access to a host than its allowlist permits.
+
+use crate::message::{AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource};
+use crate::safe_fs::ignore_not_found;
+use crate::spec::{is_clean_path, is_name};
+use anyhow::{Context, bail};
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Maximum size of the allowlist file.
+const MAX_FILE_BYTES: u64 = 64 << 10;
+/// The suffix that marks a path as read-only.
+const READ_ONLY: &str = "read-only";
+/// The line that allows the host network.
+const NETWORK: &str = "network";
+
+/// The parsed allowlist of a host.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Allowlist {
+    pub(crate) paths: Vec<AllowedPath>,
+    pub(crate) network: bool,
+    pub(crate) resources: Vec<Resource>,
+}
+
+/// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
+/// generic resource such as `gpu=2`. A missing file allows nothing.
+pub(crate) fn read(path: &Path) -> anyhow::Result<Allowlist> {
+    let shown_path = path.display();
+    let Some(file) =
+        ignore_not_found(File::open(path)).with_context(|| format!("could not open {shown_path}"))?
+    else {
+        return Ok(Allowlist::default());
+    };
+    let metadata = file.metadata()?;
+    if metadata.uid() != 0 || metadata.mode() & 0o022 != 0 {
+        bail!(
+            "the allowlist {shown_path} must be writable only by root: chown root {shown_path}; chmod 644 {shown_path}"
+        );
+    }
+    let mut text = String::new();
+    let read = file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text);
+    if read.with_context(|| format!("could not read {shown_path}"))? as u64 > MAX_FILE_BYTES {
+        bail!("{shown_path} is larger than {MAX_FILE_BYTES} bytes");
+    }
+    let allowlist = parse(&text).with_context(|| format!("could not parse {shown_path}"))?;
+    check_no_overlap(&allowlist.paths).with_context(|| format!("{shown_path} has overlapping paths"))?;
+    Ok(allowlist)
+}
+
+fn parse(text: &str) -> anyhow::Result<Allowlist> {
+    let mut allowlist = Allowlist::default();
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        if line == NETWORK {
+            allowlist.network = true;
+            continue;
+        }
+        if let Some(resource) = parse_resource(line) {
+            if allowlist
+                .resources
+                .iter()
+                .any(|existing| existing.name == resource.name)
+            {
+                bail!(
+                    "line {number}: {} is listed twice; remove the duplicate",
+                    resource.name
+                );
+            }
+            allowlist.resources.push(resource);
+            continue;
+        }
+        let short = line
+            .strip_suffix(READ_ONLY)
+            .filter(|rest| rest.ends_with([' ', '\t']));
+        let path = short.unwrap_or(line).trim_end();
+        if !is_clean_path(path) {
+            bail!(
+                "line {number}: '{path}' is not a normalized absolute path; valid lines are, for example: \
+                 /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
+            );
+        }
+        allowlist.paths.push(AllowedPath {
+            path: path.to_owned(),
+            read_only: short.is_some(),
+        });
+    }
+    let is_long = allowlist
+        .paths
+        .iter()
+        .any(|entry| entry.path.len() > MAX_ALLOWLIST_PATH_BYTES);
+    if allowlist.paths.len().max(allowlist.resources.len()) > MAX_ALLOWLIST_ENTRIES || is_long {
+        bail!(
+            "too many or too long entries: the limits are {MAX_ALLOWLIST_ENTRIES} lines of each kind and \
+         {MAX_ALLOWLIST_PATH_BYTES} bytes per path"
+        );
+    }
+    Ok(allowlist)
+}
+
+/// Parses a generic resource such as `gpu=2`.
+fn parse_resource(line: &str) -> Option<Resource> {
+    let (name, amount) = line.split_once('=')?;
+    let amount = amount
+        .parse()
+        .ok()
+        .filter(|count| *count > 0 && is_name(name, 63))?;
+    let name = name.to_owned();
+    Some(Resource { name, amount })
+}
+
+/// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
+/// replace the inner directory with a symlink to anywhere.
+fn check_no_overlap(offers: &[AllowedPath]) -> anyhow::Result<()> {
+    let real =
+        |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
+    let real: Vec<(PathBuf, &AllowedPath)> = offers.iter().map(|entry| (real(entry), entry)).collect();
+    for (number, (path, offer)) in real.iter().enumerate() {
+        let others = real.iter().enumerate().filter(|(other, _)| *other != number);
+        let mut others = others.map(|(_, other)| other);
+        if let Some((_, outer)) =
+            others.find(|(outer, entry)| path == outer || !entry.read_only && path.starts_with(outer))
+        {
+            bail!(
+                "{} is inside the writable path {}, or is the same path: list only one of them, or make \
+                 the outer one {READ_ONLY}",
+                offer.path,
+                outer.path
+            );
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn offer(path: &str, read_only: bool) -> AllowedPath {
+        AllowedPath {
+            path: path.to_owned(),
+            read_only,
+        }
+    }
+
+    #[test]
+    fn allowlist_is_parsed_and_validated() {
+        let text = "# of this host\n/srv/media read-only\n\n  /srv/my data\t\n/read-only\n/srv/a b\tread-only\nnetwork\ngpu=2\n";
+        let offers = parse(text).expect("good lines");
+        let gpus = Resource {
+            name: "gpu".into(),
+            amount: 2,
+        };
+        assert_eq!((offers.network, &offers.resources[..]), (true, &[gpus][..]));
+        let expected = [
+            offer("/srv/media", true),
+            offer("/srv/my data", false),
+            offer("/read-only", false),
+            offer("/srv/a b", true),
+        ];
+        assert_eq!(offers.paths, expected);
+        let many = "/a\n".repeat(MAX_ALLOWLIST_ENTRIES + 1);
+        for bad in [
+            "srv",
+            "/srv/",
+            "/srv/../etc",
+            "read-only",
+            "/a//b read-only",
+            "gpu=0",
+            "gpu=x",
+            "gpu=1\ngpu=2",
+            "networks",
+            &many,
+        ] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+        for (text, are_apart) in [
+            ("/srv read-only\n/srv/m", true),
+            ("/srv/m\n/srv/m2", true),
+            ("/srv/m\n/srv/m/films read-only", false),
+            ("/srv/m\n/srv/m read-only", false),
+        ] {
+            let offers = parse(text).expect("good lines");
+            assert_eq!(check_no_overlap(&offers.paths).is_ok(), are_apart, "{text}");
+        }
+    }
+}

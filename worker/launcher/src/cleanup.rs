@@ -1,0 +1,95 @@
+//! Cleans up the state that a launcher keeps outside its data directory: cgroups and id range claims.
+//!
+//! A launcher that exits without tasks removes both itself. After a crash, or when a host is decommissioned,
+//! [`clean_up`] removes them and kills the directory's remaining tasks.
+
+use crate::clock;
+use crate::detached_proxy;
+use crate::id_range::release_claims;
+use crate::launcher::{CLAIMS_DIR, open_data};
+use crate::rootless;
+use crate::safe_fs;
+use crate::sandbox::cgroup::{CgroupSet, remove_with_members};
+use crate::tasks::{TaskRecord, TaskStore};
+use anyhow::{Context, bail};
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long killed processes may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Records the paths of the task cgroups, in addition to earlier ones: a launcher may be restarted in another
+/// cgroup.
+pub(crate) fn record_cgroups(state: &Path, cgroups: &CgroupSet) -> io::Result<()> {
+    let now = cgroups.directories().map(Path::to_owned);
+    let before = recorded_cgroups(state)?
+        .into_iter()
+        .filter(|directory| directory.exists());
+    let all: BTreeSet<PathBuf> = now.chain(before).collect();
+    safe_fs::write_atomic(&state.join("groups"), &serde_json::to_vec(&all)?)
+}
+
+fn recorded_cgroups(state: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    match safe_fs::ignore_not_found(fs::read(state.join("groups")))? {
+        Some(text) => Ok(serde_json::from_slice(&text)?),
+        None => Ok(BTreeSet::new()),
+    }
+}
+
+/// Removes the cgroups and id claims when a launcher exits without tasks.
+pub(crate) fn release_host_state(data: &Path, cgroups: &CgroupSet) {
+    // A failure leaves only an empty cgroup or a claim, which the next launcher of this directory reuses.
+    if let Err(error) = cgroups
+        .remove()
+        .and_then(|_| release_claims(Path::new(CLAIMS_DIR), data))
+    {
+        tracing::warn!(%error, "could not remove the empty cgroups and id claims");
+    }
+}
+
+/// Kills the tasks of a data directory, and removes their records, cgroups and id claims. Layers, volumes and
+/// the worker's key are kept unless `delete` is set.
+pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> {
+    // Check first: opening a directory restricts its permissions, which must not happen to a mistyped path.
+    if !data.join("launcher").is_dir() {
+        bail!(
+            "{} is not a launcher's data directory: pass the --data of the launcher that exited",
+            data.display()
+        );
+    }
+    rootless::enter(data, worker_uid)?;
+    let (data, _lock) = open_data(data)?;
+    let state = data.join("launcher");
+    detached_proxy::kill(&state).context("could not stop the proxy")?;
+    let tasks = state.join("tasks");
+    let records = TaskStore::open(tasks.clone()).and_then(|directories| directories.load());
+    let records = records.context("could not read the tasks' records")?;
+    let groups = recorded_cgroups(&state).context("could not read the recorded cgroup paths")?;
+    for group in &groups {
+        let removed = || remove_with_members(group);
+        wait_for(removed).with_context(|| format!("could not remove {}", group.display()))?;
+    }
+    let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
+    wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit")?;
+    // Supervisors exit with their tasks, and write exit records to the directories that are removed next.
+    let ended = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
+    wait_for(ended).context("a supervisor did not exit")?;
+    fs::remove_dir_all(&tasks).with_context(|| format!("could not remove {}", tasks.display()))?;
+    release_claims(Path::new(CLAIMS_DIR), &data).context("could not release the claimed id ranges")?;
+    if delete {
+        for directory in [data.join("worker"), state] {
+            safe_fs::remove_all(&directory)
+                .with_context(|| format!("could not delete {}", directory.display()))?;
+        }
+        fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
+    }
+    Ok(())
+}
+
+/// Polls until `is_done` returns `true`. Killed processes exit quickly unless they are stuck in the kernel.
+fn wait_for(is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    clock::poll_until(EXIT_TIMEOUT, "killed processes have not exited", is_done)
+}

@@ -1,0 +1,443 @@
+//! Builds the file system tree of a task.
+//!
+//! [`StagedMounts::build`] runs in the supervisor, as host root in its own mount namespace, because only
+//! there can layers be id-mapped and secrets be kept out of swap. It finishes inside the *stage*, a small
+//! tmpfs that contains nothing from the host. [`StagedMounts::assemble`] runs in the task's own process and
+//! namespaces. It mounts the overlay with the task's ids, so that overlayfs has no privileges over host
+//! files. Everything is passed between the two as descriptors, and every mount point is resolved within the
+//! image's root, so nothing in an image can redirect a mount outside it.
+
+use super::StepContext;
+use super::sys::mount_setattr;
+use super::user::ResolvedUser;
+use crate::message::{
+    AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
+    WORKLOAD_API_PATH,
+};
+use crate::safe_fs::{change_owner, create_file, open_directory};
+use crate::storage::disk::{CONTENT_DIR, EncryptedDisk};
+use crate::supervisor::protocol::Assignment;
+use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
+use nix::sched::{CloneFlags, unshare};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, chmodat, fstat, mkdirat, openat, openat2, symlinkat,
+};
+use rustix::io::Errno;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags,
+    OpenTreeFlags, UnmountFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
+    mount, mount_change, move_mount, open_tree, unmount,
+};
+use rustix::process::pivot_root;
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+use zeroize::Zeroizing;
+
+mod host;
+mod primitive;
+mod secrets;
+mod skeleton;
+mod volumes;
+mod writable;
+
+use host::HostMounts;
+use primitive::*;
+pub(crate) use primitive::{
+    FsIdGuard, NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap,
+};
+pub(crate) use skeleton::is_standard_device;
+use skeleton::*;
+pub(crate) use volumes::UNINITIALIZED_MODE;
+pub(crate) use writable::{WritableLayer, tmpfs_supports_xattrs};
+
+/// procfs files that leak information about the host, its boot or its other users. They are masked with an
+/// empty file.
+const MASKED_PROC_FILES: [&str; 13] = [
+    "cmdline",
+    "interrupts",
+    "kallsyms",
+    "kcore",
+    "key-users",
+    "keys",
+    "kmsg",
+    "latency_stats",
+    "modules",
+    "sched_debug",
+    "sysrq-trigger",
+    "timer_list",
+    "timer_stats",
+];
+/// procfs directories that are masked with an empty directory, for the same reason.
+const MASKED_PROC_DIRS: [&str; 3] = ["acpi", "asound", "scsi"];
+/// The default size of `/dev/shm`, which also counts toward the task's memory limit.
+const SHM_BYTES: u64 = 64 << 20;
+/// The default size of `/tmp`.
+const TMP_BYTES: u64 = 64 << 20;
+
+/// The mounts that the supervisor has prepared for the task's process to attach.
+#[derive(Debug)]
+pub(crate) struct StagedMounts {
+    lower: String,
+    writable: bool,
+    dev: OwnedFd,
+    /// Sorted with parents before children, so that no mount hides another.
+    mounts: Vec<PendingMount>,
+    /// All mount points. One that is nested in another mount must be created inside that mount.
+    mount_points: Vec<MountPoint>,
+    /// The listener of the Workload API socket.
+    pub workload_api: Option<OwnedFd>,
+}
+
+/// The path of a mount point and the mode to create it with. [`FILE_MOUNT_MODE`] means a file, and
+/// [`UNINITIALIZED_MODE`] a directory for a volume or bind mount.
+type MountPoint = (String, u32);
+
+/// A detached mount and its target path in the task.
+#[derive(Debug)]
+struct PendingMount {
+    path: String,
+    mount: OwnedFd,
+    kind: MountKind,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum MountKind {
+    /// A mount of the sandbox itself. Its mount point comes from the skeleton, regardless of what the image
+    /// has there.
+    Internal,
+    /// `/run/secrets`, whose mount point also comes from the skeleton.
+    Secrets,
+    /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
+    Host(u32),
+    /// A secret or config, with its owner if the spec sets one.
+    File(Option<FileOwner>),
+    Volume {
+        read_only: bool,
+    },
+}
+
+impl StagedMounts {
+    /// Leaves the host's mount namespace and prepares the task's mounts. `state` is the launcher's state
+    /// directory, `mapping` is the id mapping for layers and volumes, `disks` are the file systems of
+    /// size-limited volumes, and `values` yields the secret values.
+    pub(crate) fn build(
+        task: &Assignment,
+        state: OwnedFd,
+        mapping: Option<OwnedFd>,
+        disks: &[EncryptedDisk],
+        values: Option<impl Read>,
+    ) -> Result<StagedMounts, LauncherError> {
+        let spec = &task.spec;
+        let base = task.record.range.base();
+        let mapping = mapping.as_ref().map(AsFd::as_fd);
+        let host = HostMounts::open(&task.offers, spec, base)?;
+        // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
+        rustix::process::fchdir(&state).step("enter the launcher's state directory")?;
+        unshare_mounts()?;
+        for disk in disks {
+            disk.unlock().step("unlock a volume")?;
+            attach(&disk.mount, &disk.directory).step("mount a volume")?;
+        }
+        let in_memory = tmpfs_mounts(spec);
+        let places = collect_mount_points(spec, &in_memory, &host);
+        let groups = task.record.groups.task_mounts();
+        let mut placed = open_volumes(task, mapping)?;
+        placed.extend(open_devices()?);
+        for (place, group) in &groups {
+            let cgroup_mount = clone_read_only(&group.to_string_lossy()).step("mount the task's cgroups")?;
+            placed.push(PendingMount::new(
+                &format!("/{place}"),
+                cgroup_mount,
+                MountKind::Internal,
+            ));
+        }
+        let layers = task.layers.iter().map(|layer| open_layer(layer, mapping));
+        let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
+        let upper = task
+            .writable_layer
+            .as_ref()
+            .map(|layer| layer.mount(spec, base, mapping));
+        let upper = upper.transpose().step("create the writable layer")?;
+        let names = resolver_files(spec);
+
+        enter_stage(base)?;
+        // Only root can create device nodes. Do it now, while the tree contains nothing that could redirect a
+        // path.
+        let dev = new_dev(base, &host).step("create /dev")?;
+        let secrets = values.is_some().then(|| secrets::create_fs(spec, base));
+        let secrets = secrets.transpose().step("create the file system for secrets")?;
+        placed.extend(host.mounts);
+
+        let owner = FsIdGuard::become_id(base);
+        build_skeleton(spec, &places, &groups, &names).step("create the skeleton of the root file system")?;
+        fill_dev(dev.as_fd()).step("populate /dev")?;
+        let mut workload_api = None;
+        if spec.network.as_ref().is_some_and(|network| network.workload_api) {
+            let (listener, socket_mount) = open_workload_api().step("open the Workload API")?;
+            workload_api = Some(listener);
+            placed.push(PendingMount::new(
+                WORKLOAD_API_PATH,
+                socket_mount,
+                MountKind::Internal,
+            ));
+        }
+        if let Some(upper) = &upper {
+            writable::attach_to_stage(upper).step("attach the writable layer")?;
+        }
+        for (number, layer) in layers.iter().enumerate() {
+            let target = format!("l/{number}");
+            create_dirs(&target).step("attach a layer")?;
+            attach(layer, &target).step("attach a layer")?;
+        }
+        for tmpfs_spec in &in_memory {
+            let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
+            create_nested_mount_points(tmpfs_mount.as_fd(), &tmpfs_spec.path, &places)
+                .step("create a mount point inside a tmpfs")?;
+            placed.push(PendingMount::new(
+                &tmpfs_spec.path,
+                tmpfs_mount,
+                MountKind::Internal,
+            ));
+        }
+        if let Some((memory, values)) = secrets.zip(values) {
+            placed.extend(secrets::fill(&memory, spec, values)?);
+        }
+        drop(owner);
+
+        placed.sort_by(|a, b| a.path.cmp(&b.path));
+        let stage = openat(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+            .step("make the staging root read-only")?;
+        mount_setattr(stage.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)
+            .step("make the staging root read-only")?;
+        let layers = (0..layers.len()).map(|number| format!("/l/{number}:"));
+        Ok(StagedMounts {
+            lower: format!("/s:{}/b", layers.collect::<String>()),
+            writable: spec.writable,
+            dev,
+            mounts: placed,
+            mount_points: places,
+            workload_api,
+        })
+    }
+
+    /// Assembles the task's root file system and pivots into it. The calling process must be privileged in
+    /// the task's namespaces. `configure_proc` runs while procfs is writable.
+    pub(crate) fn assemble(
+        &self,
+        configure_proc: impl FnOnce(BorrowedFd<'_>) -> Result<(), LauncherError>,
+    ) -> Result<(), LauncherError> {
+        let mut root = self.mount_root("")?;
+        let is_missing = |(path, mode): &MountPoint| match *mode {
+            UNINITIALIZED_MODE => open_in(&root, path, OFlags::DIRECTORY).is_err(),
+            FILE_MOUNT_MODE => {
+                !is_inside_disk_mount(path, &self.mount_points)
+                    && open_in(&root, path, OFlags::empty()).is_err()
+            }
+            _ => false,
+        };
+        if self.mount_points.iter().any(is_missing) {
+            // The image has a whiteout or a dangling symlink at a mount point, so put our own mount points on
+            // top.
+            drop(root);
+            unmount("/r", UnmountFlags::DETACH).step("remount the image's layers")?;
+            root = self.mount_root("/v:")?;
+        }
+
+        attach_below(&root, &self.dev, "dev").step("attach /dev")?;
+        let terminals = new_devpts().step("mount /dev/pts")?;
+        attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
+        for placed in &self.mounts {
+            placed.attach(&root, &self.mount_points)?;
+        }
+        make_read_only(&self.dev).step("make /dev read-only")?;
+
+        let proc = new_proc().step("mount /proc")?;
+        attach_below(&root, &proc, "proc").step("attach /proc")?;
+        configure_proc(proc.as_fd())?;
+        for (names, cover) in [
+            (&MASKED_PROC_FILES[..], "/empty"),
+            (&MASKED_PROC_DIRS[..], "/void"),
+        ] {
+            for name in names {
+                mask_proc_path(&proc, name, cover).step("mask a path in /proc")?;
+            }
+        }
+        make_read_only(&proc).step("make /proc read-only")?;
+        change_root(&root).step("change the root")
+    }
+
+    fn mount_root(&self, above: &str) -> Result<OwnedFd, LauncherError> {
+        let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
+        let mut options = format!(
+            "lowerdir={above}{},redirect_dir=nofollow,metacopy=off",
+            self.lower
+        );
+        match self.writable {
+            true => options += ",upperdir=/u/upper,workdir=/u/work,userxattr",
+            false => flags |= MountFlags::RDONLY,
+        }
+        let step = "mount the image's layers";
+        let options = CString::new(options).step(step)?;
+        mount("overlay", "/r", "overlay", flags, options.as_c_str()).step(step)?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        openat(CWD, "/r", flags, Mode::empty()).step(step)
+    }
+
+    /// Sets the owners of secrets and configs, and of new volumes for which the image has no directory. Then
+    /// makes the files and the read-only volumes read-only.
+    pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
+        for PendingMount { mount, kind, .. } in &self.mounts {
+            match kind {
+                MountKind::Internal | MountKind::Host(_) => {}
+                MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
+                MountKind::File(owner) => {
+                    if let Some(owner) = owner {
+                        change_owner(mount, "", owner.uid, owner.gid)
+                            .step("change the owner of a secret or config")?;
+                    }
+                    make_read_only(mount).step("make a secret or config read-only")?;
+                }
+                MountKind::Volume { read_only } => {
+                    volumes::apply_ownership(mount, user).step("change the owner of a volume")?;
+                    if *read_only {
+                        make_read_only(mount).step("make a volume read-only")?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl PendingMount {
+    fn new(path: &str, mount: OwnedFd, kind: MountKind) -> PendingMount {
+        let path = path.to_owned();
+        PendingMount { path, mount, kind }
+    }
+
+    fn attach(&self, root: &OwnedFd, mount_points: &[MountPoint]) -> Result<(), LauncherError> {
+        let PendingMount { path, mount, kind } = self;
+        match kind {
+            MountKind::Internal | MountKind::Secrets => {
+                attach_below(root, mount, path).step("attach a mount of the sandbox")
+            }
+            MountKind::File(_) | MountKind::Host(_) => {
+                let target = open_in(root, path, OFlags::empty()).map_err(io::Error::from);
+                let attached = target.and_then(|target| attach_to(mount, &target));
+                attached.step("attach a bind mount, secret or config")
+            }
+            MountKind::Volume { .. } => {
+                volumes::attach(mount, root, path, mount_points).step("attach a volume")
+            }
+        }
+    }
+}
+
+/// Returns the task's tmpfs mounts. They include `/dev/shm`, and `/tmp` unless something else is mounted
+/// there.
+fn tmpfs_mounts(spec: &TaskSpec) -> Vec<Tmpfs> {
+    let mut all = spec.tmpfs.clone();
+    if !spec.mount_points().any(|path| path == "/tmp") {
+        all.push(Tmpfs {
+            path: "/tmp".to_owned(),
+            size_bytes: TMP_BYTES,
+        });
+    }
+    all.push(Tmpfs {
+        path: "/dev/shm".to_owned(),
+        size_bytes: match spec.options.shm_bytes {
+            0 => SHM_BYTES,
+            bytes => bytes,
+        },
+    });
+    all
+}
+
+fn collect_mount_points(spec: &TaskSpec, in_memory: &[Tmpfs], host: &HostMounts) -> Vec<MountPoint> {
+    let mut mount_points = vec![("/run/secrets".to_owned(), 0o755)];
+    mount_points.extend(in_memory.iter().map(|mount| (mount.path.clone(), 0o755)));
+    mount_points.extend(
+        spec.volumes
+            .iter()
+            .map(|volume| (volume.path.clone(), UNINITIALIZED_MODE)),
+    );
+    mount_points.extend(host.mounts.iter().filter_map(|bind| match bind.kind {
+        MountKind::Host(mode) => Some((bind.path.clone(), mode)),
+        _ => None,
+    }));
+    let files = spec.secrets.iter().filter(|secret| !secret.path.is_empty());
+    mount_points.extend(files.map(|secret| (secret.path.clone(), FILE_MOUNT_MODE)));
+    mount_points
+}
+
+/// Returns whether `path` is inside a volume or a bind-mounted directory.
+fn is_inside_disk_mount(path: &str, mount_points: &[MountPoint]) -> bool {
+    with_mode(mount_points, UNINITIALIZED_MODE)
+        .any(|directory| directory != path && Path::new(path).starts_with(directory))
+}
+
+/// Returns the paths of the mount points that have this mode.
+fn with_mode(mount_points: &[MountPoint], wanted: u32) -> impl Iterator<Item = &String> {
+    let found = mount_points.iter().filter(move |(_, mode)| *mode == wanted);
+    found.map(|(path, _)| path)
+}
+
+/// Returns detached mounts of the task's volumes, id-mapped with `mapping` if it is set.
+fn open_volumes(
+    task: &Assignment,
+    mapping: Option<BorrowedFd<'_>>,
+) -> Result<Vec<PendingMount>, LauncherError> {
+    let mut placed = Vec::new();
+    for (volume, name) in task.spec.volumes.iter().zip(&task.record.volumes) {
+        let content = if volume.bytes > 0 { CONTENT_DIR } else { "." };
+        let mount = clone_tree(&format!("volumes/{name}/root/{content}")).step("open a volume")?;
+        mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)
+            .step_as(LauncherErrorCode::Unsupported, "map the ids of a volume")?;
+        let read_only = volume.read_only;
+        placed.push(PendingMount::new(
+            &volume.path,
+            mount,
+            MountKind::Volume { read_only },
+        ));
+    }
+    Ok(placed)
+}
+
+fn open_layer(directory: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, LauncherError> {
+    let mount = clone_tree(directory).step_as(LauncherErrorCode::UnknownLayer, "open a layer")?;
+    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NOSUID_NODEV, mapping)
+        .step_as(LauncherErrorCode::Unsupported, "map the ids of a layer")?;
+    Ok(mount)
+}
+
+/// Moves this process into a new mount namespace without propagation in either direction.
+pub(crate) fn unshare_mounts() -> Result<(), LauncherError> {
+    unshare(CloneFlags::CLONE_NEWNS).step("unshare the mount namespace")?;
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+        .step("make the mounts private")
+}
+
+/// Changes from a volume's directory to its content: `root`, or the content of the volume's own file system,
+/// which is mounted there first.
+pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherError> {
+    let Some(disk) = disk else {
+        return rustix::process::chdir("root").step("enter the volume");
+    };
+    disk.unlock().step("unlock the volume")?;
+    unshare_mounts()?;
+    attach(&disk.mount, &disk.directory).step("mount the volume")?;
+    rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume")
+}
+
+/// Masks a path in procfs, if it exists, with an empty read-only file or directory from the stage.
+fn mask_proc_path(proc: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
+    match open_below(proc, name) {
+        Err(Errno::NOENT) => Ok(()),
+        Err(error) => Err(error.into()),
+        Ok(target) => attach_to(&clone_tree(cover)?, &target),
+    }
+}

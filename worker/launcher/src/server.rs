@@ -1,0 +1,407 @@
+//! The launcher's event loop, which handles requests from the worker and the proxy, and messages from
+//! supervisors and unpackers.
+//!
+//! The loop is single-threaded and never blocks on a request. To start a task, it sends the assignment to a
+//! new supervisor and continues, and replies once the supervisor reports.
+
+use crate::child_daemon::{Child, ChildKind, Requester};
+use crate::clock;
+use crate::connection::Connection;
+use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
+use crate::jobs::{JobQueue, JobRequest, JobTarget};
+use crate::message::{
+    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
+    LauncherErrorCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
+};
+use crate::role::RoleSpawner;
+use crate::sandbox::StepContext;
+use crate::sandbox::cgroup::CgroupSet;
+use crate::spec;
+use crate::storage::layers::LayerStore;
+use crate::storage::volumes::{self, VolumeStore};
+use crate::supervisor::protocol::{Assignment, FromSupervisor};
+use crate::tasks::{ProcessId, TaskRecord, TaskStore};
+use crate::unpack::{Job, JobResult};
+use anyhow::Context;
+use nix::sys::signalfd::SignalFd;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use rustix::event::{PollFd, PollFlags};
+use rustix::fs::FileType;
+use rustix::process::Signal;
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Maximum number of tasks on one node, as limited by the id ranges and the worker's lists.
+const MAX_TASKS: usize = 2_000;
+/// Maximum number of requests handled for one child per loop iteration, and of pending requests to one
+/// supervisor.
+const REQUEST_BATCH_SIZE: usize = 64;
+/// The interval for checking whether a killed cgroup is empty. cgroup v1 has no notification for that.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
+
+mod handover;
+mod shutdown;
+mod starts;
+mod supervised;
+mod work;
+
+pub(crate) use handover::HandoverDeadlines;
+use shutdown::Phase;
+use starts::PendingStart;
+
+/// The result of handling a request. `Ok(None)` means that the reply is deferred or was already sent.
+type HandlerResult = Result<Option<Reply>, LauncherError>;
+
+/// The launcher's in-memory state of a task.
+#[derive(Debug)]
+pub(crate) struct Task {
+    record: TaskRecord,
+    state: TaskState,
+    control: Option<Connection>,
+    /// The requests that wait for the supervisor's responses, in order. The first is the start request.
+    requesters: VecDeque<Requester>,
+    /// The replies to send once the task is fully removed. The task is being removed while this is not empty.
+    replies_after_removal: Vec<(Requester, Result<Reply, LauncherError>)>,
+    /// Whether the launcher has sent SIGTERM to the supervisor.
+    sigterm_sent: bool,
+}
+
+impl Task {
+    pub(crate) fn new(record: TaskRecord, state: TaskState, control: Option<Connection>) -> Task {
+        Task {
+            record,
+            state,
+            control,
+            requesters: VecDeque::new(),
+            replies_after_removal: Vec::new(),
+            sigterm_sent: false,
+        }
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        !matches!(self.state, TaskState::Exited(_))
+    }
+
+    fn status(&self) -> TaskStatus {
+        TaskStatus {
+            task: self.record.task.clone(),
+            epoch: self.record.epoch,
+            pid: self.record.process.map_or(0, |process| process.pid),
+            started_at_ms: self.record.started_at_ms,
+            state: self.state.clone(),
+        }
+    }
+}
+
+/// The launcher's state. [`crate::reconcile`] restores the existing tasks.
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) roles: RoleSpawner,
+    /// The launcher's state directory.
+    pub(crate) state: OwnedFd,
+    pub(crate) directories: TaskStore,
+    pub(crate) layers: LayerStore,
+    pub(crate) volumes: VolumeStore,
+    pub(crate) cgroups: CgroupSet,
+    /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
+    pub(crate) supervisor_cgroups: Vec<PathBuf>,
+    /// `None` in rootless mode, where all tasks share the image range.
+    pub(crate) ids: Option<IdRangeAllocator>,
+    pub(crate) boot_id: String,
+    pub(crate) host_info: HostInfo,
+    pub(crate) tasks: BTreeMap<TaskId, Task>,
+    pub(crate) jobs: JobQueue,
+    pub(crate) pending_starts: Vec<PendingStart>,
+    /// In the order of [`ChildKind::ALL`].
+    pub(crate) children: [Child; 3],
+    pub(crate) handover: HandoverDeadlines,
+    /// Whether the worker has reported the host's shutdown to the managers.
+    pub(crate) shutdown_reported: bool,
+}
+
+impl Server {
+    /// Serves until a signal requests shutdown and the worker has exited or timed out.
+    pub(crate) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<()> {
+        let mut phase = Phase::Serving;
+        loop {
+            if phase == Phase::Serving {
+                for program in ChildKind::ALL {
+                    let is_wanted = self.should_run(program);
+                    self.children[program as usize].supervise(is_wanted, &self.roles)?;
+                }
+            }
+            self.run_once();
+            phase = self.advance(phase);
+            if phase == Phase::Done {
+                self.children.iter_mut().for_each(Child::release);
+                return Ok(());
+            }
+            self.wait(signals, phase).context("could not poll for events")?;
+            while let Some(signal) = signals.read_signal()? {
+                phase = self.handle_signal(phase, signal.ssi_signo.cast_signed());
+            }
+            while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _)) =
+                waitpid(None, Some(WaitPidFlag::WNOHANG))
+            {
+                let pid = pid.as_raw().cast_unsigned();
+                self.children.iter_mut().for_each(|child| child.handle_exit(pid));
+            }
+            self.children.iter_mut().try_for_each(Child::check_adopted)?;
+        }
+    }
+
+    fn child(&mut self, program: ChildKind) -> &mut Child {
+        &mut self.children[program as usize]
+    }
+
+    /// Returns whether a child should be running. The proxy runs once the worker requests it.
+    fn should_run(&self, program: ChildKind) -> bool {
+        match program {
+            ChildKind::Worker => true,
+            ChildKind::Proxy => self.children[ChildKind::Worker as usize].peer_request.is_some(),
+            ChildKind::PreviousProxy => false,
+        }
+    }
+
+    /// Waits for a signal, a message or the next deadline.
+    fn wait(&self, signals: &SignalFd, phase: Phase) -> io::Result<bool> {
+        let cleaning = self
+            .tasks
+            .values()
+            .any(|task| !task.replies_after_removal.is_empty());
+        let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_INTERVAL);
+        let wanted = self
+            .children
+            .iter()
+            .filter(|child| self.should_run(child.program));
+        let start_or_stop = match phase {
+            Phase::Serving => wanted.filter_map(Child::due_at).min(),
+            Phase::StoppingTasks | Phase::Done => None,
+            Phase::Reporting { deadline } | Phase::StoppingWorker { deadline } => Some(deadline),
+        };
+        let deadlines = [
+            cleanup,
+            self.jobs.deadline(),
+            start_or_stop,
+            self.handover.earliest(),
+        ];
+        let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
+        let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
+        let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
+        sources.extend(self.children.iter().filter_map(Child::poll_fd));
+        sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
+        clock::wait(&mut sources, deadlines.into_iter().flatten().min())
+    }
+
+    /// Does all work that is possible without blocking.
+    fn run_once(&mut self) {
+        for program in ChildKind::ALL {
+            self.handle_requests(program);
+        }
+        self.advance_handover();
+        self.poll_supervisors();
+        self.run_jobs();
+        self.start_verified_tasks();
+        self.clean_up();
+        self.children.iter_mut().for_each(Child::flush);
+    }
+
+    fn handle_requests(&mut self, program: ChildKind) {
+        for _ in 0..REQUEST_BATCH_SIZE {
+            let Some((requester, request, descriptors)) = self.child(program).receive() else {
+                return;
+            };
+            if let Some(result) = self.handle(requester, request, descriptors).transpose() {
+                self.send_reply(requester, result, Vec::new());
+            }
+        }
+    }
+
+    fn handle(&mut self, requester: Requester, request: Request, descriptors: Vec<OwnedFd>) -> HandlerResult {
+        if !is_permitted(requester.program, &request) {
+            return Err(LauncherError::invalid("only the worker may send this request"));
+        }
+        match request {
+            Request::Probe => {
+                // The worker sends this request first, after it has opened its local socket.
+                crate::systemd::notify_ready();
+                Ok(Some(Reply::Node(self.host_info.clone())))
+            }
+            Request::UnpackLayer(layer) => {
+                self.unpack_layer(requester, layer, descriptors.into_iter().next())
+            }
+            Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
+            Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
+            Request::Layers { after } => {
+                let (layers, more) = page(self.layers.records_after(after.as_ref()).cloned());
+                Ok(Some(Reply::Layers { layers, more }))
+            }
+            Request::Start(spec) => self.request_start(requester, *spec, descriptors.into_iter().next()),
+            Request::Exec(spec) => self.exec(*spec, descriptors),
+            Request::CopyVolume { volume, bytes, copy } => {
+                self.copy_volume(&volume, bytes, copy, descriptors)
+            }
+            Request::Signal { ref task, .. }
+            | Request::Sockets { ref task, .. }
+            | Request::Calls { ref task }
+            | Request::Reach { ref task, .. }
+            | Request::RefusedCalls { ref task } => self.forward_to_supervisor(requester, task, &request),
+            Request::Meet => {
+                if requester.program == ChildKind::Worker {
+                    self.begin_handover();
+                }
+                self.child(requester.program).peer_request = Some(requester);
+                self.connect_worker_and_proxy();
+                Ok(None)
+            }
+            Request::Predecessor => {
+                self.request_predecessor(requester);
+                Ok(None)
+            }
+            Request::Successor => {
+                self.request_successor(requester);
+                Ok(None)
+            }
+            Request::EndProxy => {
+                for program in [ChildKind::Proxy, ChildKind::PreviousProxy] {
+                    self.child(program).disconnect();
+                    self.child(program).signal(Signal::KILL);
+                }
+                Ok(Some(Reply::Done))
+            }
+            Request::ShutdownReported => {
+                self.shutdown_reported = true;
+                Ok(Some(Reply::Done))
+            }
+            Request::Logs { task } => {
+                let files = self.logs(&task)?;
+                self.send_reply(requester, Ok(Reply::Logs), files);
+                Ok(None)
+            }
+            Request::List { after } => {
+                let rest = self.tasks.iter().filter(|(id, _)| Some(*id) > after.as_ref());
+                let (tasks, more) = page(rest.map(|(_, task)| task.status()));
+                Ok(Some(Reply::Tasks { tasks, more }))
+            }
+            Request::Inspect { task } => self.inspect(&task),
+            Request::Remove { task } => self.remove(requester, &task),
+        }
+    }
+
+    /// Connects the worker and the proxy with a socket pair, once both have requested it.
+    fn connect_worker_and_proxy(&mut self) {
+        let [Some(worker), Some(proxy), _] = self.children.each_ref().map(|child| child.peer_request) else {
+            return;
+        };
+        let (near, far) = UnixStream::pair().ok().unzip();
+        for (requester, end) in [(worker, near), (proxy, far)] {
+            self.child(requester.program).peer_request = None;
+            let error = || LauncherError::busy("could not create a socket pair; try again");
+            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
+            self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
+        }
+    }
+
+    fn send_reply(
+        &mut self,
+        requester: Requester,
+        result: Result<Reply, LauncherError>,
+        descriptors: Vec<OwnedFd>,
+    ) {
+        let child = self.child(requester.program);
+        let id = requester.request;
+        if child.runs == requester.run {
+            child.enqueue(FromLauncher::Reply { id, result }, descriptors);
+        }
+    }
+}
+
+/// Returns whether a child may send this request. The proxy may only send those needed to carry the tasks'
+/// traffic. The worker, which starts the tasks, may send any request.
+fn is_permitted(program: ChildKind, request: &Request) -> bool {
+    let is_proxy_request = matches!(
+        request,
+        Request::Calls { .. }
+            | Request::Reach { .. }
+            | Request::RefusedCalls { .. }
+            | Request::Sockets { .. }
+            | Request::Meet
+            | Request::Predecessor
+            | Request::Successor
+    );
+    match program {
+        ChildKind::Worker => true,
+        ChildKind::Proxy => is_proxy_request,
+        // It must not overwrite the destinations that its successor has set.
+        ChildKind::PreviousProxy => is_proxy_request && !matches!(request, Request::Reach { .. }),
+    }
+}
+
+/// Returns the record of an exit that was not observed.
+pub(crate) fn lost_exit_record(message: &str) -> ExitRecord {
+    ExitRecord {
+        cause: ExitCause::Lost,
+        out_of_memory: false,
+        stopped_by_host: false,
+        ended_at_ms: clock::wall_ms(),
+        message: message.to_owned(),
+    }
+}
+
+fn unknown_task(id: &TaskId) -> LauncherError {
+    LauncherError::new(LauncherErrorCode::UnknownTask, format!("task {id} not found"))
+}
+
+fn not_running(id: &TaskId) -> LauncherError {
+    LauncherError::new(LauncherErrorCode::WrongState, format!("task {id} is not running"))
+}
+
+/// Returns one page of a list, and whether more pages follow.
+fn page<T>(rest: impl Iterator<Item = T>) -> (Vec<T>, bool) {
+    let mut page: Vec<T> = rest.take(LIST_PAGE_SIZE + 1).collect();
+    let more = page.len() > LIST_PAGE_SIZE;
+    page.truncate(LIST_PAGE_SIZE);
+    (page, more)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_may_send_only_socket_requests() {
+        let task = TaskId::try_from("a".to_owned()).expect("an id");
+        let diff_id = DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("a digest");
+        let sockets = Request::Sockets {
+            task: task.clone(),
+            count: 1,
+            datagrams: false,
+        };
+        for (request, permitted) in [
+            (sockets, true),
+            (Request::Calls { task: task.clone() }, true),
+            (Request::RefusedCalls { task: task.clone() }, true),
+            (Request::Meet, true),
+            (Request::Logs { task: task.clone() }, false),
+            (Request::Remove { task }, false),
+            (Request::List { after: None }, false),
+            (Request::RemoveLayer { diff_id }, false),
+            (Request::Probe, false),
+            (Request::EndProxy, false),
+            (Request::ShutdownReported, false),
+        ] {
+            assert_eq!(is_permitted(ChildKind::Proxy, &request), permitted, "{request:?}");
+            assert_eq!(
+                is_permitted(ChildKind::PreviousProxy, &request),
+                permitted,
+                "{request:?}"
+            );
+            assert!(is_permitted(ChildKind::Worker, &request), "{request:?}");
+        }
+    }
+}

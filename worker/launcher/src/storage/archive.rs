@@ -1,0 +1,224 @@
+//! Copies the files of a task or volume as a tar archive. This runs inside the sandbox with the task's rights, so an archive can reach only what
+//! the sandbox can. Files may change while they are read.
+
+use crate::message::CopyOperation;
+use crate::safe_fs::ignore_not_found;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Component, Path, PathBuf};
+use tar::{Archive, Builder, Header};
+
+/// Performs the copy over stdin or stdout, and reports errors on stderr. Returns the exit code, which is 0 on
+/// complete success.
+pub(crate) fn copy(request: &CopyOperation) -> i32 {
+    // Bypass the standard library's streams, which are line-buffered.
+    let stream = |end: BorrowedFd<'_>| end.try_clone_to_owned().map(File::from);
+    let run = || match request {
+        CopyOperation::Out { path } => {
+            write_archive(Path::new(path), BufWriter::new(stream(io::stdout().as_fd())?))
+        }
+        CopyOperation::In { path } => {
+            extract(Path::new(path), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
+        }
+        CopyOperation::All => {
+            extract_all(Path::new("/"), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
+        }
+    };
+    match run() {
+        Ok(complete) => i32::from(!complete),
+        Err(error) => {
+            // Print the whole error chain: the failed operation and its cause.
+            eprintln!("{:#}", anyhow::Error::from(error));
+            1
+        }
+    }
+}
+
+/// Archives a file or directory under its own name, or the contents of `/` under `.`. Returns whether nothing
+/// was skipped because of an error.
+fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
+    let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    // If `path` itself is a symlink, follow it.
+    let metadata = fs::metadata(path).map_err(with_path)?;
+    let name = path.file_name().map_or_else(|| PathBuf::from("."), PathBuf::from);
+    let mut archive = Builder::new(output);
+    let mut complete = true;
+    let mut pending = vec![(path.to_owned(), name, metadata)];
+    while let Some((path, name, metadata)) = pending.pop() {
+        let item = match open(&path, &metadata) {
+            Ok(item) => item,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed concurrently
+            Err(error) => {
+                eprintln!("{}: skipped: {error}", path.display());
+                complete = false;
+                continue;
+            }
+        };
+        // From here on an error is fatal: a partial entry corrupts the rest of the archive.
+        let mut header = Header::new_gnu();
+        header.set_metadata(&metadata);
+        match item {
+            EntryContent::Directory(items) => {
+                archive.append_data(&mut header, &name, io::empty())?;
+                pending.extend(items.into_iter().map(|(path, metadata)| {
+                    let name = name.join(path.file_name().unwrap_or_default());
+                    (path, name, metadata)
+                }));
+            }
+            EntryContent::Link(to) => archive.append_link(&mut header, name, to)?,
+            // Pad or truncate to the size in the header, so that a file that changes size cannot corrupt the
+            // following entries.
+            EntryContent::File(file) => {
+                archive.append_data(&mut header, name, file.chain(io::repeat(0)).take(metadata.len()))?;
+            }
+            EntryContent::Special => eprintln!("{}: skipped socket, pipe or device", path.display()),
+        }
+    }
+    archive.into_inner()?.flush()?;
+    Ok(complete)
+}
+
+/// The content of an archive entry.
+enum EntryContent {
+    Directory(Vec<(PathBuf, Metadata)>),
+    Link(PathBuf),
+    File(File),
+    /// A socket, pipe or device. Applications recreate these, and archives cannot represent them well.
+    Special,
+}
+
+fn open(path: &Path, metadata: &Metadata) -> io::Result<EntryContent> {
+    let kind = metadata.file_type();
+    if kind.is_symlink() {
+        return Ok(EntryContent::Link(fs::read_link(path)?));
+    }
+    if kind.is_file() {
+        return Ok(EntryContent::File(File::open(path)?));
+    }
+    if !kind.is_dir() {
+        return Ok(EntryContent::Special);
+    }
+    let mut items = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        // Skip entries that were removed concurrently.
+        items.extend(ignore_not_found(entry.metadata())?.map(|metadata| (entry.path(), metadata)));
+    }
+    Ok(EntryContent::Directory(items))
+}
+
+/// A reader that treats EOF as an error. A complete archive has an end-of-archive marker, so reaching EOF
+/// means that it was truncated.
+struct FailOnEof<R>(R);
+
+impl<R: Read> Read for FailOnEof<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer)? {
+            0 if !buffer.is_empty() => Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the archive is truncated",
+            )),
+            read => Ok(read),
+        }
+    }
+}
+
+/// Extracts one file or directory into the directory `path`, or as `path` if that is not a directory. The
+/// current user owns the extracted files.
+fn extract(path: &Path, input: impl Read) -> io::Result<()> {
+    let into = path.is_dir();
+    let mut archive = Archive::new(FailOnEof(input));
+    archive.set_preserve_permissions(true);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.into_owned();
+        let mut parts = name.components().filter(|part| *part != Component::CurDir);
+        let Some(Component::Normal(first)) = parts.next() else {
+            continue; // the entry of the archive's root directory
+        };
+        let base = if into { path.join(first) } else { path.to_owned() };
+        let target = parts.fold(base, |target, part| target.join(part));
+        entry
+            .unpack(&target)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", target.display())))?;
+    }
+    Ok(())
+}
+
+/// Extracts a whole archive into `root`, preserving owners and times. The mode and owner of `root` are set
+/// last, from the archive's root entry or else from the owner of its first entry. Until then a new volume
+/// still counts as new, so an interrupted copy starts over.
+fn extract_all(root: &Path, input: impl Read) -> io::Result<()> {
+    let mut archive = Archive::new(FailOnEof(input));
+    archive.set_preserve_permissions(true);
+    archive.set_preserve_ownerships(true);
+    let mut root_attributes = None;
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let header = entry.header();
+        let id = |id: io::Result<u64>| u32::try_from(id?).map_err(io::Error::other);
+        let owner = (id(header.uid())?, id(header.gid())?);
+        let is_root = entry.path()?.components().all(|part| part == Component::CurDir);
+        if is_root {
+            root_attributes = Some((header.mode()?, owner));
+            continue;
+        }
+        root_attributes.get_or_insert((0o755, owner));
+        if !entry.unpack_in(root)? {
+            return Err(io::Error::other("the archive has a path with '..'"));
+        }
+    }
+    if let Some((mode, (uid, gid))) = root_attributes {
+        chown(root, Some(uid), Some(gid))?;
+        fs::set_permissions(root, Permissions::from_mode(mode & 0o7777))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_round_trips_and_truncation_is_detected() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+        fs::create_dir_all(from.join("sub")).expect("create the source");
+        fs::write(from.join("sub/file"), "content").expect("write the file");
+        std::os::unix::fs::symlink("file", from.join("sub/link")).expect("create the symlink");
+        let _socket = std::os::unix::net::UnixListener::bind(from.join("socket")).expect("bind the socket");
+        let mut archive = Vec::new();
+        assert!(write_archive(&from, &mut archive).expect("the source exists"));
+
+        extract(&to, &archive[..]).expect("extract under another name");
+        assert_eq!(
+            fs::read_to_string(to.join("sub/link")).expect("the symlink was extracted"),
+            "content"
+        );
+        assert!(!to.join("socket").exists());
+        extract(&to, &archive[..]).expect("extract into a directory");
+        assert!(to.join("from/sub/file").exists());
+
+        // Without its last two blocks the archive has all entries, but a reader cannot know that.
+        let cut = &archive[..archive.len() - 1_024];
+        let volume = directory.path().join("volume");
+        fs::create_dir(&volume).expect("create the volume");
+        fs::set_permissions(
+            &volume,
+            Permissions::from_mode(crate::sandbox::mounts::UNINITIALIZED_MODE),
+        )
+        .expect("set the mode");
+        let error = extract_all(&volume, cut).expect_err("the archive is truncated");
+        assert!(error.to_string().contains("is truncated"), "{error}");
+        let mode = |path: &Path| fs::metadata(path).expect("the path exists").permissions().mode() & 0o7777;
+        assert_eq!(
+            mode(&volume),
+            crate::sandbox::mounts::UNINITIALIZED_MODE,
+            "the volume still counts as new"
+        );
+        extract_all(&volume, &archive[..]).expect("the archive is complete");
+        assert_eq!(mode(&volume), 0o755);
+    }
+}

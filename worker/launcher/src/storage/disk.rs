@@ -1,0 +1,209 @@
+//! File-backed file systems, for volumes with a size limit and for writable layers before Linux 6.6.
+//!
+//! Such a volume is an ext4 file system in a preallocated file of that size, so the node's own file system
+//! needs no quotas. The file is attached to a loop device (loop(4)) for as long as it is mounted anywhere.
+//!
+//! Tasks write to one directory of the file system, which the kernel encrypts with the volume's key (fscrypt:
+//! Documentation/filesystems/fscrypt.rst). The managers send the key with each use, and the kernel discards
+//! it at the last unmount.
+
+use crate::clock;
+use crate::id_range::IMAGE_RANGE;
+use crate::safe_fs::{change_owner, create_file, open_directory};
+use crate::sandbox::mounts::{NOSUID_NODEV, UNINITIALIZED_MODE, new_mount};
+use crate::sandbox::sys;
+use rustix::fs::{CWD, FallocateFlags, Mode, OFlags, fallocate, fchmod, mkdirat, openat};
+use rustix::mount::{FsOpenFlags, fsopen};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use zeroize::Zeroizing;
+
+/// The tool that creates file systems. It is part of e2fsprogs, which distributions install by default.
+const MAKER: &str = "mke2fs";
+const SEARCH_PATH: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"];
+/// The name of the encrypted directory.
+pub(crate) const CONTENT_DIR: &str = "content";
+/// The key length for AES-256-XTS.
+pub(crate) const KEY_BYTES: usize = 64;
+/// Retries of a mount. A loop device that was just released may still be detaching.
+const MOUNT_RETRIES: u32 = 50;
+/// The largest temporary file system. The time to create one grows with its size.
+const MAX_TEMPORARY_BYTES: u64 = 64 << 30;
+/// A temporary file system has at most as many inodes as a task's tmpfs.
+const MAX_TEMPORARY_INODES: u64 = 65_536;
+/// A small temporary file system has one inode for each block.
+const BYTES_PER_INODE: u64 = 4_096;
+
+/// A volume's own file system and its encryption key. Does not implement `Debug`, to protect the key.
+pub(crate) struct EncryptedDisk {
+    /// The directory on which the file system is mounted.
+    pub(crate) directory: String,
+    /// The detached mount of the file system.
+    pub(crate) mount: OwnedFd,
+    /// The fscrypt key of the content directory.
+    key: Zeroizing<[u8; KEY_BYTES]>,
+}
+
+impl EncryptedDisk {
+    /// Wraps `mount`, and reads its key from `keys`.
+    pub(crate) fn new(directory: String, mount: OwnedFd, mut keys: impl Read) -> io::Result<EncryptedDisk> {
+        let mut key = Zeroizing::new([0; KEY_BYTES]);
+        keys.read_exact(&mut *key)?;
+        Ok(EncryptedDisk {
+            directory,
+            mount,
+            key,
+        })
+    }
+
+    /// Adds the key to the kernel, which unlocks the content for all mounts of the file system.
+    pub(crate) fn unlock(&self) -> io::Result<()> {
+        let root = open_directory(&self.mount, ".")?;
+        let key = sys::add_key(root.as_fd(), &self.key)?;
+        sys::set_encryption_policy(open_directory(&root, CONTENT_DIR)?.as_fd(), key).map_err(|error| {
+            match error.kind() {
+                io::ErrorKind::AlreadyExists => {
+                    io::Error::other("the volume was created with a different key")
+                }
+                _ => error,
+            }
+        })
+    }
+}
+
+/// Returns whether this host has ext4 with encryption, loop devices and `mke2fs`.
+pub(crate) fn supported() -> bool {
+    // This makes the kernel load the ext4 module if it is not loaded yet.
+    let has_ext4 = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC).is_ok();
+    has_ext4
+        && Path::new("/sys/fs/ext4/features/encryption").exists()
+        && Path::new("/dev/loop-control").exists()
+        && find_mke2fs().is_some()
+}
+
+fn find_mke2fs() -> Option<PathBuf> {
+    let candidates = SEARCH_PATH
+        .iter()
+        .map(|directory| Path::new(directory).join(MAKER));
+    candidates.into_iter().find(|path| path.exists())
+}
+
+/// Creates a file system of `bytes` bytes in `file`. The image id range owns its content directory.
+pub(crate) fn create(file: &Path, bytes: u64) -> io::Result<()> {
+    let mut command = mke2fs_command()?;
+    let disk = create_file(CWD, file, 0o600)?;
+    // Preallocate: a sparse file that cannot grow later would cause I/O errors in the file system.
+    fallocate(&disk, FallocateFlags::empty(), 0, bytes)?;
+    command.args(["-O", "encrypt"]);
+    // Without `nodiscard`, mke2fs would release the preallocated space.
+    command.args(["-E", "nodiscard,lazy_itable_init=1"]).arg(file);
+    run_mke2fs(command.stdin(Stdio::null()))?;
+    let root = open_directory(mount(file)?, ".")?;
+    mkdirat(&root, CONTENT_DIR, Mode::RWXU)?;
+    let content = open_directory(&root, CONTENT_DIR)?;
+    change_owner(&content, "", IMAGE_RANGE.base(), IMAGE_RANGE.base())?;
+    fchmod(&content, Mode::from_raw_mode(UNINITIALIZED_MODE))?;
+    Ok(rustix::fs::syncfs(&root)?)
+}
+
+/// Creates and mounts a file system in a sparse, unlinked file in the current directory. The user `owner` owns its root.
+///
+/// The kernel frees the file and the loop device at the last unmount, so nothing remains after a crash.
+pub(crate) fn mount_temporary(size_bytes: u64, owner: u32) -> io::Result<OwnedFd> {
+    let size_bytes = size_bytes.min(MAX_TEMPORARY_BYTES);
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let file = File::from(openat(CWD, ".", flags, Mode::RUSR | Mode::WUSR)?);
+    file.set_len(size_bytes)?;
+    let inodes = (size_bytes / BYTES_PER_INODE).min(MAX_TEMPORARY_INODES);
+    let mut command = mke2fs_command()?;
+    // The file system is never mounted a second time, so it needs no journal and no backup superblocks.
+    command.args(["-O", "^has_journal,^resize_inode,sparse_super2", "-b", "4096"]);
+    command.args(["-N", &inodes.to_string(), "-E"]);
+    command.arg(format!(
+        "nodiscard,lazy_itable_init=1,num_backup_sb=0,root_owner={owner}:{owner}"
+    ));
+    run_mke2fs(command.arg("/proc/self/fd/0").stdin(file.try_clone()?))?;
+    // Another process can take the free loop device first.
+    retry(|| {
+        let number = sys::find_free_loop_device(open("/dev/loop-control")?.as_fd())?;
+        let device = format!("/dev/loop{number}");
+        let disk = open(&device)?;
+        sys::attach_loop_device(disk.as_fd(), file.as_fd())?;
+        let options = [
+            ("source", device.as_str()),
+            ("nobarrier", ""),
+            ("noinit_itable", ""),
+        ];
+        new_mount("ext4", &options, NOSUID_NODEV)
+    })
+}
+
+fn mke2fs_command() -> io::Result<Command> {
+    let missing = || io::Error::other(format!("this node has no {MAKER}: install e2fsprogs"));
+    let mut command = Command::new(find_mke2fs().ok_or_else(missing)?);
+    command.env_clear().args(["-q", "-F", "-t", "ext4", "-m", "0"]);
+    Ok(command)
+}
+
+fn run_mke2fs(command: &mut Command) -> io::Result<()> {
+    let output = command.output()?;
+    if !output.status.success() {
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("{MAKER}: {}", message.trim())));
+    }
+    Ok(())
+}
+
+/// Returns a detached mount of the file system in `file`. All mounts of one file share its content.
+pub(crate) fn mount(file: &Path) -> io::Result<OwnedFd> {
+    let file = file.canonicalize()?;
+    retry(|| try_mount(&file))
+}
+
+fn retry(mount: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
+    for _ in 0..MOUNT_RETRIES {
+        match mount() {
+            Err(_) => clock::pause(), // the kernel sends no notification when a loop device is detached
+            mounted => return mounted,
+        }
+    }
+    mount()
+}
+
+fn try_mount(file: &Path) -> io::Result<OwnedFd> {
+    let attached = find_loop_device(file)?;
+    let number = match attached {
+        Some(number) => number,
+        None => sys::find_free_loop_device(open("/dev/loop-control")?.as_fd())?,
+    };
+    let device = format!("/dev/loop{number}");
+    let disk = open(&device)?; // kept open until the mount holds the device
+    if attached.is_none() {
+        sys::attach_loop_device(disk.as_fd(), open(file)?.as_fd())?;
+    }
+    new_mount("ext4", &[("source", &device)], NOSUID_NODEV)
+}
+
+fn open(path: impl AsRef<Path>) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
+}
+
+/// Returns the loop device that `file` is already attached to. Two devices for one file would overwrite each
+/// other's writes.
+fn find_loop_device(file: &Path) -> io::Result<Option<u32>> {
+    for entry in fs::read_dir("/sys/block")? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let number = name
+            .to_str()
+            .and_then(|text| text.strip_prefix("loop")?.parse().ok());
+        let backing_file = fs::read_to_string(entry.path().join("loop/backing_file"));
+        if backing_file.is_ok_and(|path| Path::new(path.trim_end_matches('\n')) == file) {
+            return Ok(number);
+        }
+    }
+    Ok(None)
+}

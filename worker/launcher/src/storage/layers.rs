@@ -1,0 +1,187 @@
+//! The store of unpacked layers.
+//!
+//! A layer is used only after its tree has been verified against its record since this launcher started.
+
+use crate::id_range::IMAGE_RANGE;
+use crate::message::{DiffId, LauncherError, LauncherErrorCode, LayerRecord, Reply};
+use crate::safe_fs;
+use crate::sandbox::StepContext;
+use crate::sandbox::mounts::FsIdGuard;
+use crate::unpack::{Job, JobResult};
+use rustix::fs::{Mode, fchmod, mkdirat};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The unpacked layers of this launcher.
+#[derive(Debug)]
+pub(crate) struct LayerStore {
+    directory: PathBuf,
+    known: BTreeMap<DiffId, LayerRecord>,
+    /// The layers that are verified and may be used.
+    verified: BTreeSet<DiffId>,
+}
+
+impl LayerStore {
+    /// Opens the store and removes partially unpacked layers.
+    pub(crate) fn open(directory: PathBuf) -> io::Result<LayerStore> {
+        safe_fs::create_private_dirs(&directory)?;
+        let mut known = BTreeMap::new();
+        for entry in fs::read_dir(&directory)? {
+            let path = entry?.path();
+            // After a crash, a `.partial` directory may already contain a record.
+            let record = fs::read(path.join("record")).ok();
+            let record = record.filter(|_| path.extension().is_none());
+            match record.and_then(|text| serde_json::from_slice::<LayerRecord>(&text).ok()) {
+                Some(record) => drop(known.insert(record.diff_id.clone(), record)),
+                None => discard(&path),
+            }
+        }
+        Ok(LayerStore {
+            directory,
+            known,
+            verified: BTreeSet::new(),
+        })
+    }
+
+    /// Returns the record of a layer if it is verified.
+    pub(crate) fn verified(&self, diff_id: &DiffId) -> Option<&LayerRecord> {
+        self.known.get(self.verified.get(diff_id)?)
+    }
+
+    /// Returns whether the layer exists, verified or not.
+    pub(crate) fn contains(&self, diff_id: &DiffId) -> bool {
+        self.known.contains_key(diff_id)
+    }
+
+    /// Removes a layer from the index. Its directory remains until a job removes it.
+    pub(crate) fn forget(&mut self, diff_id: &DiffId) {
+        self.known.remove(diff_id);
+        self.verified.remove(diff_id);
+    }
+
+    /// Returns the records that follow `after`, for pagination.
+    pub(crate) fn records_after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
+        self.known
+            .values()
+            .filter(move |record| Some(&record.diff_id) > after)
+    }
+
+    /// Returns the overlayfs lower directories for these layers, topmost first and relative to the launcher's
+    /// state directory. Returns `None` if a layer is not verified.
+    ///
+    /// The kernel rejects duplicate directories, so only the topmost occurrence of a repeated layer is kept.
+    /// It contains and hides everything that the lower occurrences do.
+    pub(crate) fn lower_dirs(&self, base_first: &[DiffId]) -> Option<Vec<String>> {
+        let mut directories = Vec::new();
+        let mut seen = BTreeSet::new();
+        for diff_id in base_first.iter().rev().filter(|id| seen.insert(*id)) {
+            let record = self.verified(diff_id)?;
+            directories.push(format!("layers/{}/root", diff_id.hex()));
+            if record.masks {
+                directories.push(format!("layers/{}/mask", diff_id.hex()));
+            }
+        }
+        Some(directories)
+    }
+
+    /// Returns the directory that a job operates on, and creates it for an unpack job.
+    pub(crate) fn prepare(&self, diff_id: &DiffId, job: &Job) -> io::Result<PathBuf> {
+        if !matches!(job, Job::Unpack(_)) {
+            return Ok(self.path(diff_id));
+        }
+        let path = self.partial(diff_id);
+        discard(&path);
+        create_image_owned_dirs(&path, &["root", "mask"], 0o755)?;
+        Ok(path)
+    }
+
+    /// Publishes, verifies or removes a layer according to the outcome of a job.
+    pub(crate) fn finish_job(
+        &mut self,
+        diff_id: &DiffId,
+        job: &Job,
+        outcome: JobResult,
+    ) -> Result<Reply, LauncherError> {
+        if outcome.is_err() && matches!(job, Job::Unpack(_)) {
+            discard(&self.partial(diff_id));
+        }
+        let totals = outcome?;
+        match job {
+            Job::Unpack(_) => {
+                let record = LayerRecord {
+                    diff_id: diff_id.clone(),
+                    tree_digest: totals.tree_digest,
+                    entries: totals.entries,
+                    bytes: totals.bytes,
+                    masks: totals.masks,
+                };
+                let stored = self.publish(&record);
+                stored.step_as(LauncherErrorCode::Internal, "store a layer")?;
+                self.known.insert(diff_id.clone(), record.clone());
+                self.verified.insert(diff_id.clone());
+                Ok(Reply::Layer(record))
+            }
+            Job::Verify => {
+                let record = self.known.get(diff_id).ok_or_else(|| {
+                    LauncherError::new(
+                        LauncherErrorCode::UnknownLayer,
+                        format!("layer {diff_id} not found"),
+                    )
+                })?;
+                if record.tree_digest == totals.tree_digest {
+                    self.verified.insert(diff_id.clone());
+                    return Ok(Reply::Layer(record.clone()));
+                }
+                self.verified.remove(diff_id);
+                let message =
+                    format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
+                Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
+            }
+            Job::Remove => {
+                let path = self.path(diff_id);
+                let emptied = ["root", "mask"]
+                    .iter()
+                    .try_for_each(|name| fs::remove_dir(path.join(name)));
+                let removed = emptied.and_then(|()| fs::remove_dir_all(path));
+                removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
+                Ok(Reply::Done)
+            }
+        }
+    }
+
+    fn publish(&self, record: &LayerRecord) -> io::Result<()> {
+        let partial = self.partial(&record.diff_id);
+        safe_fs::write_atomic(&partial.join("record"), &serde_json::to_vec(record)?)?;
+        fs::rename(&partial, self.path(&record.diff_id))
+    }
+
+    fn path(&self, diff_id: &DiffId) -> PathBuf {
+        self.directory.join(diff_id.hex())
+    }
+
+    fn partial(&self, diff_id: &DiffId) -> PathBuf {
+        self.directory.join(format!("{}.partial", diff_id.hex()))
+    }
+}
+
+/// Removes a partially unpacked layer. The unpacker has emptied it unless it was killed.
+fn discard(path: &Path) {
+    if let Err(error) = safe_fs::remove_all(path) {
+        tracing::warn!(%error, "could not remove an unfinished layer");
+    }
+}
+
+/// Creates a directory with the subdirectories `names`, which the image id range owns.
+pub(crate) fn create_image_owned_dirs(path: &Path, names: &[&str], mode: u32) -> io::Result<()> {
+    let directory = safe_fs::create_shared_dir(path, IMAGE_RANGE.base())?;
+    let owner = FsIdGuard::become_id(IMAGE_RANGE.base());
+    for name in names {
+        mkdirat(&directory, *name, Mode::from_raw_mode(mode))?;
+    }
+    drop(owner);
+    // Jobs can traverse the directory but write only inside the subdirectories, because root writes the
+    // record next to them.
+    Ok(fchmod(&directory, Mode::from_raw_mode(0o711))?)
+}

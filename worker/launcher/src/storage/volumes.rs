@@ -1,0 +1,93 @@
+//! The directories of volumes in the launcher's data directory.
+//!
+//! Each contains one directory, `root`, which the image id range owns. A size-limited volume also has its own
+//! file system in the file `disk`, which is mounted over `root` only in the mount namespaces of its users.
+//!
+//! The name of an anonymous volume is its task's id followed by a dot, which no volume id contains. Root
+//! never walks files that tasks have written: a confined process removes them.
+
+use crate::message::{TaskId, TaskSpec};
+use crate::safe_fs;
+use crate::sandbox::mounts::UNINITIALIZED_MODE;
+use crate::storage::disk;
+use crate::storage::layers::create_image_owned_dirs;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+/// The file that backs a volume's own file system.
+const DISK_FILE: &str = "disk";
+
+/// The volumes of this launcher.
+#[derive(Debug)]
+pub(crate) struct VolumeStore {
+    directory: PathBuf,
+}
+
+/// Returns the directory names of a task's volumes, in mount order.
+pub(crate) fn names(spec: &TaskSpec) -> Vec<String> {
+    let volumes = spec.volumes.iter().enumerate();
+    let names = volumes.map(|(number, mount)| match &mount.volume {
+        Some(volume) => volume.to_string(),
+        None => format!("{}.{number}", spec.task),
+    });
+    names.collect()
+}
+
+/// Returns the task that owns an anonymous volume, or `None` for a named volume.
+pub(crate) fn task_of(name: &str) -> Option<TaskId> {
+    TaskId::try_from(name.split_once('.')?.0.to_owned()).ok()
+}
+
+impl VolumeStore {
+    pub(crate) fn open(directory: PathBuf) -> io::Result<VolumeStore> {
+        safe_fs::create_private_dirs(&directory)?;
+        Ok(VolumeStore { directory })
+    }
+
+    /// Returns the names of all existing volumes.
+    pub(crate) fn existing(&self) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(&self.directory)?;
+        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        names.collect()
+    }
+
+    /// Returns the path of a volume's directory.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// Creates a volume if it does not exist, with a size limit of `bytes`, or none for 0. For a size-limited
+    /// volume, returns the mount to attach over `root`.
+    pub(crate) fn create_or_open(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
+        let path = self.path(name);
+        // `root` exists only once the volume is complete.
+        if !path.join("root").is_dir() {
+            let draft = self.path(&format!("{name}.draft"));
+            safe_fs::remove_all(&draft)?;
+            create_image_owned_dirs(&draft, &["root"], UNINITIALIZED_MODE)?;
+            // On failure, free the allocated space immediately, because the next attempt may be much later.
+            let clean_up = |_: &io::Error| drop(fs::remove_dir_all(&draft));
+            if bytes > 0 {
+                disk::create(&draft.join(DISK_FILE), bytes).inspect_err(clean_up)?;
+            }
+            fs::rename(&draft, &path)?;
+        }
+        let file = path.join(DISK_FILE);
+        if file.exists() != (bytes > 0) {
+            let message =
+                "a volume keeps the size that it was created with; a size cannot be added or changed later";
+            return Err(io::Error::other(message));
+        }
+        (bytes > 0).then(|| disk::mount(&file)).transpose()
+    }
+
+    /// Removes the remains of a volume whose `root` is empty.
+    pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
+        fs::remove_dir(path.join("root"))?;
+        fs::remove_dir(path)
+    }
+}

@@ -1,0 +1,252 @@
+//! The supervisor: one process per task that creates its sandbox, is its parent, writes its log and records
+//! its exit.
+//!
+//! A supervisor outlives the worker and the launcher, so that restarting them does not affect tasks. A new
+//! launcher finds it through the socket in the task's directory. It is the launcher binary, executed from a
+//! sealed in-memory copy that no task can write to (CVE-2019-5736).
+
+pub(crate) mod protocol;
+mod watch;
+
+use crate::connection::{Connection, listen};
+use crate::log_file::LogWriter;
+use crate::message::{LauncherError, TaskSpec};
+use crate::role::next_descriptor;
+use crate::sandbox::cgroup::{CgroupSet, counter, move_process};
+use crate::sandbox::confine::run_task;
+use crate::sandbox::mounts::{FsIdGuard, StagedMounts};
+use crate::sandbox::namespaces;
+use crate::sandbox::network::{self, TaskNetwork};
+use crate::sandbox::process::Process;
+use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::{StepContext, capabilities, child};
+use crate::storage::disk::EncryptedDisk;
+use crate::tasks::socket_path;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use protocol::{Assignment, FromSupervisor};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::Mode;
+use rustix::net::SocketType;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use rustix::thread::{CapabilitySet, LinkNameSpaceType, move_into_link_name_space};
+use std::fs::{self, File};
+use std::io::{self, PipeReader, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+/// The `oom_score_adj` of tasks, so that the OOM killer prefers them to host processes. The kernel adds each
+/// process's memory use to it.
+const OOM_SCORE: &str = "500";
+/// How long secrets may take to arrive. The worker already has them in memory.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The system calls that a supervisor may make once its task is running, for its sockets, its log and its
+/// child.
+pub(crate) const SYSTEM_CALLS: &str = "accept4 brk clock_gettime close exit exit_group fcntl fstat ftruncate futex getpid
+    getrandom getsockopt gettid ioctl lseek madvise mmap mprotect mremap munmap newfstatat openat pidfd_send_signal
+    poll ppoll pread64 read recvmsg renameat renameat2 restart_syscall rt_sigaction rt_sigprocmask rt_sigreturn
+    sendmsg sigaltstack socket statx tgkill unlinkat waitid write writev";
+
+/// The supervisor of a running task.
+#[derive(Debug)]
+struct Supervisor {
+    spec: TaskSpec,
+    process: Process,
+    /// The read ends of the task's stdout and stderr. Each is `None` after EOF.
+    streams: [Option<PipeReader>; 2],
+    log: LogWriter,
+    directory: OwnedFd,
+    listener: OwnedFd,
+    memory: OomMonitor,
+    pids_events: Option<File>,
+    network: Option<TaskNetwork>,
+    /// The connection to the launcher, and briefly also to the previous launcher.
+    connections: Vec<Connection>,
+    /// The end of the grace period, once the task has been asked to stop.
+    kill_at: Option<Duration>,
+    /// Receives SIGTERM, by which the host stops the task.
+    signals: SignalFd,
+    stopped_by_host: bool,
+}
+
+/// Detects OOM kills in the task's cgroup.
+#[derive(Debug, Default)]
+struct OomMonitor {
+    events: Option<File>,
+    alarm: Option<OwnedFd>,
+    /// Whether a notification arrived before the kernel had counted a kill.
+    recheck: bool,
+}
+
+/// Runs a supervisor: receives one assignment from `channel` and supervises the task until it exits.
+pub(crate) fn run(channel: Connection) -> io::Result<()> {
+    let Some((assignment, descriptors)) = channel.wait::<Assignment>()? else {
+        return Ok(());
+    };
+    match start(assignment, descriptors) {
+        Ok(mut supervisor) => {
+            // The launcher may have exited by now. The next one finds the task through the supervisor's
+            // socket.
+            let _ = channel.send(&FromSupervisor::Begun(Ok(supervisor.process.pid)), &[]);
+            supervisor.connections.push(channel);
+            while !supervisor.run_once()? {}
+            supervisor.finish()
+        }
+        Err(error) => channel.send(&FromSupervisor::Begun(Err(error)), &[]),
+    }
+}
+
+/// Builds the sandbox and starts the task. The order of the steps matters: everything that needs the host's
+/// file system is opened before leaving it.
+fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, LauncherError> {
+    let Assignment { spec, record, .. } = &assignment;
+    // The task's process clears its signal mask before it executes the application.
+    let sigterm = SigSet::from(Signal::SIGTERM);
+    sigterm.thread_block().step("block SIGTERM")?;
+    let signals = SignalFd::with_flags(&sigterm, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .step("create a signalfd")?;
+    move_process(std::process::id(), &assignment.supervisor_cgroups)
+        .step("move the supervisor into the cgroup of the tasks")?;
+    let mut descriptors = descriptors.into_iter();
+    let (state, directory) = (
+        next_descriptor(&mut descriptors)?,
+        next_descriptor(&mut descriptors)?,
+    );
+    let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
+    let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
+    let values = match spec.has_secret_stream() {
+        true => Some(open_secret_stream(next_descriptor(&mut descriptors)?).step("receive secrets")?),
+        false => None,
+    };
+
+    rustix::process::umask(Mode::empty());
+    rustix::process::setsid().step("start a session")?;
+    raise_oom_score()?;
+    let log = directory.try_clone();
+    let log = log.and_then(|directory| LogWriter::create(directory, spec.limits.log_bytes));
+    let log = log.step("start the log")?;
+    let control = socket_path(directory.as_fd());
+    let listener = listen(&control, SocketType::SEQPACKET, 0o600).step("open the supervisor's socket")?;
+    let memory = OomMonitor::watch(&record.groups).step("watch for OOM kills")?;
+    let pids_events = record.groups.pids_events();
+    let pids_events = pids_events.and_then(|path| File::open(path).ok());
+    let enter_groups = record.groups.open_for_attach()?;
+
+    let mapping = namespaces::layer_mapping(record.range)?;
+    let disks =
+        receive_disks(&assignment, descriptors, values.as_ref()).step("receive the keys of volumes")?;
+    let mut stage = StagedMounts::build(&assignment, state, mapping, &disks, values)?;
+    drop(disks);
+
+    let owner = FsIdGuard::become_id(record.range.base()); // so that the task can reopen its streams through /dev/stdout
+    let (output, output_end) = io::pipe().step("create the standard streams")?;
+    let (error, error_end) = io::pipe().step("create the standard streams")?;
+    drop(owner);
+    let workload_api = stage.workload_api.take();
+    let prepare = |process: &Process| {
+        namespaces::map_ids(process, record.range)?;
+        enter_groups(process)?;
+        // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
+        // This happens before the task's command runs, so that not even its first connection bypasses the
+        // mesh.
+        let own = namespaces::open(process, "net").step("open the task's network namespace")?;
+        move_into_link_name_space(own.as_fd(), Some(LinkNameSpaceType::Network))
+            .step("enter the task's network namespace")?;
+        if !spec.host_network {
+            network::bring_up_loopback().step("bring up the loopback interface")?;
+        }
+        let calls = spec.network.as_ref();
+        calls
+            .map(|config| TaskNetwork::prepare(config, workload_api))
+            .transpose()
+    };
+    // Changing the fsuid has made this process and its children non-dumpable, so only a process with host
+    // capabilities could inspect them. The child's namespaces must be opened before it makes itself
+    // non-dumpable again.
+    set_dumpable_behavior(DumpableBehavior::Dumpable).step("make the supervisor dumpable")?;
+    let (process, calls) = child::start(namespaces::clone_flags(spec), None, prepare, |report| {
+        let output = [output_end.as_fd(), error_end.as_fd()];
+        run_task(spec, &stage, &task_filters, output, report)
+    })?;
+    drop((stage, output_end, error_end, enter_groups));
+
+    capabilities::drop_all_except(CapabilitySet::empty()).step("drop the supervisor's capabilities")?;
+    own_filters.load().step("load the supervisor's seccomp filter")?;
+    Ok(Supervisor {
+        process,
+        streams: [Some(output), Some(error)],
+        log,
+        directory,
+        listener,
+        memory,
+        pids_events,
+        network: calls,
+        spec: assignment.spec,
+        connections: Vec::new(),
+        kill_at: None,
+        signals,
+        stopped_by_host: false,
+    })
+}
+
+/// Makes the stream of secrets blocking, with a read timeout.
+fn open_secret_stream(stream: OwnedFd) -> io::Result<UnixStream> {
+    let stream = UnixStream::from(stream);
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(SECRETS_TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Pairs the file systems of size-limited volumes with their keys, which come first in the stream.
+fn receive_disks(
+    assignment: &Assignment,
+    mounts: impl Iterator<Item = OwnedFd>,
+    keys: Option<&UnixStream>,
+) -> io::Result<Vec<EncryptedDisk>> {
+    let volumes = assignment.spec.volumes.iter().zip(&assignment.record.volumes);
+    let sized = volumes.filter(|(volume, _)| volume.bytes > 0);
+    let disk = |((_, name), mount): ((_, &String), OwnedFd)| {
+        let keys = keys.ok_or(io::ErrorKind::InvalidInput)?;
+        EncryptedDisk::new(format!("volumes/{name}/root"), mount, keys)
+    };
+    sized.zip(mounts).map(disk).collect()
+}
+
+/// Makes the OOM killer prefer this process and its children to host processes.
+pub(crate) fn raise_oom_score() -> Result<(), LauncherError> {
+    fs::write("/proc/self/oom_score_adj", OOM_SCORE).step("set the OOM score")
+}
+
+impl OomMonitor {
+    /// Starts monitoring. cgroup v2 kills the whole cgroup on OOM, while v1 needs an eventfd notification.
+    fn watch(groups: &CgroupSet) -> io::Result<OomMonitor> {
+        let mut memory = OomMonitor::default();
+        if let Some(path) = groups.memory_events() {
+            let events = memory.events.insert(File::open(&path)?);
+            let control = File::options()
+                .write(true)
+                .open(path.with_file_name("cgroup.event_control"));
+            if let Ok(mut control) = control {
+                let event_fd = memory.alarm.insert(eventfd(0, EventfdFlags::CLOEXEC)?);
+                let line = format!("{} {}", event_fd.as_raw_fd(), events.as_raw_fd());
+                control.write_all(line.as_bytes())?;
+            }
+        }
+        Ok(memory)
+    }
+
+    /// Returns the number of the task's processes that the OOM killer has killed.
+    fn kills(&self) -> u64 {
+        read_counter(self.events.as_ref(), "oom_kill ")
+    }
+}
+
+/// Reads a counter from an open cgroup file.
+fn read_counter(file: Option<&File>, name: &str) -> u64 {
+    let mut text = [0; 512];
+    let read = file.and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);
+    counter(&String::from_utf8_lossy(&text[..read]), name)
+}

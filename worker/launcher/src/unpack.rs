@@ -1,0 +1,183 @@
+//! Unpacks, verifies and removes layers, in a confined process that can reach nothing else.
+//!
+//! Archives are untrusted. The process that reads them runs in a user namespace mapped to the image id range.
+//! It has the layer's directory as its whole file system, no network, three capabilities over that directory
+//! only, and an allowlist of harmless system calls. Verification and removal are confined in the same way, so
+//! root never walks files from an image.
+
+pub mod extract;
+pub mod tree;
+
+use crate::connection::Connection;
+use crate::id_range::IMAGE_RANGE;
+use crate::message::{DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full};
+use crate::role::next_descriptor;
+use crate::safe_fs::open_directory;
+use crate::sandbox::confine::become_namespace_root;
+use crate::sandbox::mounts::{attach, change_root, clone_tree};
+use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
+use crate::sandbox::options::set_limit;
+use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::{StepContext, capabilities, child, sys};
+use bulkhead_layer::{Hash, Layer, LayerError, Limits};
+use rustix::fs::{CWD, Mode};
+use rustix::io::Errno;
+use rustix::process::{Resource, Signal};
+use rustix::thread::CapabilitySet;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+/// The system calls that the unpacker may make once it is confined.
+pub const SYSTEM_CALLS: &str = "brk clock_gettime close exit exit_group fchmod fchmodat fchown fchownat fcntl
+    fstat futex getdents64 getrandom linkat lseek madvise mkdirat mknodat mmap mprotect mremap munmap newfstatat
+    openat openat2 prctl read readlinkat renameat renameat2 restart_syscall rt_sigaction rt_sigprocmask rt_sigreturn sendmsg
+    sigaltstack statx symlinkat tgkill unlinkat utimensat write";
+
+/// The CPU time limit for one layer, in seconds.
+const MAX_CPU_SECONDS: u64 = 300;
+/// The address space limit. It covers the largest zstd window, buffers and names.
+const MAX_MEMORY_BYTES: u64 = 1 << 30;
+
+/// An operation on a layer's directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Job {
+    /// Extracts an archive into the directory.
+    Unpack(UnpackLayer),
+    /// Computes the directory's tree digest.
+    Verify,
+    /// Empties the directory.
+    Remove,
+}
+
+/// The result of a successful job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobSummary {
+    /// The tree digest; empty after a removal.
+    pub tree_digest: String,
+    /// Entries written.
+    pub entries: u64,
+    /// Bytes of files written.
+    pub bytes: u64,
+    /// Whether there are whiteouts.
+    pub masks: bool,
+}
+
+/// The result of a job.
+pub type JobResult = Result<JobSummary, LauncherError>;
+
+/// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,
+/// for unpacking, the blob.
+pub(crate) fn run(channel: Connection) -> io::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    match channel.wait::<Job>()? {
+        Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
+            .or_else(|error| channel.send(&JobResult::Err(error), &[])),
+        None => Ok(()),
+    }
+}
+
+/// Forks the confined process that runs the job, maps its ids, and waits for it.
+fn run_isolated(channel: &Connection, job: &Job, descriptors: Vec<OwnedFd>) -> Result<(), LauncherError> {
+    let mut descriptors = descriptors.into_iter();
+    let directory = next_descriptor(&mut descriptors)?;
+    let filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
+    let blob = descriptors.next().map(File::from);
+    rustix::process::fchdir(&directory).step("enter the layer's directory")?;
+    let map_ids = |process: &_| map_ids(process, IMAGE_RANGE);
+    let (process, ()) = child::start(TASK_NAMESPACES, None, map_ids, |report| {
+        let limits = Limits::default();
+        confine(&filters, Some(&limits))?;
+        sys::close(report);
+        let outcome = run_job(job, blob, &limits);
+        let _ = channel.send(&outcome, &[]); // fails only if the launcher has exited
+        sys::exit_now(0)
+    })?;
+    process.reap().map(drop).step("wait for the unpacker to exit")
+}
+
+/// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` for a
+/// user's own data, which is not limited.
+pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&Limits>) -> Result<(), LauncherError> {
+    become_namespace_root()?;
+    let directory = clone_tree(".").step("enter the directory")?;
+    attach(&directory, ".").step("enter the directory")?;
+    change_root(&directory).step("leave the host's tree")?;
+    drop(directory);
+    rustix::process::umask(Mode::empty());
+    let limit = |resource, max| set_limit(resource, max, max).step("set resource limits");
+    if let Some(limits) = limits {
+        limit(Resource::Fsize, limits.bytes)?;
+        limit(Resource::Cpu, MAX_CPU_SECONDS)?;
+        limit(Resource::As, MAX_MEMORY_BYTES)?;
+    }
+    limit(Resource::Core, 0)?;
+    // These are needed to set owners and modes and to read owner-only files. They apply only inside this
+    // directory.
+    let keep = CapabilitySet::CHOWN | CapabilitySet::FOWNER | CapabilitySet::DAC_OVERRIDE;
+    capabilities::drop_all_except(keep).step("drop privileges")?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
+        .step("set the parent-death signal")?;
+    filters.load().step("load the seccomp filters")
+}
+
+fn run_job(job: &Job, blob: Option<File>, limits: &Limits) -> JobResult {
+    let open = |name| open_directory(CWD, name);
+    if *job == Job::Remove {
+        for name in ["root", "mask"] {
+            match open(name) {
+                Err(Errno::NOENT) => {} // a volume has no mask
+                directory => tree::remove_contents(directory.step("open the directory")?.as_fd())
+                    .step("empty the directory")?,
+            }
+        }
+        return Ok(JobSummary::default());
+    }
+    let root = open("root").step("open the layer")?;
+    let mask = open("mask").step("open the layer")?;
+    let mut totals = JobSummary::default();
+    if let Job::Unpack(request) = job {
+        let blob = blob.ok_or_else(|| LauncherError::invalid("the request has no blob"))?;
+        let unpacked = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits);
+        if unpacked.is_err() {
+            // Clean up here rather than as root, so that only ids of the image range touch files from an
+            // image.
+            for directory in [&root, &mask] {
+                tree::remove_contents(directory.as_fd()).step("remove the layer")?;
+            }
+        }
+        totals = unpacked?;
+    }
+    let digest = tree::digest(&[root.as_fd(), mask.as_fd()], limits.depth);
+    totals.tree_digest = digest.step("compute the tree digest")?;
+    Ok(totals)
+}
+
+fn unpack(
+    blob: File,
+    request: &UnpackLayer,
+    [root, mask]: [BorrowedFd<'_>; 2],
+    limits: &Limits,
+) -> JobResult {
+    let diff_id = &request.diff_id;
+    let convert_error = |error: LayerError| match &error {
+        LayerError::Read(error) if is_disk_full(error) => {
+            LauncherError::new(LauncherErrorCode::NoSpace, DISK_FULL)
+        }
+        _ => LauncherError::new(LauncherErrorCode::HostileLayer, error.to_string()),
+    };
+    let layer = Layer::open(blob, request.compression, Hash::Sha256, limits).map_err(convert_error)?;
+    let summary = extract::extract(layer, root, mask).map_err(convert_error)?;
+    let found = summary.digest.unwrap_or_default();
+    if found != diff_id.hex() {
+        let message = format!("the layer's digest is sha256:{found}, but the image expects {diff_id}");
+        return Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message));
+    }
+    Ok(JobSummary {
+        tree_digest: String::new(), // computed later from the files on disk
+        entries: summary.entries,
+        bytes: summary.bytes,
+        masks: !summary.masked.is_empty(),
+    })
+}

@@ -1,0 +1,19 @@
+//! The agent receives assignments, reconciles the node's tasks with them, and reports task status.
+
+pub mod assignment;
+pub mod assignments;
+pub(crate) mod exec;
+pub mod health;
+pub mod plan;
+pub mod records;
+pub mod reporter;
+pub mod run;
+pub(crate) mod secrets;
+pub mod start;
+pub(crate) mod task_state;
+
+pub use assignment::{Assignment, Image, Layer};
+pub use assignments::{AssignmentError, Assignments, ClusterPosition};
+pub use plan::{Action, AgentState, Plan, plan};
+pub use reporter::Reporter;
+pub use run::{Agent, AgentInput, AgentOutput, AgentSummary, BlobFetcher};

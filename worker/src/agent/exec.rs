@@ -1,0 +1,335 @@
+//! The worker's handle on a process that the launcher executes in a running task: its streams and its exit
+//! status.
+
+use crate::agent::start::{or_default, task_spec};
+use crate::agent::{Assignment, Image, assignment};
+use crate::launcher_client::{LauncherClient, RuntimeError, register};
+use crate::proxy::mesh::routing_table::Services;
+use anyhow::Context as _;
+use bulkhead_launcher::connection::Connection;
+use bulkhead_launcher::exec::window_size;
+use bulkhead_launcher::message::{
+    CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
+};
+use bulkhead_proto::wire;
+use bulkhead_proto::wire::copy_files::Way;
+use bulkhead_proto::wire::exec_output::Message as Up;
+use rustix::termios::tcsetwinsize;
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use zeroize::Zeroizing;
+
+/// Maximum size of one chunk of output, in bytes.
+const CHUNK_BYTES: usize = 32 << 10;
+/// How long to wait for more output after the process has exited. Buffered output is available immediately,
+/// but child processes may keep the streams open indefinitely.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Converts an exec request into a launcher request: either a command in a task, run with the task's
+/// settings, or a copy from or to a volume. For an encrypted volume, also returns a pipe that holds its key.
+///
+/// # Errors
+/// Fails if the request is incomplete or its task is invalid.
+pub(crate) fn launcher_request(request: wire::ExecRequest) -> anyhow::Result<(Request, Option<OwnedFd>)> {
+    let command = request.command.context("the request has no command")?;
+    let copy = command.copy.and_then(|copy| copy.way).map(|way| match way {
+        Way::Out(path) => CopyOperation::Out { path },
+        Way::In(path) => CopyOperation::In { path },
+        Way::All(_) => CopyOperation::All,
+    });
+    if !request.volume_id.is_empty() {
+        let key = request.volume_key.map(key_pipe).transpose()?;
+        let request = Request::CopyVolume {
+            volume: assignment::volume(request.volume_id[..].try_into()?),
+            bytes: request.volume_bytes,
+            copy: copy.context("the request does not specify a copy direction")?,
+        };
+        return Ok((request, key));
+    }
+    let task = request.task.context("the request has no task")?;
+    let image = request.image.context("the request has no image")?;
+    let mut program = exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(anyhow::Error::msg)?;
+    if copy.is_none() {
+        program.argv = command.command;
+    }
+    for entry in command.environment {
+        let parts = entry.split_once('=');
+        let (name, value) = parts.context("an environment variable in the request has no value")?;
+        program.env.retain(|(known, _)| known != name);
+        program.env.push((name.to_owned(), value.to_owned()));
+    }
+    program.user = or_default(command.user, program.user);
+    program.workdir = or_default(command.working_dir, program.workdir);
+    let spec = ExecSpec {
+        program,
+        terminal: command.terminal.as_ref().map(window),
+        copy,
+    };
+    Ok((Request::Exec(Box::new(spec)), None))
+}
+
+/// Returns the read end of a pipe that holds the key.
+fn key_pipe(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
+    let value = Zeroizing::new(std::mem::take(&mut key.value));
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(&value)?; // the key fits in the pipe buffer
+    Ok(reader.into())
+}
+
+/// Returns the task's spec, as the base for a process that is executed in it.
+pub(crate) fn exec_base_spec(assignment: &Assignment, image: &Image) -> Result<TaskSpec, String> {
+    let mut spec = task_spec(assignment, image, &Services::default())?;
+    spec.secrets.clear(); // already mounted
+    Ok(spec)
+}
+
+fn window(size: &wire::TerminalSize) -> WindowSize {
+    let short = |value: u32| u16::try_from(value).unwrap_or(u16::MAX);
+    WindowSize {
+        rows: short(size.rows),
+        columns: short(size.columns),
+    }
+}
+
+/// The worker's end of one of the process's standard streams.
+type StdioFd = Arc<AsyncFd<OwnedFd>>;
+
+/// An executed process. It is killed when this value is dropped.
+#[derive(Debug)]
+pub(crate) struct ExecProcess {
+    /// Its stdout and, if it has no terminal, its stderr.
+    outputs: Vec<StdioFd>,
+    /// The connection on which its lifecycle events arrive.
+    events: AsyncFd<Connection>,
+}
+
+/// Starts a command or a file copy, and returns once it is running.
+///
+/// # Errors
+/// Returns [`RuntimeError`] if the launcher rejects the request or the executable does not exist.
+pub(crate) async fn start(
+    runtime: &LauncherClient,
+    (request, key): (Request, Option<OwnedFd>),
+) -> Result<(ExecInput, ExecProcess), RuntimeError> {
+    let terminal = matches!(&request, Request::Exec(spec) if spec.terminal.is_some());
+    let failed = |_| RuntimeError::Closed;
+    let (near, far) = Connection::pair().map_err(failed)?;
+    let events = register(near).map_err(failed)?;
+    let descriptors = std::iter::once(far.into()).chain(key).collect();
+    runtime.execute_with_fds(request, descriptors).await?;
+    let ends = match recv_event(&events).await {
+        Some((ExecEvent::Started, ends)) => ends,
+        Some((ExecEvent::Failed(refusal), _)) => return Err(refusal.into()),
+        _ => return Err(RuntimeError::Closed),
+    };
+    let ends = ends.into_iter().map(|end| {
+        rustix::io::ioctl_fionbio(&end, true)?;
+        Ok(Arc::new(register(end)?))
+    });
+    let ends: Vec<StdioFd> = ends.collect::<io::Result<_>>().map_err(failed)?;
+    let (input, outputs) = match (&ends[..], terminal) {
+        ([both], true) => (both, &ends[..]),
+        ([input, _, _], false) => (input, &ends[1..]),
+        _ => return Err(RuntimeError::UnexpectedResponse),
+    };
+    let to = Some(input.clone());
+    let outputs = outputs.to_vec();
+    Ok((ExecInput { fd: to, terminal }, ExecProcess { outputs, events }))
+}
+
+async fn recv_event(events: &AsyncFd<Connection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
+    let next = events.async_io(Interest::READABLE, |connection| connection.receive());
+    next.await.ok().flatten()
+}
+
+/// The stdin of an executed process.
+#[derive(Debug)]
+pub(crate) struct ExecInput {
+    fd: Option<StdioFd>,
+    terminal: bool,
+}
+
+impl ExecInput {
+    /// Writes all bytes, or stops if the process has closed its stdin.
+    pub(crate) async fn write(&mut self, mut bytes: &[u8]) {
+        while let (Some(to), false) = (&self.fd, bytes.is_empty()) {
+            let written = to.async_io(Interest::WRITABLE, |to| Ok(rustix::io::write(to, bytes)?));
+            match written.await {
+                Ok(written) => bytes = &bytes[written..],
+                Err(_) => self.fd = None, // the process closed its stdin
+            }
+        }
+    }
+
+    /// Closes stdin, so that the process reads EOF.
+    pub(crate) fn close(&mut self) {
+        self.fd = None;
+    }
+
+    /// Resizes the process's terminal, if it has one.
+    pub(crate) fn resize(&self, size: &wire::TerminalSize) {
+        if let (Some(terminal), true) = (&self.fd, self.terminal) {
+            let _ = tcsetwinsize(terminal.get_ref(), window_size(window(size))); // the process may have exited
+        }
+    }
+}
+
+impl ExecProcess {
+    /// Forwards the process's output until it has exited and the output is drained. Returns the exit cause.
+    pub(crate) async fn forward_output(&self, to: &mpsc::Sender<wire::ExecOutput>) -> ExitCause {
+        let exited = CancellationToken::new();
+        let ends = async {
+            let last = recv_event(&self.events).await;
+            exited.cancel();
+            match last {
+                Some((ExecEvent::Ended(cause), _)) => cause,
+                _ => ExitCause::Lost,
+            }
+        };
+        // Read both concurrently: a process that is blocked on one stream does not write to the other.
+        let output = forward(self.outputs.first(), Up::Output, to, &exited);
+        let errors = forward(self.outputs.get(1), Up::ErrorOutput, to, &exited);
+        tokio::join!(ends, output, errors).0
+    }
+}
+
+async fn forward(
+    from: Option<&StdioFd>,
+    wrap: fn(Vec<u8>) -> Up,
+    to: &mpsc::Sender<wire::ExecOutput>,
+    exited: &CancellationToken,
+) {
+    let Some(from) = from else { return };
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        let silent = async {
+            exited.cancelled().await;
+            sleep(OUTPUT_DRAIN_TIMEOUT).await;
+        };
+        let read = from.async_io(Interest::READABLE, |from| {
+            Ok(rustix::io::read(from, &mut buffer[..])?)
+        });
+        // Reading a terminal with no processes left fails with `EIO`, which means EOF.
+        let read = tokio::select! {
+            biased;
+            read = read => read.unwrap_or(0),
+            () = silent => 0,
+        };
+        if read == 0 || to.send(exec_output(wrap(buffer[..read].to_vec()))).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Wraps a message in an `ExecOutput`.
+pub(crate) fn exec_output(message: Up) -> wire::ExecOutput {
+    wire::ExecOutput {
+        message: Some(message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::assignments::tests::{wire_image, wire_task};
+
+    #[tokio::test]
+    async fn stderr_is_drained_while_stdout_stays_open() {
+        let ends = || {
+            let (reader, writer) = io::pipe().expect("a pipe");
+            rustix::io::ioctl_fionbio(&reader, true).expect("a pipe");
+            (Arc::new(register(reader.into()).expect("a pipe")), writer)
+        };
+        let ((output, _held), (errors, mut writes)) = (ends(), ends());
+        let (near, far) = Connection::pair().expect("a pair");
+        let running = ExecProcess {
+            outputs: vec![output, errors],
+            events: register(near).expect("a socket"),
+        };
+        // Write more than a pipe holds. Stdout stays open, as if a background process held it.
+        let program = std::thread::spawn(move || {
+            std::io::Write::write_all(&mut writes, &vec![7; 300_000]).expect("the pipe has a reader");
+            far.send(&ExecEvent::Ended(ExitCause::Code(3)), &[])
+                .expect("it listens");
+            far
+        });
+        let (to, mut parts) = mpsc::channel(1);
+        let exit = async {
+            let cause = running.forward_output(&to).await;
+            drop(to);
+            cause
+        };
+        let counted = async {
+            let mut bytes = 0;
+            while let Some(part) = parts.recv().await {
+                match part.message {
+                    Some(Up::ErrorOutput(part)) => bytes += part.len(),
+                    other => panic!("{other:?}"),
+                }
+            }
+            bytes
+        };
+        assert_eq!(tokio::join!(exit, counted), (ExitCause::Code(3), 300_000));
+        drop(program.join());
+    }
+
+    #[test]
+    fn exec_inherits_task_spec_except_for_overrides() {
+        let mut task = wire_task(1, wire::DesiredState::Running);
+        task.spec = Some(wire::ServiceSpec {
+            image_id: vec![7; 16],
+            command: vec!["/serve".into()],
+            environment: vec!["A=1".into(), "B=1".into()],
+            secrets: vec![wire::SecretReference {
+                secret_id: vec![5; 16],
+                name: "password".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        let command = |user: &str| wire::ExecCommand {
+            command: vec!["sh".into(), "-c".into(), "true".into()],
+            environment: vec!["B=2".into()],
+            user: user.into(),
+            ..Default::default()
+        };
+        let request = |user: &str| wire::ExecRequest {
+            task: Some(task.clone()),
+            image: Some(wire::Image {
+                config: Some(wire::ImageConfig {
+                    user: "app".into(),
+                    working_dir: "/srv".into(),
+                    ..Default::default()
+                }),
+                ..wire_image()
+            }),
+            command: Some(command(user)),
+            ..Default::default()
+        };
+        let program = |user: &str| match launcher_request(request(user)) {
+            Ok((Request::Exec(spec), _)) => spec.program,
+            other => panic!("{other:?}"),
+        };
+        let spec = program("");
+        assert_eq!(spec.argv, ["sh", "-c", "true"]);
+        assert_eq!(
+            spec.env,
+            [("A".into(), "1".into()), ("B".to_owned(), "2".to_owned())]
+        );
+        assert_eq!((&*spec.user, &*spec.workdir), ("app", "/srv"));
+        assert!(spec.secrets.is_empty());
+        assert_eq!(program("0").user, "0");
+        let without = wire::ExecRequest {
+            image: None,
+            ..request("")
+        };
+        assert!(launcher_request(without).is_err());
+    }
+}

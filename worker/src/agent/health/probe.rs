@@ -1,0 +1,142 @@
+//! Runs one health check: a command in the task's sandbox, or an HTTP or TCP probe, which needs no tool in the image.
+
+use super::{HealthCheckConfig, Probe};
+use crate::agent::exec;
+use crate::agent::{Assignment, Image};
+use crate::launcher_client::LauncherClient;
+use crate::proxy::mesh::inbound::{ClientKind, connect};
+use bulkhead_launcher::message::{ExecSpec, ExitCause, Request};
+use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::HttpCheck;
+use bulkhead_proto::wire::exec_output::Message as Up;
+use std::io;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+/// Maximum number of bytes reported from the end of a command's output.
+const MAX_OUTPUT_BYTES: usize = 200;
+/// Maximum length of an HTTP status line, in bytes.
+const MAX_STATUS_LINE_BYTES: u64 = 1_024;
+
+/// Runs one health check against a task.
+pub(in crate::agent) async fn run_probe(
+    runtime: &LauncherClient,
+    check: HealthCheckConfig,
+    assignment: &Assignment,
+    image: &Image,
+) -> Result<(), String> {
+    let task = assignment.task;
+    let probe = async {
+        match check.probe {
+            Probe::Command(command) => run_command(runtime, command, assignment, image).await,
+            Probe::Http(HttpCheck { port, path }) => http_get(runtime, task, port, &path).await,
+            Probe::Tcp(port) => match connect_to_task(runtime, task, port).await {
+                Ok(_connected) => Ok(()),
+                Err(error) => Err(format!("port {port}: {error}")),
+            },
+        }
+    };
+    let timed_out = |_| Err(format!("timed out after {} ms", check.timeout.as_millis()));
+    timeout(check.timeout, probe).await.unwrap_or_else(timed_out)
+}
+
+async fn connect_to_task(runtime: &LauncherClient, task: TaskId, port: u32) -> io::Result<TcpStream> {
+    let port = u16::try_from(port).map_err(io::Error::other)?;
+    connect(
+        || runtime.socket(task, false),
+        task,
+        port,
+        ClientKind::HealthCheck,
+    )
+    .await
+}
+
+/// Executes a command in the task. The process is killed if this future is dropped.
+async fn run_command(
+    runtime: &LauncherClient,
+    command: Vec<String>,
+    assignment: &Assignment,
+    image: &Image,
+) -> Result<(), String> {
+    let mut program = exec::exec_base_spec(assignment, image)?;
+    program.argv = command;
+    let request = Request::Exec(Box::new(ExecSpec {
+        program,
+        terminal: None,
+        copy: None,
+    }));
+    let started = exec::start(runtime, (request, None)).await;
+    let (mut input, program) = started.map_err(|error| error.to_string())?;
+    input.close();
+    let (to, mut parts) = mpsc::channel(1);
+    let exited = async move { program.forward_output(&to).await };
+    let last = async {
+        let mut output = Vec::new();
+        while let Some(part) = parts.recv().await {
+            if let Some(Up::Output(part) | Up::ErrorOutput(part)) = part.message {
+                output.extend(part);
+            }
+            output.drain(..output.len().saturating_sub(MAX_OUTPUT_BYTES));
+        }
+        output
+    };
+    let (cause, output) = tokio::join!(exited, last);
+    let status = match cause {
+        ExitCause::Code(0) => return Ok(()),
+        ExitCause::Code(code) => format!("exit code {code}"),
+        ExitCause::Signal(signal) => format!("signal {signal}"),
+        ExitCause::Lost => "unknown exit status".into(),
+    };
+    Err(match String::from_utf8_lossy(&output).trim() {
+        "" => status,
+        output => format!("{status}, {output}"),
+    })
+}
+
+/// Sends an HTTP GET request (RFC 9112) and checks the status line of the response.
+async fn http_get(runtime: &LauncherClient, task: TaskId, port: u32, path: &str) -> Result<(), String> {
+    let line = async {
+        let mut stream = connect_to_task(runtime, task, port).await?;
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: localhost:{port}\r\nUser-Agent: bulkhead-health\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await?;
+        let mut line = String::new();
+        BufReader::new(stream.take(MAX_STATUS_LINE_BYTES))
+            .read_line(&mut line)
+            .await?;
+        io::Result::Ok(line)
+    };
+    let line = line.await.map_err(|error| format!("port {port}: {error}"))?;
+    match parse_status_code(&line) {
+        Some(200..=399) => Ok(()),
+        Some(status) => Err(format!("GET {path} on port {port} returned status {status}")),
+        None => Err(format!("port {port} did not return an HTTP response")),
+    }
+}
+
+fn parse_status_code(line: &str) -> Option<u16> {
+    let (version, rest) = line.split_once(' ')?;
+    version.strip_prefix("HTTP/1.")?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_status_code;
+
+    #[test]
+    fn status_code_is_parsed_from_status_line() {
+        for (line, expected) in [
+            ("HTTP/1.1 200 OK\r\n", Some(200)),
+            ("HTTP/1.0 503\r\n", Some(503)),
+            ("SSH-2.0-OpenSSH\r\n", None),
+            ("HTTP/1.1 OK", None),
+            ("", None),
+        ] {
+            assert_eq!(parse_status_code(line), expected, "{line}");
+        }
+    }
+}

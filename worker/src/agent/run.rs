@@ -1,0 +1,675 @@
+//! The agent's main loop, which performs the actions that [`plan`] returns.
+//!
+//! Each pass lists the current state, plans, records events and spawns actions. Wake-ups carry no decisions,
+//! so a restart, new assignments and a task's exit all take the same path.
+
+mod operations;
+
+use super::assignment::{diff_id, volume};
+use super::assignments::{AssignmentError, Assignments, ClusterPosition};
+use super::health::probe::run_probe;
+use super::plan::{Action, AgentState, plan};
+use super::reporter::Reporter;
+use super::start::{expand_template, has_network, task_spec};
+use super::{Assignment, Layer};
+use crate::agent::records::TaskRecords;
+use crate::agent::task_state::{self, Event, Observed, State};
+use crate::image::{BlobStore, Ingest, UnusedBlobs};
+use crate::launcher_client::LauncherClient;
+use crate::logs::forward::LogSource;
+use crate::proxy_client::PortErrors;
+use crate::{error_chain, send_if_changed};
+use anyhow::Context as _;
+use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_launcher::message::{
+    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+};
+use bulkhead_proto::wire::session_up::Message as Up;
+use bulkhead_proto::wire::{Applied, DesiredState, VolumesRemoved};
+use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use operations::{ActionError, ActionOutcome, fetch_blob, send_request, start_task, unpack};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use zeroize::Zeroizing;
+
+/// Delay before an action is retried after a transient failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time between passes, so that the agent recovers from a lost event.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// Context for disk errors.
+pub(crate) const DISK_ERROR_CONTEXT: &str = "could not read or write the worker's records and images";
+
+/// Fetches blobs from a manager.
+pub trait BlobFetcher: Send + Sync + 'static {
+    /// Writes the layer's blob to `ingest` and returns it without finishing it.
+    fn fetch(&self, layer: Layer, ingest: Ingest) -> impl Future<Output = io::Result<Ingest>> + Send;
+}
+
+/// A message from the manager session to the agent.
+#[derive(Debug)]
+pub enum AgentInput {
+    /// A session started with a manager at this epoch and index.
+    Welcome(ClusterPosition),
+    /// An assignment update.
+    Assignments(Box<wire::Assignments>),
+    /// The complete set of ports that are published on every worker.
+    Published(wire::Published),
+    /// Reports up to this sequence are committed.
+    Acknowledged(u64),
+}
+
+/// A message for the session to send to its manager. An error means that the manager is stale or sent an
+/// invalid update; the session then tries another manager.
+pub type AgentOutput = Result<Up, AssignmentError>;
+
+/// The node state that is sent in the first message of a session.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentSummary {
+    /// The highest epoch and index received from a manager.
+    pub seen: ClusterPosition,
+    /// Tasks that this node has a record of.
+    pub tasks: Vec<TaskId>,
+    /// Whether the host is shutting down.
+    pub host_shutting_down: bool,
+}
+
+/// The progress of notifying the managers that the host is shutting down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShutdownAnnouncement {
+    Unsent,
+    /// A session has started with the shutdown flag set in the node's description.
+    Sent,
+    /// That session has received assignments, which a manager sends only after it has committed the description.
+    Committed,
+}
+
+/// The agent of one node.
+#[derive(Debug)]
+pub struct Agent<F, N> {
+    runtime: LauncherClient,
+    blobs: BlobStore,
+    records: TaskRecords,
+    fetch: Arc<F>,
+    unopened: watch::Receiver<PortErrors>,
+    now_ms: N,
+    world: AgentState,
+    reporter: Reporter,
+    operations: JoinSet<(Action, Result<ActionOutcome, ActionError>)>,
+    unused_blobs: UnusedBlobs,
+    unused_layers: UnusedBlobs,
+    /// State for the first message of a session.
+    pub(crate) summary: watch::Sender<AgentSummary>,
+    /// The proxy's configuration. `None` until assignments have been received.
+    pub(crate) proxy_config: watch::Sender<Option<Arc<wire::ProxyConfig>>>,
+    /// The tasks that have a log, for the log forwarder.
+    pub(crate) log_sources: watch::Sender<Arc<Vec<LogSource>>>,
+    /// Ports that are published on every worker. `None` until a session has sent them.
+    published_ports: Option<wire::Published>,
+    /// Removed volumes that have not been reported yet. If a report is lost, the managers request the removal
+    /// again.
+    removed_volumes: Vec<VolumeId>,
+    announcement: ShutdownAnnouncement,
+}
+
+impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
+    /// Creates an agent from the stored records. `unopened` holds the ports that the proxy failed to bind,
+    /// and `now_ms` is the clock.
+    pub fn new(
+        runtime: LauncherClient,
+        blobs: BlobStore,
+        records: TaskRecords,
+        fetch: F,
+        unopened: watch::Receiver<PortErrors>,
+        now_ms: N,
+    ) -> io::Result<Self> {
+        let mut agent = Agent {
+            world: AgentState {
+                assignments: Assignments::new(records.seen),
+                observed: records.tasks()?,
+                ..AgentState::default()
+            },
+            runtime,
+            blobs,
+            records,
+            fetch: Arc::new(fetch),
+            unopened,
+            now_ms,
+            reporter: Reporter::default(),
+            operations: JoinSet::new(),
+            unused_blobs: UnusedBlobs::default(),
+            unused_layers: UnusedBlobs::default(),
+            summary: watch::Sender::default(),
+            proxy_config: watch::Sender::default(),
+            log_sources: watch::Sender::default(),
+            published_ports: None,
+            removed_volumes: Vec::new(),
+            announcement: ShutdownAnnouncement::Unsent,
+        };
+        agent.requeue_all_reports();
+        agent.publish_summary();
+        Ok(agent)
+    }
+
+    /// Runs until `inputs` closes, the launcher disconnects or a disk operation fails. The launcher then
+    /// restarts the worker.
+    pub async fn run(
+        mut self,
+        mut inputs: mpsc::Receiver<AgentInput>,
+        outputs: mpsc::Sender<AgentOutput>,
+        mut events: mpsc::Receiver<LauncherEvent>,
+    ) -> anyhow::Result<()> {
+        loop {
+            self.world.launched = self.runtime.tasks().await?;
+            let layers = self.runtime.layers().await?.into_iter();
+            self.world.layers = layers
+                .filter_map(|layer| layer.diff_id.as_str().parse().ok())
+                .collect();
+            let wait = self.reconcile().context(DISK_ERROR_CONTEXT)?;
+            // If the channel is full, reports stay in the reporter until the session accepts them again.
+            if let Ok(permit) = outputs.try_reserve()
+                && let Some(batch) = self.reporter.next_batch()
+            {
+                permit.send(Ok(Up::Status(batch)));
+            }
+            if !self.removed_volumes.is_empty()
+                && let Ok(permit) = outputs.try_reserve()
+            {
+                let volumes = self.removed_volumes.drain(..).map(VolumeId::to_wire).collect();
+                permit.send(Ok(Up::VolumesGone(VolumesRemoved { volumes })));
+            }
+            if self.is_shutdown_reported() {
+                self.runtime.execute(Request::ShutdownReported).await?;
+            }
+            // Each branch is cancel-safe: a message or an action result is either consumed or stays queued.
+            tokio::select! {
+                biased;
+                input = inputs.recv() => {
+                    let Some(input) = input else { return Ok(()) };
+                    if let Some(output) = self.handle_input(input).context(DISK_ERROR_CONTEXT)? {
+                        drop(outputs.send(output).await); // fails only if the worker is shutting down
+                    }
+                }
+                Some(ended) = self.operations.join_next() => {
+                    let mut next = Some(ended);
+                    // Drain all finished actions: a pass costs the same for one as for a hundred.
+                    while let Some(ended) = next {
+                        let (action, ended) = ended.expect("actions neither panic nor are aborted");
+                        self.handle_action_result(&action, ended).context(DISK_ERROR_CONTEXT)?;
+                        next = self.operations.try_join_next();
+                    }
+                }
+                Some(event) = events.recv() => match event {
+                    LauncherEvent::Exited { .. } => {} // the next pass lists it
+                    LauncherEvent::HostShutdown => {
+                        self.world.host_shutting_down = true;
+                        self.publish_summary();
+                    }
+                },
+                Ok(()) = self.unopened.changed() => {} // the next pass updates the task statuses
+                () = sleep(wait) => {}
+            }
+        }
+    }
+
+    /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed that.
+    fn is_shutdown_reported(&self) -> bool {
+        self.world.host_shutting_down
+            && self.announcement == ShutdownAnnouncement::Committed
+            && !self.world.launched.iter().any(TaskStatus::is_alive)
+            && self.reporter.is_idle()
+    }
+
+    /// Applies a message and returns the response, if any. An invalid message changes nothing.
+    fn handle_input(&mut self, input: AgentInput) -> io::Result<Option<AgentOutput>> {
+        let (result, response) = match input {
+            AgentInput::Acknowledged(sequence) => {
+                self.reporter.acknowledge(sequence);
+                return Ok(None);
+            }
+            AgentInput::Published(published) => {
+                self.published_ports = Some(published);
+                return Ok(None);
+            }
+            AgentInput::Welcome(seen) => {
+                self.reporter.restart();
+                if self.world.host_shutting_down {
+                    self.announcement = ShutdownAnnouncement::Sent;
+                }
+                let is_new_epoch = seen.epoch > self.world.assignments.seen.epoch;
+                let result = self.world.assignments.start_session(seen);
+                if result.is_ok() && is_new_epoch {
+                    // A restored cluster may have lost reports that were acknowledged in the previous epoch.
+                    self.requeue_all_reports();
+                }
+                (result, None)
+            }
+            AgentInput::Assignments(update) => {
+                if self.announcement == ShutdownAnnouncement::Sent {
+                    self.announcement = ShutdownAnnouncement::Committed;
+                }
+                let sequence = update.sequence;
+                let result = self.world.assignments.apply(*update);
+                (result, Some(Ok(Up::Applied(Applied { sequence }))))
+            }
+        };
+        if let Err(error) = result {
+            return Ok(Some(Err(error)));
+        }
+        self.records.set_seen(self.world.assignments.seen)?;
+        self.publish_summary();
+        Ok(response)
+    }
+
+    /// Queues all task statuses again. This is safe because task states are monotonic.
+    fn requeue_all_reports(&mut self) {
+        for (task, status) in &self.world.observed {
+            self.reporter.enqueue(*task, status.clone());
+        }
+    }
+
+    /// Runs one reconciliation pass and returns how long the loop may sleep.
+    fn reconcile(&mut self) -> io::Result<Duration> {
+        self.world.blobs = self.blobs.list()?.into_keys().collect();
+        self.prune_state()?;
+        self.publish_proxy_config();
+        self.publish_log_sources();
+        let now_ms = (self.now_ms)();
+        self.world.now_ms = now_ms;
+        let mut plan = plan(&self.world);
+        let again = !plan.events.is_empty(); // recording an exit may allow a removal
+        for (task, event) in &plan.events {
+            self.observe(*task, event)?;
+        }
+        self.collect_garbage(&mut plan.actions)?;
+        for action in plan.actions {
+            self.spawn_action(action)?;
+        }
+        self.report_port_errors()?;
+        if again {
+            return Ok(Duration::ZERO);
+        }
+        let due = plan.wake_at_ms.map_or(i64::MAX, |at| at.saturating_sub(now_ms));
+        Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
+    }
+
+    /// Deletes blobs that have been unused for the grace period, and adds removals of such layers to
+    /// `actions`.
+    fn collect_garbage(&mut self, actions: &mut Vec<Action>) -> io::Result<()> {
+        let blobs = &self.world.blobs;
+        let layers = &self.world.layers;
+        let now_ms = self.world.now_ms;
+        if !self.world.assignments.has_full_set {
+            return Ok(());
+        }
+        let (needed_blobs, needed_layers) = self.world.assignments.layers().map(|l| (l.blob, l.diff)).unzip();
+        for blob in self.unused_blobs.expired(blobs, &needed_blobs, now_ms) {
+            tracing::info!(%blob, "deleting unused blob");
+            self.blobs.remove(blob)?;
+        }
+        let expired = self.unused_layers.expired(layers, &needed_layers, now_ms);
+        let removals = expired.into_iter().map(Action::RemoveLayer);
+        actions.extend(removals.filter(|action| !self.world.in_flight.contains(action)));
+        Ok(())
+    }
+
+    fn publish_summary(&self) {
+        let known = AgentSummary {
+            seen: self.world.assignments.seen,
+            tasks: self.world.observed.keys().copied().collect(),
+            host_shutting_down: self.world.host_shutting_down,
+        };
+        send_if_changed(&self.summary, known);
+    }
+
+    /// Publishes the proxy's configuration. A task may open connections as soon as it starts, and receive
+    /// them once other nodes learn that it is running.
+    fn publish_proxy_config(&self) {
+        let Some(published) = self
+            .published_ports
+            .as_ref()
+            .filter(|_| self.world.assignments.has_full_set)
+        else {
+            return; // the proxy keeps its previous configuration
+        };
+        let services = &self.world.assignments.services;
+        let secrets = &self.world.assignments.secrets;
+        let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
+            port,
+            pem: secrets.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // if empty, the proxy keeps its current certificate
+        };
+        let local_task = |assignment: &Assignment| wire::ProxyTask {
+            certificates: assignment.tls_secrets.iter().map(certificate).collect(),
+            task_id: assignment.task.to_wire(),
+            service: assignment.service_name.clone(),
+            spec: Some(wire::ServiceSpec {
+                ports: assignment.spec.ports.clone(),
+                upstreams: assignment.spec.upstreams.clone(),
+                egress: assignment.spec.egress.clone(),
+                workload_api: assignment.spec.workload_api,
+                cluster_api: assignment.spec.cluster_api,
+                ..Default::default()
+            }),
+            ready: self.world.state_of(assignment.task) == State::Running,
+            stopping: assignment.desired >= DesiredState::Shutdown,
+        };
+        let running = self.launched_assignments(|state| *state == TaskState::Running);
+        let tasks: Vec<_> = running
+            .filter(|assignment| has_network(assignment, services))
+            .map(local_task)
+            .collect();
+        let called = &self.world.assignments.wire_services;
+        // The lists are long in a large cluster and rarely change, so copy them only after a change.
+        let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
+            current.tasks == tasks
+                && current.upstreams.as_ref() == Some(called)
+                && current.published.as_ref() == Some(published)
+        });
+        if !is_unchanged {
+            self.proxy_config.send_replace(Some(Arc::new(wire::ProxyConfig {
+                tasks,
+                upstreams: Some(called.clone()),
+                published: Some(published.clone()),
+            })));
+        }
+    }
+
+    /// Returns the assignments of the launched tasks whose state matches the predicate.
+    fn launched_assignments(&self, predicate: fn(&TaskState) -> bool) -> impl Iterator<Item = &Assignment> {
+        let matching = self
+            .world
+            .launched
+            .iter()
+            .filter(move |status| predicate(&status.state));
+        matching.filter_map(|status| self.world.assignments.task_by_launcher_id(&status.task))
+    }
+
+    fn publish_log_sources(&self) {
+        if self.log_sources.is_closed() || !self.world.assignments.has_full_set {
+            return;
+        }
+        let started = self.launched_assignments(|state| *state != TaskState::Starting);
+        let sources = started.map(|assignment| LogSource {
+            task: assignment.task,
+            service: assignment.service_name.clone(),
+            slot: assignment.slot,
+        });
+        send_if_changed(&self.log_sources, Arc::new(sources.collect()));
+    }
+
+    /// Clears stop and kill actions whose task has exited, and deletes the records of unassigned tasks. Such
+    /// an action stays in flight until the exit, so that the signal is sent only once.
+    fn prune_state(&mut self) -> io::Result<()> {
+        let world = &mut self.world;
+        let alive = || world.launched.iter().filter(|status| status.is_alive());
+        let has_exited = |id: &LaunchId| !alive().any(|status| status.task == *id);
+        let is_over =
+            |action: &Action| matches!(action, Action::Stop(id) | Action::Kill(id) if has_exited(id));
+        world.in_flight.retain(|action| !is_over(action));
+        if !world.assignments.has_full_set {
+            return Ok(());
+        }
+        let is_gone = |task: &TaskId| world.assignments.task(*task).is_none();
+        world.health.retain(|task, _| !is_gone(task));
+        let mut gone = world.observed.extract_if(.., |task, _| is_gone(task));
+        gone.try_for_each(|(task, _)| self.records.remove(task))
+    }
+
+    fn observe(&mut self, task: TaskId, event: &Event) -> io::Result<()> {
+        let now_ms = (self.now_ms)();
+        let before = self.world.observed.get(&task).cloned();
+        let before = before.unwrap_or_else(|| task_state::assigned(now_ms));
+        match task_state::apply_event(&before, event, now_ms) {
+            Some(status) => self.record_status(task, status),
+            None => Ok(()),
+        }
+    }
+
+    /// Persists a task's status and queues it for reporting.
+    fn record_status(&mut self, task: TaskId, status: Observed) -> io::Result<()> {
+        self.records.put(task, &status)?;
+        self.reporter.enqueue(task, status.clone());
+        self.world.observed.insert(task, status);
+        Ok(())
+    }
+
+    /// Returns whether the task is in the proxy's configuration, and so may have just received a connection.
+    fn receives_traffic(&self, id: &LaunchId) -> bool {
+        let carried = self.proxy_config.borrow();
+        let mut tasks = carried.iter().flat_map(|config| &config.tasks);
+        let task = id.as_str().parse::<TaskId>();
+        task.is_ok_and(|task| tasks.any(|local_task| local_task.task_id == task.as_bytes()))
+    }
+
+    /// Spawns an action. A start is persisted first, so that a crash in between cannot start a task twice.
+    fn spawn_action(&mut self, action: Action) -> io::Result<()> {
+        let (runtime, blobs) = (self.runtime.clone(), self.blobs.clone());
+        let operation = match action.clone() {
+            Action::Kill(task) => {
+                let signal = TaskSignal::Kill;
+                send_request(runtime, Request::Signal { task, signal }).boxed()
+            }
+            Action::Stop(task) => {
+                let signal = TaskSignal::Term;
+                let receives_traffic = self.receives_traffic(&task);
+                let stop = send_request(runtime, Request::Signal { task, signal });
+                match receives_traffic {
+                    // The task gets no new connections. Let the in-flight ones finish first.
+                    true => sleep(limits::TRAFFIC_DRAIN_DELAY).then(|()| stop).boxed(),
+                    false => stop.boxed(),
+                }
+            }
+            Action::Remove(task) => send_request(runtime, Request::Remove { task }).boxed(),
+            Action::RemoveLayer(diff) => {
+                let diff_id = diff_id(diff);
+                send_request(runtime, Request::RemoveLayer { diff_id }).boxed()
+            }
+            Action::DropVolume(id) => {
+                send_request(runtime, Request::RemoveVolume { volume: volume(id) }).boxed()
+            }
+            Action::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
+            Action::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
+            Action::Start(task) => match self.start_request(task) {
+                Ok((spec, values)) => {
+                    self.observe(task, &Event::Starting)?;
+                    start_task(runtime, spec, values).boxed()
+                }
+                Err(reason) => return self.observe(task, &Event::Rejected { reason }),
+            },
+            Action::Check(task) => match self.next_health_check(task) {
+                Some(check) => check,
+                None => return Ok(()), // the task no longer has a health check
+            },
+        };
+        self.world.in_flight.insert(action.clone());
+        self.operations.spawn(async move { (action, operation.await) });
+        Ok(())
+    }
+
+    /// Builds the launcher's spec for a task, and the values sent with it: volume keys, secrets and configs.
+    fn start_request(&self, task: TaskId) -> Result<StartRequest, String> {
+        let assignment = self
+            .world
+            .assignments
+            .task(task)
+            .ok_or("the task is no longer assigned")?;
+        let image = self.world.assignments.merged_image(assignment);
+        let image = image.ok_or("the task's image is no longer available")?;
+        let value = |id| {
+            self.world
+                .assignments
+                .secrets
+                .get(id)
+                .ok_or("a secret of the task is no longer available")
+        };
+        for (secret, port) in &assignment.tls_secrets {
+            IngressCertificate::from_pem(value(*secret)?)
+                .map_err(|error| format!("invalid TLS secret for port {port}: {}", error_chain(&error)))?;
+        }
+        let mut spec = task_spec(assignment, &image, &self.world.assignments.services)?;
+        let keys = assignment.volume_keys().map(|id| value(id).map(<[u8]>::to_vec));
+        let mut values: Vec<_> = keys
+            .map(|key| key.map(Zeroizing::new))
+            .collect::<Result<_, _>>()?;
+        for (mount, file) in assignment.file_mounts.iter().zip(&mut spec.secrets) {
+            let value = value(mount.id)?;
+            let text = std::str::from_utf8(value).ok().filter(|_| mount.template);
+            let value = Zeroizing::new(match text {
+                Some(text) => expand_template(text, assignment).into_bytes(),
+                None => value.to_vec(),
+            });
+            file.size = u32::try_from(value.len()).unwrap_or(u32::MAX);
+            values.push(value);
+        }
+        Ok((spec, values))
+    }
+
+    /// Returns a future that waits until the task's next health check is due and then runs it.
+    fn next_health_check(
+        &self,
+        task: TaskId,
+    ) -> Option<BoxFuture<'static, Result<ActionOutcome, ActionError>>> {
+        let runtime = self.runtime.clone();
+        let check = self.world.check_of(task)?;
+        let assignment = self.world.assignments.task(task)?.clone();
+        let image = self.world.assignments.image(assignment.image)?.clone();
+        let wait = check.next_delay(&self.world.health_of(task));
+        Some(Box::pin(async move {
+            sleep(wait).await;
+            Ok(ActionOutcome::Checked(
+                run_probe(&runtime, check, &assignment, &image).await,
+            ))
+        }))
+    }
+
+    /// Schedules a retry after a transient failure, and reports the reason in the status of the waiting
+    /// tasks. The action stays in flight until the retry delay expires.
+    fn schedule_retry(&mut self, action: &Action, reason: &str) -> io::Result<()> {
+        tracing::warn!(?action, reason, "action failed; will retry");
+        for task in self.waiting_for(action) {
+            let seen = self.world.observed.get(&task);
+            let prepared =
+                seen.filter(|status| status.state() <= State::Preparing && status.message != reason);
+            if let Some(mut seen) = prepared.cloned() {
+                seen.set_state(State::Preparing);
+                seen.message = reason.to_owned();
+                self.record_status(task, seen)?;
+            }
+        }
+        let action = action.clone();
+        self.operations.spawn(async move {
+            sleep(RETRY_DELAY).await;
+            (action, Ok(ActionOutcome::RetryDue))
+        });
+        Ok(())
+    }
+
+    /// Returns the tasks that cannot start until `action` succeeds.
+    fn waiting_for(&self, action: &Action) -> Vec<TaskId> {
+        let layer = match action {
+            Action::Start(task) => return vec![*task],
+            Action::Fetch(layer) | Action::Unpack(layer) => layer,
+            _ => return vec![],
+        };
+        let uses = |assignment: &Assignment| {
+            let image = self.world.assignments.merged_image(assignment);
+            image.is_some_and(|image| image.layers.contains(layer))
+        };
+        // A task that is already running is not affected if its layer cannot be unpacked again.
+        let waits = |task| self.world.state_of(task) <= State::Preparing;
+        let tasks = self.world.assignments.tasks();
+        let waiting = tasks.filter(|assignment| waits(assignment.task) && uses(assignment));
+        waiting.map(|assignment| assignment.task).collect()
+    }
+
+    fn handle_action_result(
+        &mut self,
+        action: &Action,
+        result: Result<ActionOutcome, ActionError>,
+    ) -> io::Result<()> {
+        match (result, action) {
+            (Err(ActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
+            (Ok(ActionOutcome::Done), Action::Stop(_) | Action::Kill(_)) => return Ok(()), // in flight until the task exits
+            (Err(ActionError::Permanent(reason)), _) => {
+                for task in self.waiting_for(action) {
+                    let reason = reason.clone();
+                    self.observe(task, &Event::Rejected { reason })?;
+                }
+            }
+            (Ok(ActionOutcome::Started { pid, profile }), Action::Start(task)) => {
+                self.record_started(*task, pid, profile)?
+            }
+            (Ok(ActionOutcome::Checked(outcome)), Action::Check(task)) => {
+                if let Err(reason) = &outcome {
+                    tracing::debug!(task.id = %task, reason, "health check failed");
+                }
+                let mut health = self.world.health_of(*task);
+                health.record(outcome);
+                self.world.health.insert(*task, health);
+            }
+            (Ok(ActionOutcome::Done), Action::DropVolume(volume)) => {
+                self.world.assignments.dropped.remove(volume);
+                self.removed_volumes.push(*volume);
+            }
+            (
+                Ok(
+                    ActionOutcome::Done
+                    | ActionOutcome::RetryDue
+                    | ActionOutcome::Started { .. }
+                    | ActionOutcome::Checked(_),
+                ),
+                _,
+            ) => {}
+        }
+        self.world.in_flight.remove(action);
+        Ok(())
+    }
+
+    /// Records that the task's process has started. A task with a health check counts as running only after
+    /// it passes.
+    fn record_started(&mut self, task: TaskId, pid: u32, profile: Vec<u8>) -> io::Result<()> {
+        if self.world.check_of(task).is_none() {
+            self.observe(task, &Event::Running { pid })?;
+        }
+        let mut status = self.world.observed.get(&task).cloned().unwrap_or_default();
+        match status.state() {
+            State::Running => {}
+            State::Starting => {
+                status.pid = pid;
+                status.message = "started; waiting for the health check to pass".into();
+            }
+            _ => return Ok(()), // the task has already exited
+        }
+        self.record_status(task, Observed { profile, ..status })
+    }
+
+    /// Reports each port that could not be bound in the status of the tasks that publish it.
+    fn report_port_errors(&mut self) -> io::Result<()> {
+        let unopened = self.unopened.borrow_and_update().clone();
+        let mut updates = Vec::new();
+        for assignment in self.world.assignments.tasks() {
+            let own = assignment.spec.ports.iter();
+            let own = own.filter_map(|port| unopened.get(&port.on_host()));
+            let message = own.cloned().collect::<Vec<_>>().join("; ");
+            let seen = self.world.observed.get(&assignment.task);
+            let outdated =
+                seen.filter(|status| status.state() == State::Running && status.message != message);
+            if let Some(seen) = outdated.cloned() {
+                updates.push((assignment.task, Observed { message, ..seen }));
+            }
+        }
+        updates
+            .into_iter()
+            .try_for_each(|(task, seen)| self.record_status(task, seen))
+    }
+}
+
+type StartRequest = (TaskSpec, Vec<Zeroizing<Vec<u8>>>);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,108 @@
+//! The actions that run concurrently with the agent's loop (launcher requests, downloads), and their results.
+
+use super::BlobFetcher;
+use crate::agent::assignment::{Layer, diff_id};
+use crate::image::BlobStore;
+use crate::launcher_client::{LauncherClient, RuntimeError};
+use bulkhead_identity::platform::environment::blocking;
+use bulkhead_launcher::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayer};
+use std::io;
+use std::sync::Arc;
+use zeroize::Zeroizing;
+
+/// The outcome of an action.
+pub(super) enum ActionOutcome {
+    Done,
+    /// The task is running. `profile` is its sandbox profile as JSON.
+    Started {
+        pid: u32,
+        profile: Vec<u8>,
+    },
+    /// The result of a health check.
+    Checked(Result<(), String>),
+    /// The retry delay after a transient failure has expired.
+    RetryDue,
+}
+
+/// An action's failure, with the reason to report for the tasks that depend on it.
+pub(super) enum ActionError {
+    /// The action is retried after a delay.
+    Transient(String),
+    /// The action cannot succeed.
+    Permanent(String),
+}
+
+impl From<RuntimeError> for ActionError {
+    fn from(error: RuntimeError) -> Self {
+        use LauncherErrorCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
+        let is_final = |code| matches!(code, Invalid | Unsupported | HostileLayer | DigestMismatch);
+        match &error {
+            RuntimeError::Rejected(refusal) if is_final(refusal.code) => {
+                ActionError::Permanent(error.to_string())
+            }
+            _ => ActionError::Transient(error.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for ActionError {
+    fn from(error: io::Error) -> Self {
+        ActionError::Transient(error.to_string()) // another manager may send the right bytes, and space may be freed
+    }
+}
+
+/// Sends a request to the launcher that returns no data.
+pub(super) async fn send_request(
+    runtime: LauncherClient,
+    request: Request,
+) -> Result<ActionOutcome, ActionError> {
+    runtime.execute(request).await?;
+    Ok(ActionOutcome::Done)
+}
+
+pub(super) async fn start_task(
+    runtime: LauncherClient,
+    spec: TaskSpec,
+    values: Vec<Zeroizing<Vec<u8>>>,
+) -> Result<ActionOutcome, ActionError> {
+    let started = runtime.start(spec, &values).await;
+    let started = started.map_err(|error| match error {
+        // The task may or may not be running; the next task list shows which.
+        RuntimeError::Closed | RuntimeError::UnexpectedResponse => ActionError::Transient(error.to_string()),
+        RuntimeError::Rejected(_) | RuntimeError::Secrets(_) => ActionError::Permanent(error.to_string()),
+    })?;
+    // The profile is informational. A task that has already exited has none.
+    let profile = runtime.inspect(started.task).await.ok();
+    let profile = profile.and_then(|profile| serde_json::to_vec(&profile).ok());
+    Ok(ActionOutcome::Started {
+        pid: started.pid,
+        profile: profile.unwrap_or_default(),
+    })
+}
+
+pub(super) async fn fetch_blob<F: BlobFetcher>(
+    blobs: BlobStore,
+    fetch: Arc<F>,
+    layer: Layer,
+) -> Result<ActionOutcome, ActionError> {
+    let ingest = blobs.receive(layer.blob, layer.size)?;
+    let ingest = fetch.fetch(layer, ingest).await?;
+    let finished = blocking(|| ingest.finish()).await;
+    finished.map_err(io::Error::other)??;
+    Ok(ActionOutcome::Done)
+}
+
+pub(super) async fn unpack(
+    runtime: LauncherClient,
+    blobs: BlobStore,
+    layer: Layer,
+) -> Result<ActionOutcome, ActionError> {
+    let blob = blobs.read(layer.blob)?;
+    let request = Request::UnpackLayer(UnpackLayer {
+        diff_id: diff_id(layer.diff),
+        compression: layer.compression,
+        size: layer.size,
+    });
+    runtime.execute_with_fds(request, vec![blob.into()]).await?;
+    Ok(ActionOutcome::Done)
+}

@@ -1,0 +1,348 @@
+use super::*;
+use crate::agent::assignments::tests::{complete, wire_image, wire_task};
+use crate::launcher_client::tests::{FakeLauncher, connected};
+use bulkhead_launcher::message::{
+    DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LayerRecord, Profile, Reply, Request,
+    TaskStatus,
+};
+use bulkhead_proto::Digest;
+use bulkhead_proto::port::HostPort;
+use std::collections::BTreeMap;
+
+const BLOB: &[u8] = b"ten bytes!";
+
+struct FakeFetcher;
+
+impl BlobFetcher for FakeFetcher {
+    async fn fetch(&self, _layer: Layer, mut ingest: Ingest) -> io::Result<Ingest> {
+        ingest.write(BLOB).map_err(io::Error::other)?;
+        Ok(ingest)
+    }
+}
+
+/// Serves requests as an in-memory launcher. A stopped task exits immediately.
+async fn fake_launcher(far: &FakeLauncher, hostile: bool) {
+    let mut layers: BTreeMap<DiffId, LayerRecord> = BTreeMap::new();
+    let mut tasks: BTreeMap<LaunchId, TaskStatus> = BTreeMap::new();
+    loop {
+        let (envelope, _descriptors) = far.next().await;
+        let result = match envelope.request {
+            Request::List { .. } => Ok(Reply::Tasks {
+                tasks: tasks.values().cloned().collect(),
+                more: false,
+            }),
+            Request::Layers { .. } => Ok(Reply::Layers {
+                layers: layers.values().cloned().collect(),
+                more: false,
+            }),
+            Request::UnpackLayer(_) if hostile => Err(LauncherError::new(
+                LauncherErrorCode::HostileLayer,
+                "a link escapes the layer",
+            )),
+            Request::UnpackLayer(layer) => {
+                let diff_id = layer.diff_id;
+                let record = LayerRecord {
+                    diff_id: diff_id.clone(),
+                    tree_digest: String::new(),
+                    entries: 1,
+                    bytes: 1,
+                    masks: false,
+                };
+                layers.insert(diff_id, record.clone());
+                Ok(Reply::Layer(record))
+            }
+            Request::Start(spec) => {
+                let status = TaskStatus {
+                    task: spec.task.clone(),
+                    epoch: spec.epoch,
+                    pid: 7,
+                    started_at_ms: 1,
+                    state: TaskState::Running,
+                };
+                assert!(tasks.insert(spec.task, status.clone()).is_none(), "started twice");
+                Ok(Reply::Started(status))
+            }
+            Request::RemoveVolume { volume: _ } => Ok(Reply::Done),
+            Request::RemoveLayer { diff_id } => {
+                layers.remove(&diff_id);
+                Ok(Reply::Done)
+            }
+            Request::Inspect { .. } => Ok(Reply::Profile(Box::new(profile()))),
+            Request::Signal { task, .. } => {
+                let exit = ExitRecord {
+                    cause: ExitCause::Signal(15),
+                    out_of_memory: false,
+                    stopped_by_host: false,
+                    ended_at_ms: 2,
+                    message: String::new(),
+                };
+                tasks.get_mut(&task).expect("it runs").state = TaskState::Exited(exit);
+                Ok(Reply::Done)
+            }
+            Request::Remove { task } => {
+                tasks.remove(&task);
+                Ok(Reply::Done)
+            }
+            other => panic!("unexpected request: {other:?}"),
+        };
+        far.reply(envelope.id, result, &[]);
+    }
+}
+
+fn profile() -> Profile {
+    Profile {
+        status: vec![("CapEff".into(), "0".into())],
+        uid_map: vec![],
+        gid_map: vec![],
+        namespaces: vec![],
+        mounts: vec![],
+        limits: vec![],
+        layers: vec![],
+    }
+}
+
+fn update(sequence: u64, desired: wire::DesiredState) -> wire::Assignments {
+    let mut image = wire_image();
+    image.layers[0].digest = Digest::of(BLOB).as_bytes().to_vec();
+    let all = complete(sequence, vec![wire_task(1, desired)]);
+    wire::Assignments {
+        sequence,
+        complete: sequence == 1,
+        images: vec![image],
+        ..all
+    }
+}
+
+/// Waits for a report of the given state, acknowledging all earlier reports.
+async fn wait_for_report(
+    outputs: &mut mpsc::Receiver<AgentOutput>,
+    inputs: &mpsc::Sender<AgentInput>,
+    wanted: wire::TaskState,
+) -> wire::TaskStatus {
+    loop {
+        let batch = match outputs.recv().await.expect("the agent runs") {
+            Ok(Up::Status(batch)) => batch,
+            Ok(_) => continue,
+            Err(error) => panic!("expected a report, got {error}"),
+        };
+        inputs
+            .send(AgentInput::Acknowledged(batch.sequence))
+            .await
+            .expect("the agent runs");
+        let status = batch.reports[0].status.clone().expect("status");
+        if status.state() == wanted {
+            return status;
+        }
+    }
+}
+
+fn no_ports() -> watch::Receiver<PortErrors> {
+    watch::channel(PortErrors::new()).1
+}
+
+async fn run_scenario(
+    hostile: bool,
+    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
+) {
+    run_scenario_with(no_ports(), hostile, script).await;
+}
+
+async fn run_scenario_with(
+    unopened: watch::Receiver<PortErrors>,
+    hostile: bool,
+    script: impl AsyncFnOnce(mpsc::Sender<AgentInput>, mpsc::Receiver<AgentOutput>),
+) {
+    let directory = tempfile::tempdir().expect("directory");
+    let (runtime, far, events, _driver) = connected();
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
+    let agent = Agent::new(runtime, blobs, records, FakeFetcher, unopened, || 100).expect("agent");
+    let (inputs, from_session) = mpsc::channel(16);
+    let (to_session, outputs) = mpsc::channel(16);
+    tokio::select! {
+        ended = async { tokio::join!(agent.run(from_session, to_session, events), script(inputs, outputs)).0 } => ended.expect("agent"),
+        () = fake_launcher(&far, hostile) => unreachable!("the fake launcher never returns"),
+    }
+}
+
+#[tokio::test]
+async fn assigned_task_runs_and_shuts_down() {
+    run_scenario(false, async |inputs, mut outputs| {
+        let send = async |input| inputs.send(input).await.expect("the agent runs");
+        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
+        send(AgentInput::Assignments(Box::new(update(
+            1,
+            wire::DesiredState::Running,
+        ))))
+        .await;
+        let running = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        assert_eq!(running.pid, 7);
+        assert_eq!(running.profile, serde_json::to_vec(&profile()).expect("JSON"));
+        send(AgentInput::Assignments(Box::new(update(
+            2,
+            wire::DesiredState::Shutdown,
+        ))))
+        .await;
+        let ended = wait_for_report(&mut outputs, &inputs, wire::TaskState::Shutdown).await;
+        assert_eq!(ended.signal, Some(15));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn new_epoch_resends_task_statuses() {
+    run_scenario(false, async |inputs, mut outputs| {
+        let send = async |input| inputs.send(input).await.expect("the agent runs");
+        send(AgentInput::Welcome(ClusterPosition { epoch: 1, index: 1 })).await;
+        let running = update(1, wire::DesiredState::Running);
+        send(AgentInput::Assignments(Box::new(running.clone()))).await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        // The report was acknowledged, but the next epoch may start from an older state.
+        send(AgentInput::Welcome(ClusterPosition { epoch: 2, index: 1 })).await;
+        send(AgentInput::Assignments(Box::new(running))).await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn malicious_layer_rejects_task_with_reason() {
+    run_scenario(true, async |inputs, mut outputs| {
+        inputs
+            .send(AgentInput::Assignments(Box::new(update(
+                1,
+                wire::DesiredState::Running,
+            ))))
+            .await
+            .expect("the agent runs");
+        let rejected = wait_for_report(&mut outputs, &inputs, wire::TaskState::Rejected).await;
+        assert_eq!(rejected.message, "a link escapes the layer");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stale_manager_closes_session() {
+    run_scenario(false, async |inputs, mut outputs| {
+        for index in [9, 8] {
+            inputs
+                .send(AgentInput::Welcome(ClusterPosition { epoch: 1, index }))
+                .await
+                .expect("the agent runs");
+        }
+        assert!(matches!(
+            outputs.recv().await,
+            Some(Err(AssignmentError::Stale { .. }))
+        ));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn port_bind_error_is_reported_in_task_status() {
+    let (proxy, unopened) = watch::channel(PortErrors::new());
+    run_scenario_with(unopened, false, async |inputs, mut outputs| {
+        let mut update = update(1, wire::DesiredState::Running);
+        let spec = update.put[0].spec.as_mut().expect("spec");
+        spec.ports = vec![wire::PublishedPort {
+            host: 8_080,
+            target: 80,
+            ..Default::default()
+        }];
+        inputs
+            .send(AgentInput::Assignments(Box::new(update)))
+            .await
+            .expect("the agent runs");
+        let mut status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        for expected in ["in use", ""] {
+            let ports = [(8_080, expected), (9_090, "another's")].into_iter();
+            let ports = ports.filter(|(_, reason)| !reason.is_empty());
+            proxy.send_replace(
+                ports
+                    .map(|(port, reason)| (HostPort::new(port, false), reason.to_owned()))
+                    .collect(),
+            );
+            while status.message != expected {
+                status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stored_statuses_are_reported_after_restart() {
+    let directory = tempfile::tempdir().expect("directory");
+    let (runtime, far, events, _driver) = connected();
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
+    let id = TaskId::from_bytes([1; 16]);
+    let running = Observed {
+        state: State::Running.into(),
+        ..task_state::assigned(5)
+    };
+    records.put(id, &running).expect("put");
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
+    let agent = Agent::new(runtime, blobs, records, FakeFetcher, no_ports(), || 100).expect("agent");
+    assert_eq!(agent.summary.borrow().tasks, [id]);
+    let (inputs, from_session) = mpsc::channel(16);
+    let (to_session, mut outputs) = mpsc::channel(16);
+    tokio::select! {
+        ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
+        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
+        status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running) => assert_eq!(status.at, 5),
+    }
+}
+
+#[tokio::test]
+async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
+    let directory = tempfile::tempdir().expect("directory");
+    let (runtime, far, events, _driver) = connected();
+    let records = TaskRecords::open(&directory.path().join("records")).expect("records");
+    let blobs = BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs");
+    let clock = std::sync::atomic::AtomicI64::new(100);
+    let now = || clock.load(std::sync::atomic::Ordering::Relaxed);
+    let agent = Agent::new(
+        runtime.clone(),
+        blobs.clone(),
+        records,
+        FakeFetcher,
+        no_ports(),
+        now,
+    )
+    .expect("agent");
+    let (inputs, from_session) = mpsc::channel(16);
+    let (to_session, mut outputs) = mpsc::channel(16);
+    let script = async {
+        let send = async |input| inputs.send(input).await.expect("the agent runs");
+        send(AgentInput::Assignments(Box::new(update(
+            1,
+            wire::DesiredState::Running,
+        ))))
+        .await;
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+        let gone = wire::Assignments {
+            sequence: 2,
+            index: 2,
+            remove: vec![vec![1; 16]],
+            ..Default::default()
+        };
+        send(AgentInput::Assignments(Box::new(gone))).await;
+        let here = async || {
+            (
+                blobs.list().expect("list").len(),
+                runtime.layers().await.expect("list").len(),
+            )
+        };
+        assert_eq!(here().await, (1, 1));
+        let grace = i64::try_from(bulkhead_proto::limits::BLOB_GRACE.as_millis()).expect("small");
+        while here().await != (0, 0) {
+            clock.fetch_add(grace, std::sync::atomic::Ordering::Relaxed);
+            send(AgentInput::Acknowledged(0)).await; // wakes the agent
+        }
+    };
+    tokio::select! {
+        ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
+        () = fake_launcher(&far, false) => unreachable!("the fake launcher never returns"),
+        () = script => {}
+    }
+}

@@ -1,0 +1,222 @@
+//! The observed state of one task, which is monotonic, and the events that advance it.
+//!
+//! Only the worker that owns a task writes its observed state, and only managers write its desired state.
+//! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
+
+use bulkhead_launcher::message::{ExitCause, ExitRecord};
+pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed};
+
+/// An event in a task's lifecycle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The download or unpacking of its image has started.
+    Preparing,
+    /// The start request is about to be sent. From here on the task may have run, so its ID is never started
+    /// again.
+    Starting,
+    /// The launcher reports that the task is running.
+    Running {
+        /// The task's process ID on the host.
+        pid: u32,
+    },
+    /// The launcher reports that the task has exited.
+    Exited {
+        /// The exit details.
+        exit: ExitRecord,
+        /// Whether a stop was requested, in which case any exit code is expected.
+        stop_requested: bool,
+    },
+    /// The task was stopped because its health check failed too often.
+    Unhealthy {
+        /// A description of the failed check.
+        reason: String,
+    },
+    /// The task cannot be started on this node.
+    Rejected {
+        /// The error message for the user.
+        reason: String,
+    },
+    /// The task was shut down before it started.
+    Canceled,
+    /// The task was running, but the launcher no longer has it.
+    Vanished,
+}
+
+/// Returns the initial status of a newly assigned task.
+pub(crate) fn assigned(now_ms: i64) -> Observed {
+    Observed {
+        state: State::Assigned.into(),
+        at: now_ms,
+        ..Observed::default()
+    }
+}
+
+/// Returns the state after `event`, or `None` if the event does not advance it. A terminal state never
+/// changes.
+pub(crate) fn next_state(state: State, event: &Event) -> Option<State> {
+    let after = match event {
+        Event::Preparing => State::Preparing,
+        Event::Starting => State::Starting,
+        Event::Running { .. } => State::Running,
+        Event::Exited { exit, stop_requested } => exit_state(exit, *stop_requested),
+        Event::Rejected { .. } => State::Rejected,
+        Event::Canceled => State::Shutdown,
+        Event::Unhealthy { .. } | Event::Vanished => State::Failed,
+    };
+    (state < State::Complete && after > state).then_some(after)
+}
+
+/// Returns the terminal state for an exit. A task that was asked to stop is never *failed*: most processes
+/// exit by the signal, and a restart policy would otherwise restart what an operator has just stopped. A task
+/// that its host stopped is not *complete* either, whatever its exit code, so that the managers replace it.
+fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
+    match exit.cause {
+        _ if stop_requested || exit.stopped_by_host => State::Shutdown,
+        ExitCause::Code(0) if !exit.out_of_memory => State::Complete,
+        ExitCause::Code(_) | ExitCause::Signal(_) | ExitCause::Lost => State::Failed,
+    }
+}
+
+/// Returns the status after `event`, or `None` if the event changes nothing.
+pub(crate) fn apply_event(before: &Observed, event: &Event, now_ms: i64) -> Option<Observed> {
+    let state = next_state(before.state(), event)?;
+    let mut status = Observed {
+        state: state.into(),
+        at: now_ms.max(before.at), // keep timestamps monotonic if the clock goes backward
+        message: String::new(),
+        ..before.clone()
+    };
+    match event {
+        Event::Preparing | Event::Starting => {}
+        Event::Running { pid } => status.pid = *pid,
+        Event::Exited { exit, .. } => record_exit(&mut status, exit),
+        Event::Rejected { reason } | Event::Unhealthy { reason } => status.message.clone_from(reason),
+        Event::Canceled => status.message = "stopped before it started".into(),
+        Event::Vanished => {
+            status.message =
+                "the task's supervisor is gone: the host was restarted, or the task was killed externally"
+                    .into();
+        }
+    }
+    Some(status)
+}
+
+fn record_exit(status: &mut Observed, exit: &ExitRecord) {
+    status.at = i64::try_from(exit.ended_at_ms).unwrap_or(status.at);
+    status.out_of_memory = exit.out_of_memory;
+    let text = match exit.cause {
+        ExitCause::Code(code) => {
+            status.exit_code = Some(code);
+            format!("exited with code {code}")
+        }
+        ExitCause::Signal(signal) => {
+            status.signal = Some(signal);
+            format!("terminated by signal {signal}")
+        }
+        ExitCause::Lost => "exited with an unknown status".into(),
+    };
+    status.message = match exit.message.as_str() {
+        "" => text,
+        message => message.into(),
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn exit(cause: ExitCause, out_of_memory: bool) -> ExitRecord {
+        ExitRecord {
+            cause,
+            out_of_memory,
+            stopped_by_host: false,
+            ended_at_ms: 7,
+            message: String::new(),
+        }
+    }
+
+    #[test]
+    fn exit_cause_determines_terminal_state() {
+        let cases = [
+            (ExitCause::Code(0), false, false, State::Complete),
+            (ExitCause::Code(0), true, false, State::Failed),
+            (ExitCause::Code(1), false, false, State::Failed),
+            (ExitCause::Signal(9), true, false, State::Failed),
+            (ExitCause::Signal(15), false, true, State::Shutdown),
+            (ExitCause::Code(143), false, true, State::Shutdown),
+            (ExitCause::Lost, false, false, State::Failed),
+        ];
+        for (cause, out_of_memory, asked, expected) in cases {
+            let event = Event::Exited {
+                exit: exit(cause.clone(), out_of_memory),
+                stop_requested: asked,
+            };
+            assert_eq!(
+                next_state(State::Running, &event),
+                Some(expected),
+                "{cause:?} asked={asked}"
+            );
+        }
+    }
+
+    #[test]
+    fn task_stopped_by_the_host_is_shut_down_whatever_its_exit_code() {
+        for cause in [ExitCause::Code(0), ExitCause::Code(1), ExitCause::Signal(9)] {
+            let exit = ExitRecord {
+                stopped_by_host: true,
+                ..exit(cause, false)
+            };
+            assert_eq!(exit_state(&exit, false), State::Shutdown, "{exit:?}");
+        }
+    }
+
+    #[test]
+    fn terminal_status_keeps_exit_details() {
+        let running = apply_event(&assigned(1), &Event::Running { pid: 42 }, 2).expect("runs");
+        let event = Event::Exited {
+            exit: exit(ExitCause::Signal(9), true),
+            stop_requested: false,
+        };
+        let ended = apply_event(&running, &event, 9).expect("ends");
+        assert_eq!(
+            (ended.signal, ended.out_of_memory, ended.pid, ended.at),
+            (Some(9), true, 42, 7)
+        );
+        assert_eq!(ended.message, "terminated by signal 9");
+        assert_eq!(
+            apply_event(&ended, &Event::Vanished, 10),
+            None,
+            "a terminal state is final"
+        );
+    }
+
+    fn any_event() -> impl Strategy<Value = Event> {
+        prop_oneof![
+            Just(Event::Preparing),
+            Just(Event::Starting),
+            Just(Event::Running { pid: 1 }),
+            (-2..3i32, any::<bool>()).prop_map(|(code, asked)| Event::Exited {
+                exit: exit(ExitCause::Code(code), false),
+                stop_requested: asked
+            }),
+            Just(Event::Rejected { reason: "no".into() }),
+            Just(Event::Canceled),
+            Just(Event::Vanished),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn state_is_monotonic_and_terminal_state_is_final(events in proptest::collection::vec(any_event(), 0..12)) {
+            let mut status = assigned(0);
+            for event in events {
+                if let Some(next) = apply_event(&status, &event, 5) {
+                    prop_assert!(status.state() < State::Complete);
+                    prop_assert!(next.state > status.state);
+                    status = next;
+                }
+            }
+        }
+    }
+}

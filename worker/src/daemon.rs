@@ -1,0 +1,311 @@
+//! The worker daemon. It waits to join a cluster and then runs as a member, until the launcher or a signal
+//! stops it.
+
+pub(crate) mod cert_renewal;
+pub mod config;
+pub(crate) mod key_store;
+pub(crate) mod local_api;
+pub(crate) mod member;
+pub(crate) mod node_description;
+pub mod startup;
+
+use crate::daemon::config::Config;
+use crate::daemon::key_store::KeyStore;
+use crate::daemon::node_description::describe_node;
+use crate::launcher_client::{Launcher, LauncherClient};
+use anyhow::{Context as _, anyhow};
+use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
+use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
+use bulkhead_identity::platform::environment::{Clock, Entropy};
+use bulkhead_launcher::message::{Event, Request, TaskSignal};
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::{Code, Role, wire};
+use local_api::{Command, NodePhase, ProgressSender};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+/// Poll interval for the join token file, and the initial backoff after a failed automatic join.
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum backoff after a failed automatic join.
+const MAX_JOIN_BACKOFF: Duration = Duration::from_secs(15);
+/// Maximum time to finish in-flight responses on the local socket at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time to remove the tasks of a previous membership.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Capacity of the queue of join progress updates.
+const PROGRESS_QUEUE_CAPACITY: usize = 16;
+
+/// The error for a component that exited although it should run forever.
+pub(crate) const COMPONENT_EXITED: &str =
+    "a component of the worker exited unexpectedly; please report this bug and include this log";
+
+/// State shared by all components of the worker, whether or not it is in a cluster.
+#[derive(Debug)]
+pub(crate) struct NodeContext {
+    /// The command line.
+    pub(crate) config: Config,
+    /// The node's description, as reported to the managers.
+    pub(crate) description: wire::NodeDescription,
+    /// The launcher client.
+    pub(crate) runtime: LauncherClient,
+    /// The clock.
+    pub(crate) clock: Arc<dyn Clock>,
+    /// The entropy source.
+    pub(crate) entropy: Arc<dyn Entropy>,
+}
+
+/// The injected dependencies of a worker.
+#[derive(Debug)]
+pub struct WorkerEnvironment {
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
+    /// The entropy source.
+    pub entropy: Arc<dyn Entropy>,
+    /// The connection to the launcher.
+    pub launcher: Launcher,
+}
+
+/// Runs the worker until `stop` completes, the launcher closes its socket, or the node leaves its cluster, in
+/// which case the launcher restarts it. Tasks keep running under their supervisors.
+pub async fn run(
+    machine: WorkerEnvironment,
+    config: Config,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let driver = tokio::spawn(machine.launcher.driver);
+    let (phase, watched) = watch::channel(NodePhase::Uninitialized);
+    let (drain, drained) = oneshot::channel::<()>();
+    let drained = async { drop(drained.await) };
+    let opened = local_api::serve(&config.socket(), watched, drained);
+    let (server, commands) = opened.context("could not open the local socket")?;
+    let mut server = std::pin::pin!(server);
+    let node = NodeContext {
+        config,
+        description: wire::NodeDescription::default(),
+        runtime: machine.launcher.runtime,
+        clock: machine.clock,
+        entropy: machine.entropy,
+    };
+    let result = tokio::select! {
+        biased;
+        () = stop => {
+            tracing::info!("shutting down; tasks keep running");
+            Ok(())
+        }
+        driven = driver => match driven {
+            Ok(Err(error)) => Err(error).context("the connection to the launcher failed"),
+            Ok(Ok(())) | Err(_) => {
+                tracing::info!("the launcher closed its socket; shutting down, tasks keep running");
+                Ok(())
+            }
+        },
+        // Return immediately: there is nothing to drain, and a completed future must not be polled again.
+        served = &mut server => return served.context("the local socket failed").and(Err(anyhow!(COMPONENT_EXITED))),
+        outcome = run_node(node, machine.launcher.events, &phase, commands) => outcome,
+    };
+    drop(drain);
+    // Do not wait for a client that does not read its response.
+    let _ = timeout(DRAIN_TIMEOUT, server).await;
+    result
+}
+
+async fn run_node(
+    mut node: NodeContext,
+    events: mpsc::Receiver<Event>,
+    phase: &watch::Sender<NodePhase>,
+    mut commands: mpsc::Receiver<Command>,
+) -> anyhow::Result<()> {
+    let config = &node.config;
+    node.description = describe_node(&node.runtime.probe().await?);
+    node.description.mesh_port = config.mesh_port.into();
+    if !config.publish_address.is_unspecified() {
+        node.description.publish_address = config.publish_address.to_string();
+    }
+    let (key_store, joined) = match KeyStore::open(&config.key_file())? {
+        Some(key_store) => {
+            // The worker may have exited after writing the key file but before clearing the pending join.
+            JoinAttempts::persistent(&config.joining_file(), Role::Worker).forget();
+            (key_store, None)
+        }
+        None => {
+            let cleared = clear_previous_membership(config, &node.runtime).await;
+            cleared.context("could not remove the state of a previous membership")?;
+            Box::pin(wait_for_join(&node, phase, &mut commands)).await?
+        }
+    };
+    member::run(node, key_store, events, phase, &mut commands, joined).await
+}
+
+/// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
+async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) -> anyhow::Result<()> {
+    if let Err(error) = runtime.execute(Request::EndProxy).await {
+        tracing::debug!(%error, "there is no proxy to stop"); // as in simulations
+    }
+    match std::fs::remove_dir_all(config.records()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+        Ok(()) | Err(_) => {}
+    }
+    let cleared = timeout(CLEANUP_TIMEOUT, async {
+        loop {
+            let tasks = runtime.tasks().await?;
+            if tasks.is_empty() {
+                return Ok(());
+            }
+            for status in tasks {
+                let task = status.task.clone();
+                tracing::warn!(task.id = %task, "removing a task that belongs to no cluster");
+                if !status.is_alive() {
+                    runtime.execute(Request::Remove { task }).await?;
+                } else {
+                    let signal = TaskSignal::Kill;
+                    // The task may still be starting or may have exited. The next iteration checks again.
+                    drop(runtime.execute(Request::Signal { task, signal }).await);
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    cleared.await?
+}
+
+/// Waits until the node is enrolled. Also returns the progress sender of a manual join, which goes on to
+/// report the first session.
+async fn wait_for_join(
+    node: &NodeContext,
+    phase: &watch::Sender<NodePhase>,
+    commands: &mut mpsc::Receiver<Command>,
+) -> anyhow::Result<(KeyStore, Option<ProgressSender>)> {
+    let config = &node.config;
+    tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead cluster join` on the local socket");
+    let joiner = Joiner {
+        node,
+        attempts: JoinAttempts::persistent(&config.joining_file(), Role::Worker),
+        phase,
+    };
+    let mut automatic_join = std::pin::pin!(joiner.join_automatically());
+    loop {
+        phase.send_replace(NodePhase::Uninitialized);
+        let command = tokio::select! {
+            biased;
+            command = commands.recv() => command.context(COMPONENT_EXITED)?,
+            key_store = &mut automatic_join => return Ok((key_store?, None)),
+        };
+        let Command::Join { request, steps } = command else {
+            let message = "this worker is not in a cluster";
+            let hint = "there is nothing to leave";
+            command.reject(Code::NotMember, message, hint).await;
+            continue;
+        };
+        // The join may wait days for an operator's approval. Reject other commands meanwhile.
+        let joined = tokio::select! {
+            biased;
+            joined = Box::pin(joiner.enroll(request, Some(steps.clone()))) => joined?,
+            () = reject_commands(commands) => return Err(anyhow!(COMPONENT_EXITED)),
+        };
+        if let Some(key_store) = joined {
+            return Ok((key_store, Some(steps)));
+        }
+    }
+}
+
+/// Rejects all commands while a join is in progress.
+async fn reject_commands(commands: &mut mpsc::Receiver<Command>) {
+    let message = "this worker is already joining a cluster";
+    let hint = "wait for the join to finish; if it awaits approval, run `bulkhead node approve` or `node reject` \
+         against the cluster";
+    while let Some(command) = commands.recv().await {
+        command.reject(Code::NotReady, message, hint).await;
+    }
+}
+
+/// The state needed to join a cluster.
+struct Joiner<'a> {
+    node: &'a NodeContext,
+    attempts: JoinAttempts,
+    phase: &'a watch::Sender<NodePhase>,
+}
+
+impl Joiner<'_> {
+    /// Makes one attempt to join. On failure, reports the error through `steps` and returns `None`.
+    async fn enroll(
+        &self,
+        request: wire::JoinRequest,
+        steps: Option<ProgressSender>,
+    ) -> anyhow::Result<Option<KeyStore>> {
+        let config = &self.node.config;
+        let join_error = |code, message: String, hint: &str| {
+            tracing::warn!(message, hint, "could not join the cluster");
+            error_status(code, tonic::Code::FailedPrecondition, message, hint)
+        };
+        let failed = match request.join_token.parse::<JoinToken>() {
+            Err(error) => join_error(
+                Code::BadJoinToken,
+                error.to_string(),
+                "copy the complete token from `bulkhead cluster join-token create --role worker`",
+            ),
+            Ok(join_token) => {
+                let phase = NodePhase::Joining("enrolling".into());
+                self.phase.send_replace(phase);
+                let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
+                // If no name is requested, the node is named after the host name in its description.
+                let requested = Some(request.name).filter(|name| !name.is_empty());
+                let enrollment = JoinOptions {
+                    role: Role::Worker,
+                    join_token,
+                    addresses: request.addresses,
+                    name: requested.or_else(|| config.name.clone()).unwrap_or_default(),
+                    require_name: request.require_name,
+                    description: self.node.description.clone(),
+                    listen: String::new(),
+                    advertise: String::new(),
+                };
+                let (enrolled, ()) = tokio::join!(
+                    join::enroll(enrollment, &self.attempts, self.node.clock.as_ref(), to),
+                    local_api::forward_progress(from, steps.clone(), self.phase)
+                );
+                match enrolled {
+                    Ok(enrolled) => {
+                        let key_store = KeyStore::create(&config.key_file(), enrolled)?;
+                        self.attempts.forget();
+                        return Ok(Some(key_store));
+                    }
+                    Err(error) => join_error(error.code(), error.to_string(), &error.hint()),
+                }
+            }
+        };
+        self.phase.send_replace(NodePhase::Uninitialized);
+        if let Some(steps) = steps {
+            drop(steps.send(Err(failed)).await); // the client may have disconnected
+        }
+        Ok(None)
+    }
+
+    /// Resumes a join that was awaiting approval when the worker exited. Otherwise joins with the token file
+    /// from the command line, retrying with backoff. Never returns if there is neither.
+    async fn join_automatically(&self) -> anyhow::Result<KeyStore> {
+        let config = &self.node.config;
+        let mut wait = TOKEN_POLL_INTERVAL;
+        let mut token_file = TokenFile::default();
+        loop {
+            let request = match (self.attempts.pending(), &config.token_file) {
+                (Some(pending), _) => Some(pending),
+                (None, None) => return std::future::pending().await,
+                (None, Some(file)) => token_file.poll(file).map(|join_token| wire::JoinRequest {
+                    join_token: join_token.to_string(),
+                    addresses: config.join.clone(),
+                    ..Default::default()
+                }),
+            };
+            if let Some(request) = request {
+                if let Some(key_store) = Box::pin(self.enroll(request, None)).await? {
+                    return Ok(key_store);
+                }
+                wait = (wait * 2).min(MAX_JOIN_BACKOFF);
+            }
+            tokio::time::sleep(wait).await;
+        }
+    }
+}

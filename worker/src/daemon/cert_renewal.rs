@@ -1,0 +1,254 @@
+//! Certificate renewal. Stores the managers' addresses and the cluster's roots, and renews the node's
+//! certificate long before it expires. If the certificate expired, or its root was rotated out while the node
+//! was offline, the node re-enrolls with its key.
+
+use crate::daemon::key_store::KeyStore;
+use crate::daemon::member::Member;
+use crate::error_chain;
+use crate::session::ManagerConnection;
+use bulkhead_identity::Identity;
+use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
+use bulkhead_identity::enrollment::renewal;
+use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
+use bulkhead_identity::platform::environment::random;
+use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
+use bulkhead_proto::wire::Managers;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// A node that has had no session for this long tries to re-enroll, in case its certificate is the cause.
+const REENROLL_AFTER: Duration = Duration::from_secs(5);
+/// Delay after a manager has accepted or denied a re-enrollment. If none could decide, the next attempt
+/// follows after [`REENROLL_AFTER`].
+const REENROLL_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// Maximum time between checks of the wall clock, which may have been changed.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Timeout of one renewal attempt.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between attempts. It is short because a root rotation waits for this node.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns the next step that this node must take in a root rotation, given the managers' latest update.
+pub(crate) fn next_rotation_step(identity: &Identity, told: &Managers) -> Option<RotationAction> {
+    let told = AnnouncedRoots {
+        roots: &told.roots,
+        former: None,
+        issuer: &told.issuer,
+    };
+    root_rotation::next_action(&identity.current(), &told)
+}
+
+/// Runs root updates, renewal and re-enrollment for the lifetime of the worker.
+pub(crate) async fn run(member: Arc<Member>) {
+    let following = persist_updates(&member.key_store, member.managers.subscribe());
+    tokio::join!(following, renew(&member), reenroll_when_disconnected(&member));
+}
+
+/// Persists each update of the managers' addresses and roots.
+async fn persist_updates(key_store: &KeyStore, mut updates: watch::Receiver<Managers>) {
+    loop {
+        let now = updates.borrow_and_update().clone();
+        if let Err(error) = key_store.update_managers(&now) {
+            tracing::error!(error = %error_chain(&*error), "could not store the managers' addresses and roots");
+            sleep(RETRY_DELAY).await;
+        } else if updates.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Renews the certificate whenever it is due.
+async fn renew(member: &Member) {
+    loop {
+        wait_until_due(member).await;
+        let mut renewal = None;
+        while let Err(error) = try_renew(&mut renewal, member).await {
+            tracing::warn!(error = %error_chain(&*error), "could not renew the certificate; will retry");
+            sleep(RETRY_DELAY).await;
+        }
+        tracing::info!(target: "audit", "renewed the certificate of this node");
+    }
+}
+
+/// Waits until most of the certificate's lifetime has passed, or the signing root is no longer its issuer.
+async fn wait_until_due(member: &Member) {
+    // Jitter spreads renewals. Without entropy they merely coincide.
+    let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
+    let identity = &member.key_store.identity;
+    let mut updates = member.managers.subscribe();
+    let mut changed = identity.changed();
+    loop {
+        let current = identity.current();
+        let certificate = &current.certificate;
+        let at = renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter);
+        let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
+        // Renew only after this node trusts the new root.
+        if left == 0
+            || next_rotation_step(identity, &updates.borrow_and_update()) == Some(RotationAction::Renew)
+        {
+            return;
+        }
+        tokio::select! {
+            Ok(()) = updates.changed() => {}
+            Ok(()) = changed.changed() => {}
+            () = sleep(Duration::from_millis(left).min(CLOCK_CHECK_INTERVAL)) => {}
+        }
+    }
+}
+
+/// Makes one renewal attempt. All attempts reuse the same new key.
+async fn try_renew(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Result<()> {
+    let renewal = match renewal {
+        Some(begun) => begun,
+        None => renewal.insert(Renewal::new(&*member.node.entropy)?),
+    };
+    let request = async {
+        let session = ManagerConnection::wait(member.connected.subscribe()).await;
+        // Take the lock only once there is a session. Without one, re-enrollment needs the lock.
+        let guard = member.key_store.renewal_lock.lock().await;
+        (guard, renewal.send(session.channel).await)
+    };
+    let (_guard, credentials) = timeout(RENEWAL_TIMEOUT, request)
+        .await
+        .map_err(|_| RenewError::Timeout)?;
+    member.key_store.renew(credentials?)
+}
+
+/// Re-enrolls with the node's key after a period without a session.
+async fn reenroll_when_disconnected(member: &Member) {
+    let mut connected = member.connected.subscribe();
+    let directory = ManagerDirectory::default();
+    loop {
+        let mut served = false;
+        let is_over = |session: &Option<ManagerConnection>| {
+            served |= session.is_some();
+            if served {
+                directory.record_contact();
+            }
+            session.is_none()
+        };
+        let _ = connected.wait_for(is_over).await; // `member` keeps the sender alive
+        let is_disconnected = timeout(REENROLL_AFTER, ManagerConnection::wait(connected.clone()))
+            .await
+            .is_err();
+        if is_disconnected && reenroll_with_any_manager(member, &directory).await {
+            sleep(REENROLL_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Requests re-enrollment from each manager in turn. Returns whether any manager accepted or denied the
+/// request.
+async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory) -> bool {
+    let key_store = &member.key_store;
+    let entropy = &*member.node.entropy;
+    let mut is_decided = false;
+    let _guard = key_store.renewal_lock.lock().await;
+    let current = key_store.identity.current();
+    let trusted = directory.trusted_managers(&current, &key_store.managers()).await;
+    let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|_| TrustedManagers::empty()); // the session logs the error
+    for manager in managers {
+        match reenroll(&current, &manager.address, expect.clone(), entropy).await {
+            Ok(credentials) => match key_store.renew(credentials) {
+                Ok(()) => {
+                    tracing::info!(target: "audit", "re-enrolled this node with its committed key");
+                    return true;
+                }
+                Err(error) => {
+                    tracing::error!(error = %error_chain(&*error), "could not store the new credentials")
+                }
+            },
+            Err(error) => {
+                is_decided |= !error.is_undecided();
+                tracing::info!(manager = manager.address, error = %error_chain(&error), "could not re-enroll with this manager");
+            }
+        }
+    }
+    is_decided
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::keys::key_file::KeyFile;
+    use bulkhead_identity::platform::environment::{Clock as _, SystemClock};
+    use bulkhead_identity::x509::csr;
+    use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+    use bulkhead_proto::{ClusterId, NodeId, Role};
+
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
+
+    fn authority() -> Authority {
+        Authority::generate(CLUSTER, now_ms() - 60_000).expect("a root")
+    }
+
+    fn now_ms() -> i64 {
+        i64::try_from(SystemClock::start().wall_millis()).expect("a date")
+    }
+
+    fn credentials(authority: &Authority) -> Credentials {
+        let key = Key::generate().expect("a key");
+        let public = csr::public_key(&key.csr().expect("a request")).expect("our own");
+        let subject = Subject {
+            cluster: CLUSTER,
+            node: NodeId::from_bytes([1; 16]),
+            role: Role::Worker,
+        };
+        let der = authority
+            .issue(&subject, &public, now_ms() - 60_000, now_ms() + 3_600_000)
+            .expect("a certificate");
+        Credentials {
+            key,
+            certificate: Certificate::from_der(&der).expect("our own"),
+            chain: Vec::new(),
+            bundle: Bundle::from_ders(vec![authority.root_der().to_vec()]).expect("our own"),
+        }
+    }
+
+    /// A full disk or a temporarily unwritable directory must not stall a rotation until its deadline.
+    #[tokio::test]
+    async fn failed_write_of_roots_is_retried() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (there, gone) = (directory.path().join("there"), directory.path().join("gone"));
+        std::fs::create_dir(&there).expect("a directory");
+        let (old, new) = (authority(), authority());
+        let path = there.join("node.key");
+        let file = KeyFile {
+            credentials: credentials(&old).into(),
+            name: "worker".into(),
+            managers: Vec::new(),
+            manager: None,
+            lock: None,
+            standby: None,
+        };
+        file.save(&path).expect("written");
+        let key_store = KeyStore::open(&path).expect("ours").expect("there");
+        let (sender, updates) = watch::channel(Managers::default());
+        let roots = vec![old.root_der().to_vec(), new.root_der().to_vec()];
+        let mut changed = key_store.identity.changed();
+
+        std::fs::rename(&there, &gone).expect("its own");
+        sender.send_replace(Managers {
+            roots: roots.clone(),
+            ..Default::default()
+        });
+        let followed = persist_updates(&key_store, updates);
+        tokio::pin!(followed);
+        tokio::select! {
+            biased;
+            () = &mut followed => panic!("the loop exited"),
+            () = tokio::task::yield_now() => {} // the first attempt has run
+        }
+        assert_eq!(key_store.identity.current().bundle.roots().len(), 1);
+        std::fs::rename(&gone, &there).expect("its own");
+        tokio::select! {
+            biased;
+            () = &mut followed => panic!("the loop exited"),
+            changed = timeout(10 * RETRY_DELAY, changed.changed()) => changed.expect("tried again").expect("it lives"),
+        }
+        assert_eq!(key_store.identity.current().bundle.ders(), roots);
+    }
+}

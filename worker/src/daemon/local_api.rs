@@ -1,0 +1,231 @@
+//! The worker's local API, on a Unix socket. An operator on this host uses it to query the worker's status
+//! and to join or leave a cluster.
+
+use crate::daemon::member::Member;
+use bulkhead_identity::platform::local;
+use bulkhead_identity::platform::process::DaemonKind;
+use bulkhead_identity::platform::unary::SingleMessageLayer;
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::wire::local_server::{self, LocalServer};
+use bulkhead_proto::{Code, limits, wire};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Capacity of the command queue.
+const COMMAND_QUEUE_CAPACITY: usize = 4;
+/// Capacity of the queue of join progress updates.
+const PROGRESS_QUEUE_CAPACITY: usize = 16;
+
+/// The worker's cluster membership state.
+#[derive(Debug, Clone)]
+pub(crate) enum NodePhase {
+    /// Not in a cluster.
+    Uninitialized,
+    /// Joining a cluster, with a description of the progress.
+    Joining(String),
+    /// In a cluster.
+    Member(Arc<Member>),
+}
+
+/// A command from the local API to the worker's main loop.
+#[derive(Debug)]
+pub(crate) enum Command {
+    /// Join a cluster.
+    Join {
+        /// The join token and the managers' addresses.
+        request: wire::JoinRequest,
+        /// Receives progress updates. Dropping it closes the response stream.
+        steps: ProgressSender,
+    },
+    /// Leave the cluster and notify the managers.
+    Leave {
+        /// Whether to leave even if tasks are running.
+        force: bool,
+        /// Receives the result.
+        reply: oneshot::Sender<Result<wire::LeaveResponse, Status>>,
+    },
+}
+
+impl Command {
+    /// Responds to the command with an error. The client may have disconnected.
+    pub(crate) async fn reject(self, code: Code, message: &str, hint: &str) {
+        let status = error_status(code, tonic::Code::FailedPrecondition, message, hint);
+        match self {
+            Command::Join { steps, .. } => drop(steps.send(Err(status)).await),
+            Command::Leave { reply: answer, .. } => drop(answer.send(Err(status))),
+        }
+    }
+}
+
+/// The sender for the progress updates of a join, or for its error.
+pub(crate) type ProgressSender = mpsc::Sender<Result<wire::JoinProgress, Status>>;
+
+/// The result of an RPC.
+type RpcResult<T> = Result<Response<T>, Status>;
+
+#[derive(Debug)]
+struct LocalApi {
+    phase: watch::Receiver<NodePhase>,
+    commands: mpsc::Sender<Command>,
+}
+
+/// Returns a future that serves the socket until `stop` completes, and the receiver of the commands.
+pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
+    path: &Path,
+    standing: watch::Receiver<NodePhase>,
+    stop: F,
+) -> io::Result<(
+    impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
+    mpsc::Receiver<Command>,
+)> {
+    let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+    let incoming = local::listen(path, DaemonKind::Worker)?;
+    let service = LocalServer::new(LocalApi {
+        phase: standing,
+        commands,
+    })
+    .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+    let server = tonic::transport::Server::builder()
+        .layer(SingleMessageLayer)
+        .add_service(service)
+        .serve_with_incoming_shutdown(incoming, stop);
+    Ok((server, receiver))
+}
+
+impl LocalApi {
+    async fn send_command(&self, command: Command) -> Result<(), Status> {
+        self.commands.send(command).await.map_err(|_| shutting_down())
+    }
+}
+
+/// Returns the error for an operation that only managers support.
+fn unsupported(message: &str, hint: &str) -> Status {
+    error_status(Code::Unsupported, tonic::Code::Unimplemented, message, hint)
+}
+
+fn shutting_down() -> Status {
+    let message = "this worker is shutting down";
+    let hint = "try again after it has restarted";
+    error_status(Code::NotReady, tonic::Code::Unavailable, message, hint)
+}
+
+#[tonic::async_trait]
+impl local_server::Local for LocalApi {
+    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<wire::LocalStatus> {
+        Ok(Response::new(local_status(&self.phase.borrow())))
+    }
+
+    async fn init(&self, _: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
+        Err(unsupported(
+            "a cluster can only be initialized on a manager; this node is a worker",
+            "run `bulkhead cluster init` with the --socket of a bulkhead-manager",
+        ))
+    }
+
+    async fn unlock(&self, _: Request<wire::UnlockRequest>) -> RpcResult<wire::UnlockResponse> {
+        Err(unsupported(
+            "a worker cannot be locked or unlocked: it stores no secret other than its own key",
+            "specify the --socket of a bulkhead-manager",
+        ))
+    }
+
+    type JoinStream = ReceiverStream<Result<wire::JoinProgress, Status>>;
+
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<Self::JoinStream> {
+        let (steps, progress) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
+        let request = request.into_inner();
+        self.send_command(Command::Join { request, steps }).await?;
+        Ok(Response::new(ReceiverStream::new(progress)))
+    }
+
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
+        let (answer, response) = oneshot::channel();
+        let force = request.into_inner().force;
+        self.send_command(Command::Leave { force, reply: answer }).await?;
+        Ok(Response::new(response.await.map_err(|_| shutting_down())??))
+    }
+
+    async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> RpcResult<wire::RestoreResponse> {
+        Err(unsupported(
+            "a cluster can only be restored on a manager; this node is a worker",
+            "run `bulkhead cluster restore` with the --socket of a bulkhead-manager; workers rejoin \
+             automatically",
+        ))
+    }
+
+    async fn recover(&self, _: Request<wire::RecoverRequest>) -> RpcResult<wire::RecoverResponse> {
+        Err(unsupported(
+            "a cluster can only be recovered on a manager; this node is a worker",
+            "run `bulkhead cluster recover` with the --socket of a surviving manager; workers rejoin \
+             automatically",
+        ))
+    }
+}
+
+fn local_status(standing: &NodePhase) -> wire::LocalStatus {
+    let role = wire::Role::Worker.into();
+    let not_member = |phase: wire::Phase, detail: &str| wire::LocalStatus {
+        phase: phase.into(),
+        role,
+        detail: detail.into(),
+        ..Default::default()
+    };
+    match standing {
+        NodePhase::Uninitialized => not_member(
+            wire::Phase::Uninitialized,
+            "waiting for `bulkhead cluster join --token-file FILE ADDRESS`",
+        ),
+        NodePhase::Joining(detail) => not_member(wire::Phase::Joining, detail),
+        NodePhase::Member(member) => {
+            let identity = &member.key_store.identity;
+            let connected = member.connected.borrow();
+            let subject = identity.subject();
+            let sandbox_error = &member.node.description.sandbox_error;
+            wire::LocalStatus {
+                phase: wire::Phase::Member.into(),
+                role,
+                node_id: subject.node.to_wire(),
+                cluster_id: subject.cluster.to_wire(),
+                ready: connected.is_some() && sandbox_error.is_empty(),
+                detail: match &*connected {
+                    _ if !sandbox_error.is_empty() => format!("cannot start tasks: {sandbox_error}"),
+                    Some(connected) => format!("connected to the manager at {}", connected.manager),
+                    None => "connecting to a manager; tasks keep running".into(),
+                },
+                name: member.key_store.name.clone(),
+                managers: member
+                    .managers
+                    .borrow()
+                    .managers
+                    .iter()
+                    .map(|manager| manager.address.clone())
+                    .collect(),
+                certificate_not_after: identity.current().certificate.not_after_ms(),
+                ..Default::default()
+            }
+        }
+    }
+}
+
+/// Logs the enrollment's progress updates and forwards them to the client, if any. A step that is waiting
+/// also becomes the worker's status.
+pub(crate) async fn forward_progress(
+    mut from: mpsc::Receiver<wire::JoinProgress>,
+    to: Option<ProgressSender>,
+    standing: &watch::Sender<NodePhase>,
+) {
+    while let Some(step) = from.recv().await {
+        tracing::info!(step = step.step, state = ?step.state(), detail = step.detail, "joining");
+        if step.state() == wire::StepState::Waiting {
+            standing.send_replace(NodePhase::Joining(format!("waiting {}", step.detail)));
+        }
+        if let Some(to) = &to {
+            // The join continues even if the client has disconnected.
+            drop(to.send(Ok(step)).await);
+        }
+    }
+}

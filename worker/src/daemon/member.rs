@@ -1,0 +1,249 @@
+//! The worker as a cluster member. Runs the agent, the session, the proxy client and certificate renewal,
+//! until one of them exits or the node leaves the cluster.
+
+use crate::agent::Agent;
+use crate::agent::records::TaskRecords;
+use crate::agent::run::DISK_ERROR_CONTEXT;
+use crate::daemon::cert_renewal;
+use crate::daemon::key_store::KeyStore;
+use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
+use crate::daemon::{COMPONENT_EXITED, NodeContext};
+use crate::image::BlobStore;
+use crate::logs::forward;
+use crate::proxy_client;
+use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
+use anyhow::{Context as _, anyhow};
+use bulkhead_identity::platform::environment::random;
+use bulkhead_launcher::message::Event;
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::{Code, wire};
+use futures::FutureExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+/// Capacity of the node's blob store, in bytes.
+const BLOB_STORE_CAPACITY: u64 = 64 << 30;
+/// How long `join` waits for the first session. The node keeps trying afterwards.
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a manager to acknowledge that this node is leaving.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Capacity of the channels between the session and the agent.
+const CHANNEL_CAPACITY: usize = 16;
+
+/// State shared by all components of a worker that is in a cluster.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) node: NodeContext,
+    /// The node's key file.
+    pub(crate) key_store: KeyStore,
+    /// The current session, if any.
+    pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
+    /// The latest information from the managers: their addresses, the trusted roots and the key ring
+    /// generation.
+    pub(crate) managers: watch::Sender<wire::Managers>,
+}
+
+/// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
+/// receives the progress of its first session.
+pub(crate) async fn run(
+    node: NodeContext,
+    key_store: KeyStore,
+    events: mpsc::Receiver<Event>,
+    phase: &watch::Sender<NodePhase>,
+    commands: &mut mpsc::Receiver<Command>,
+    joined: Option<ProgressSender>,
+) -> anyhow::Result<()> {
+    let member = Arc::new(Member {
+        managers: watch::Sender::new(wire::Managers {
+            managers: key_store.managers(),
+            ..Default::default()
+        }),
+        connected: watch::Sender::default(),
+        node,
+        key_store,
+    });
+    phase.send_replace(NodePhase::Member(member.clone()));
+    let mut components = spawn_components(&member, events)?;
+    let _joining =
+        joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(report_first_session(member.clone(), steps))));
+    loop {
+        let command = tokio::select! {
+            biased;
+            Some(ended) = components.join_next() => return ended.context(COMPONENT_EXITED)?.and(Err(anyhow!(COMPONENT_EXITED))),
+            command = commands.recv() => command.context(COMPONENT_EXITED)?,
+        };
+        let name = member.key_store.name.clone();
+        let Command::Leave { force, reply } = command else {
+            let message = format!("this worker is already in a cluster, as node '{name}'");
+            let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
+            command.reject(Code::AlreadyMember, &message, hint).await;
+            continue;
+        };
+        let leave = async {
+            if !force {
+                ensure_no_running_tasks(&member).await?;
+            }
+            deregister(&member).await
+        };
+        let deregistered = match leave.await {
+            Err(status) if !force => {
+                drop(reply.send(Err(status)));
+                continue;
+            }
+            deregistered => deregistered.is_ok(),
+        };
+        // Remove the key first. Without a key, the next start clears the remaining membership state.
+        std::fs::remove_file(member.node.config.key_file()).context("could not remove the key file")?;
+        tracing::info!(target: "audit", deregistered, "this node has left its cluster");
+        drop(reply.send(Ok(wire::LeaveResponse { deregistered, name })));
+        return Ok(());
+    }
+}
+
+/// Starts all components. If any of them exits, the worker exits.
+fn spawn_components(
+    member: &Arc<Member>,
+    events: mpsc::Receiver<Event>,
+) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+    let node = &member.node;
+    let clock = member.node.clock.clone();
+    let records = TaskRecords::open(&node.config.records()).context(DISK_ERROR_CONTEXT)?;
+    let blobs =
+        BlobStore::open(&node.config.data.join("images"), BLOB_STORE_CAPACITY).context(DISK_ERROR_CONTEXT)?;
+    let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
+    let (port_errors, ports) = watch::channel(proxy_client::PortErrors::new());
+    let now_ms = move || clock.now_ms();
+    let agent =
+        Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK_ERROR_CONTEXT)?;
+    let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
+    let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
+    let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
+    let session = Session {
+        identity: member.key_store.identity.clone(),
+        description: node.description.clone(),
+        managers: member.managers.clone(),
+        connected: member.connected.clone(),
+        runtime: node.runtime.clone(),
+        stats_requests: count,
+        agent_summary: agent.summary.subscribe(),
+        inputs,
+        outputs,
+        clock: node.clock.clone(),
+    };
+    // Without entropy, the only consequence is that workers start with the same manager.
+    let seed = random(&*node.entropy).map_or(0, u64::from_le_bytes);
+
+    let mut components = JoinSet::new();
+    // Forward logs if the host's administrator has configured a sink.
+    if let Some(sink) = node.config.send_logs.clone() {
+        let anchor =
+            forward::load_trust_anchors(node.config.send_logs_ca.as_deref()).context("--send-logs-ca")?;
+        let sender = forward::SinkClient::new(sink, anchor);
+        components.spawn(forward::run(member.clone(), sender, agent.log_sources.subscribe()).map(Ok));
+    }
+    components.spawn(
+        proxy_client::run(
+            member.clone(),
+            agent.proxy_config.subscribe(),
+            port_errors,
+            counts,
+        )
+        .map(Ok),
+    );
+    components.spawn(session.run(seed).map(Ok));
+    components.spawn(cert_renewal::run(member.clone()).map(Ok));
+    components.spawn(agent.run(from_session, to_session, events));
+    Ok(components)
+}
+
+/// Reports the last step of a join, which is establishing the first session.
+async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
+    let report = async |state: wire::StepState, detail: String, hint: &str| {
+        let step = wire::JoinProgress {
+            step: "stream".into(),
+            state: state.into(),
+            detail,
+            hint: hint.into(),
+            node_id: member.key_store.identity.subject().node.to_wire(),
+            ..Default::default()
+        };
+        drop(steps.send(Ok(step)).await); // the client may have disconnected
+    };
+    let waiting = "waiting for a session with a manager".to_owned();
+    report(wire::StepState::Started, waiting, "").await;
+    match timeout(
+        FIRST_SESSION_TIMEOUT,
+        ManagerConnection::wait(member.connected.subscribe()),
+    )
+    .await
+    {
+        Ok(ManagerConnection { manager, .. }) => {
+            let detail = format!("connected to the manager at {manager}");
+            report(wire::StepState::Done, detail, "").await;
+        }
+        Err(_elapsed) => {
+            let detail = format!(
+                "no session with a manager was established within {} s",
+                FIRST_SESSION_TIMEOUT.as_secs()
+            );
+            let hint = "the node is enrolled and keeps trying; see its log for the cause";
+            report(wire::StepState::Failed, detail, hint).await;
+        }
+    }
+}
+
+/// Asks a manager to remove this node.
+async fn deregister(member: &Member) -> Result<(), Status> {
+    let unreachable_error = || {
+        error_status(
+            Code::NoQuorum,
+            tonic::Code::Unavailable,
+            "could not notify a manager that this node is leaving",
+            "try again when a manager is reachable, or leave with --force and remove the node with \
+             `bulkhead node rm`",
+        )
+    };
+    let channel = member
+        .connected
+        .borrow()
+        .as_ref()
+        .map(|session| session.channel.clone());
+    let mut client = DispatcherClient::new(channel.ok_or_else(unreachable_error)?);
+    let request_id = random::<16>(&*member.node.entropy)
+        .map_err(|_| unreachable_error())?
+        .into();
+    let request = client.deregister(wire::DeregisterRequest { request_id });
+    let response = timeout(LEAVE_TIMEOUT, request)
+        .await
+        .map_err(|_| unreachable_error())?;
+    response.map(drop).map_err(|error| {
+        tracing::warn!(%error, "could not notify the cluster that this node is leaving");
+        unreachable_error()
+    })
+}
+
+/// Fails if any task is running on this node.
+async fn ensure_no_running_tasks(member: &Member) -> Result<(), Status> {
+    let name = &member.key_store.name;
+    let hint = "see this worker's log";
+    let tasks = member.node.runtime.tasks().await;
+    let tasks = tasks
+        .map_err(|error| error_status(Code::Internal, tonic::Code::Internal, error.to_string(), hint))?;
+    match tasks.iter().filter(|task| task.is_alive()).count() {
+        0 => Ok(()),
+        count => Err(error_status(
+            Code::InUse,
+            tonic::Code::FailedPrecondition,
+            format!("{count} tasks are running on node '{name}'"),
+            format!(
+                "move them with `bulkhead node drain {name}`, or stop them with `bulkhead cluster leave --force`"
+            ),
+        )),
+    }
+}

@@ -1,0 +1,146 @@
+//! Forwards task logs to a file, syslog or OpenTelemetry, as configured with `--send-logs`.
+//!
+//! There is no queue: lines that the sink has not accepted yet stay in the tasks' own log files. If the sink
+//! is unavailable for longer than those files cover, lines are lost, and the sink receives a notice of how
+//! many files were overwritten.
+
+mod checkpoint;
+mod format;
+mod sink;
+mod tailer;
+
+use crate::daemon::member::Member;
+use bulkhead_proto::TaskId;
+use checkpoint::Checkpoints;
+use format::LogEntry;
+pub use sink::LogSink;
+pub(crate) use sink::{SinkClient, load_trust_anchors};
+use std::sync::Arc;
+use std::time::Duration;
+use tailer::LogTailer;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Poll interval for logs that had no new lines.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of bytes to read before sending.
+const BATCH_BYTES: usize = 512 << 10;
+/// Maximum number of lines and bytes in one delivery.
+const MAX_CHUNK_LINES: usize = 4_096;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
+/// Initial and maximum backoff after a failed delivery.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+
+/// A task whose log is forwarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSource {
+    /// The task's ID.
+    pub task: TaskId,
+    /// The name of the task's service.
+    pub service: String,
+    /// The task's slot.
+    pub slot: u32,
+}
+
+/// Forwards logs for as long as the agent publishes the list of tasks.
+pub(crate) async fn run(
+    member: Arc<Member>,
+    mut sender: SinkClient,
+    mut sources: watch::Receiver<Arc<Vec<LogSource>>>,
+) {
+    let runtime = &member.node.runtime;
+    let node = &member.key_store.name;
+    let mut checkpoints = Checkpoints::open(member.node.config.data.join("sent-logs"));
+    let mut logs = LogTailer::default();
+    // Wait for the agent's first list; the initial empty one is only a placeholder.
+    if sources.changed().await.is_err() {
+        return;
+    }
+    loop {
+        let tasks = sources.borrow_and_update().clone();
+        logs.set_sources(&tasks, &checkpoints);
+        let (batch, has_more) = logs.read(runtime).await;
+        for part in split_batch(&batch) {
+            let mut delivered = std::pin::pin!(deliver(&mut sender, node, part));
+            // Keep tracking tasks while the sink is unavailable.
+            while timeout(POLL_INTERVAL, &mut delivered).await.is_err() {
+                logs.set_sources(&sources.borrow().clone(), &checkpoints);
+                logs.open_files(runtime).await;
+            }
+            { part.iter() }.for_each(|entry| checkpoints.advance(entry.source.task, entry.line.at));
+        }
+        logs.remove_finished(&mut checkpoints);
+        checkpoints.prune_and_save(|task| tasks.iter().any(|source| source.task == task));
+        if has_more {
+            tokio::task::yield_now().await; // writing to a file never yields
+            continue;
+        }
+        tokio::select! {
+            changed = sources.changed() => if changed.is_err() { return },
+            () = sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Splits a batch into chunks that are limited in both bytes and lines, because a task may write very many
+/// short lines.
+fn split_batch(batch: &[LogEntry]) -> impl Iterator<Item = &[LogEntry]> {
+    let mut rest = batch;
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |entry: &&LogEntry| {
+            bytes += entry.line.text.len();
+            bytes <= MAX_CHUNK_BYTES
+        };
+        let length = rest.iter().take(MAX_CHUNK_LINES).take_while(fits).count();
+        let (part, left) = rest.split_at(length.max(1).min(rest.len()));
+        rest = left;
+        (!part.is_empty()).then_some(part)
+    })
+}
+
+/// Retries until the sink accepts or permanently rejects the entries. Newer lines stay in the log files
+/// meanwhile.
+async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
+    let mut wait = RETRY_BACKOFF.0;
+    loop {
+        let Err(error) = sender.send(node, batch).await else {
+            return;
+        };
+        tracing::warn!(error = %crate::error_chain(&*error), "could not forward logs; will retry");
+        sleep(wait).await;
+        wait = (wait * 2).min(RETRY_BACKOFF.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::wire::LogLine;
+
+    #[test]
+    fn batch_is_split_without_losing_entries() {
+        let source = Arc::new(LogSource {
+            task: TaskId::from_bytes([1; 16]),
+            service: "web".into(),
+            slot: 1,
+        });
+        let entry = |bytes: usize| LogEntry {
+            source: source.clone(),
+            line: LogLine {
+                text: vec![b'x'; bytes],
+                ..Default::default()
+            },
+        };
+        let sizes = |batch: &[LogEntry]| split_batch(batch).map(<[_]>::len).collect::<Vec<_>>();
+        assert_eq!(sizes(&[]), [0; 0]);
+        assert_eq!(sizes(&vec![entry(0); 10_000]), [4_096, 4_096, 1_808]);
+        let long = [
+            entry(1),
+            entry(MAX_CHUNK_BYTES + 1),
+            entry(MAX_CHUNK_BYTES),
+            entry(1),
+        ];
+        assert_eq!(sizes(&long), [1, 1, 1, 1]);
+    }
+}

@@ -1,0 +1,311 @@
+//! The sink for forwarded logs: its address, and the client that sends lines to it.
+
+use super::format::{self, LogEntry};
+use crate::Duplex;
+use anyhow::{Context as _, ensure};
+use bulkhead_identity::platform::external_tls::{self, TrustAnchor};
+use bulkhead_identity::x509::pem;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use http::header::{CONNECTION, CONTENT_TYPE, HOST};
+use http::uri::Authority;
+use http::{Request, StatusCode, Uri};
+use http_body_util::Full;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Maximum time to wait for the sink to accept data or respond.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The destination of forwarded logs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSink {
+    kind: SinkKind,
+    /// `host:port`, or a path.
+    address: String,
+    use_tls: bool,
+}
+
+/// The client that delivers log entries to a sink.
+pub(crate) struct SinkClient {
+    sink: LogSink,
+    anchor: TrustAnchor,
+    /// The open syslog connection. Syslog has no responses.
+    connection: Option<Box<dyn Duplex>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SinkKind {
+    /// JSON Lines.
+    File,
+    /// RFC 5424, over TLS (RFC 5425) unless the sink is on this host.
+    Syslog,
+    /// OTLP over HTTP, with the request path.
+    Otlp(String),
+}
+
+/// Status codes after which a request is retried: those in the section "Retryable Response Codes" of the OTLP
+/// specification, and 408.
+const RETRYABLE: [StatusCode; 5] = [
+    StatusCode::REQUEST_TIMEOUT,
+    StatusCode::TOO_MANY_REQUESTS,
+    StatusCode::BAD_GATEWAY,
+    StatusCode::SERVICE_UNAVAILABLE,
+    StatusCode::GATEWAY_TIMEOUT,
+];
+/// Error context for a failed write to a connection or file.
+const WRITE_FAILED: &str = "could not write to the log sink";
+
+impl FromStr for LogSink {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const HELP: &str = "expected syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; on this host, \
+         syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed";
+        if let Some(path) = text
+            .strip_prefix("file:")
+            .map(|rest| rest.trim_start_matches("//"))
+        {
+            return match path.starts_with('/') {
+                true => Ok(Self::new(SinkKind::File, path, false)),
+                false => Err(HELP.into()),
+            };
+        }
+        let uri: Uri = text.parse().map_err(|_| HELP)?;
+        let is_plain =
+            |authority: &&Authority| !authority.as_str().contains('@') && authority.port_u16().is_some();
+        let at = uri.authority().filter(is_plain).ok_or(HELP)?;
+        let path = uri.path_and_query().map_or("", |target| target.as_str());
+        let path = match path.trim_end_matches('/') {
+            "" => "/v1/logs",
+            custom => custom,
+        };
+        let scheme = uri.scheme_str().unwrap_or_default();
+        let (kind, is_secure) = match scheme {
+            "syslog+tls" => (SinkKind::Syslog, true),
+            "syslog+tcp" => (SinkKind::Syslog, false),
+            "otlp+https" => (SinkKind::Otlp(path.to_owned()), true),
+            "otlp+http" => (SinkKind::Otlp(path.to_owned()), false),
+            _ => return Err(HELP.into()),
+        };
+        let host = at.host();
+        let bare = host.trim_matches(['[', ']']);
+        let is_loopback = bare == "localhost" || bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        if !is_secure && !is_loopback {
+            let secure = scheme.replace("tcp", "tls").replace("http", "https");
+            return Err(format!(
+                "logs would be sent to {host} unencrypted; use {secure}, or a collector on this host"
+            ));
+        }
+        Ok(Self::new(kind, at.as_str(), is_secure))
+    }
+}
+
+impl LogSink {
+    fn new(kind: SinkKind, at: &str, is_secure: bool) -> Self {
+        Self {
+            kind,
+            address: at.to_owned(),
+            use_tls: is_secure,
+        }
+    }
+
+    async fn connect(&self, anchor: &TrustAnchor) -> anyhow::Result<Box<dyn Duplex>> {
+        let at = &self.address;
+        let context = "could not connect to the log sink";
+        Ok(match self.use_tls {
+            true => Box::new(
+                external_tls::connect_anonymously(at, anchor)
+                    .await
+                    .context(context)?,
+            ),
+            false => Box::new(external_tls::reach_plain(at).await.context(context)?),
+        })
+    }
+
+    async fn post(&self, anchor: &TrustAnchor, path: &str, text: String) -> anyhow::Result<StatusCode> {
+        let request = Request::post(path)
+            .header(HOST, &self.address)
+            .header(CONNECTION, "close")
+            .header(CONTENT_TYPE, "application/json")
+            .body(Full::new(Bytes::from(text)))
+            .expect("the path was parsed from a valid URI");
+        let (mut sender, connection) = http1::handshake(TokioIo::new(self.connect(anchor).await?)).await?;
+        // Drive the connection in a separate task, because it may finish before the response is consumed.
+        let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
+        let response = sender.send_request(request).await;
+        Ok(response
+            .context("the HTTP request to the log sink failed")?
+            .status())
+    }
+}
+
+impl SinkClient {
+    /// Creates a client that verifies the sink's certificate against `anchor`.
+    pub(crate) fn new(place: LogSink, anchor: TrustAnchor) -> Self {
+        let open = None;
+        Self {
+            sink: place,
+            anchor,
+            connection: open,
+        }
+    }
+
+    /// Sends log entries of this node. After an error, the caller must send them again.
+    pub(super) async fn send(&mut self, node: &str, entries: &[LogEntry]) -> anyhow::Result<()> {
+        match &self.sink.kind {
+            SinkKind::File => self
+                .append(&format::json_lines(node, entries))
+                .context(WRITE_FAILED),
+            SinkKind::Syslog => self.write(&format::syslog(node, entries)).await,
+            SinkKind::Otlp(path) => {
+                let request = format::otlp(node, entries).to_string();
+                let status = with_timeout(self.sink.post(&self.anchor, path, request)).await??;
+                ensure!(
+                    !RETRYABLE.contains(&status),
+                    "the log sink responded with {status}"
+                );
+                if !status.is_success() {
+                    tracing::warn!(%status, lines = entries.len(), "the log sink rejected the logs; they will not be retried");
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Appends to the file, which is reopened each time to allow log rotation. A partial write is rolled
+    /// back.
+    fn append(&self, text: &[u8]) -> io::Result<()> {
+        let mut file = std::fs::File::options()
+            .append(true)
+            .create(true)
+            .open(&self.sink.address)?;
+        let length = file.metadata()?.len();
+        file.write_all(text).inspect_err(|_| {
+            let _ = file.set_len(length); // fails for a pipe
+        })
+    }
+
+    /// Writes to the syslog connection. The timeout applies to each write, so a slow sink is tolerated but a
+    /// stalled one is not.
+    async fn write(&mut self, messages: &[u8]) -> anyhow::Result<()> {
+        // Data written after the peer has closed is lost silently. A syslog server sends nothing, so a
+        // readable socket means that it has closed.
+        self.connection
+            .take_if(|stream| stream.read(&mut [0]).now_or_never().is_some());
+        let mut stream = match self.connection.take() {
+            Some(open) => open,
+            None => with_timeout(self.sink.connect(&self.anchor)).await??,
+        };
+        let mut rest = messages;
+        while !rest.is_empty() {
+            let written = with_timeout(stream.write(rest)).await?.context(WRITE_FAILED)?;
+            ensure!(written > 0, WRITE_FAILED);
+            rest = &rest[written..];
+        }
+        with_timeout(stream.flush()).await?.context(WRITE_FAILED)?;
+        self.connection = Some(stream);
+        Ok(())
+    }
+}
+
+async fn with_timeout<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
+    let done = timeout(IO_TIMEOUT, future).await.ok();
+    done.with_context(|| format!("timed out after {} s", IO_TIMEOUT.as_secs()))
+}
+
+/// Returns the public root CAs, plus the CA in `file` (PEM) if one is given.
+///
+/// # Errors
+/// Fails if the file cannot be read or has no valid certificate.
+pub(crate) fn load_trust_anchors(file: Option<&Path>) -> anyhow::Result<TrustAnchor> {
+    let Some(path) = file else {
+        return Ok(TrustAnchor::public());
+    };
+    let read = || {
+        anyhow::Ok(TrustAnchor::public_and(&pem::certificate(&std::fs::read(
+            path,
+        )?)?)?)
+    };
+    read().with_context(|| path.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_sink_is_tolerated_and_stalled_sink_times_out() {
+        let (near, mut far) = tokio::io::duplex(100);
+        let place = "syslog+tcp://127.0.0.1:1".parse().expect("a valid sink URL");
+        let mut sender = SinkClient::new(place, TrustAnchor::public());
+        sender.connection = Some(Box::new(near));
+        let slow = async {
+            let mut taken = 0;
+            while taken < 1_000 {
+                tokio::time::sleep(IO_TIMEOUT * 2 / 3).await;
+                taken += far.read(&mut [0; 100]).await.expect("it is written");
+            }
+        };
+        let text = [b'x'; 1_000];
+        let (sent, ()) = tokio::join!(sender.write(&text), slow);
+        sent.expect("all data is accepted");
+        let silent = sender.write(&text).await.expect_err("the sink is stalled");
+        assert!(silent.to_string().starts_with("timed out after") && sender.connection.is_none());
+    }
+
+    #[test]
+    fn only_transient_statuses_are_retried() {
+        let codes = [400, 404, 408, 413, 429, 500, 501, 502, 503, 504];
+        let again = { codes.into_iter() }.filter(|code| {
+            let code = StatusCode::from_u16(*code).expect("a status");
+            RETRYABLE.contains(&code)
+        });
+        assert_eq!(again.collect::<Vec<_>>(), [408, 429, 502, 503, 504]);
+    }
+
+    #[test]
+    fn sink_url_is_parsed_and_plaintext_requires_loopback() {
+        let kind = |text: &str| {
+            text.parse::<LogSink>()
+                .map(|sink| (sink.kind, sink.address, sink.use_tls))
+        };
+        let at = |text: &str| text.to_owned();
+        assert_eq!(
+            kind("file:/var/log/tasks"),
+            Ok((SinkKind::File, at("/var/log/tasks"), false))
+        );
+        assert_eq!(
+            kind("syslog+tls://logs.example:6514"),
+            Ok((SinkKind::Syslog, at("logs.example:6514"), true))
+        );
+        assert_eq!(
+            kind("syslog+tcp://[::1]:514"),
+            Ok((SinkKind::Syslog, at("[::1]:514"), false))
+        );
+        let otlp = SinkKind::Otlp("/v1/logs".into());
+        assert_eq!(
+            kind("otlp+http://localhost:4318/"),
+            Ok((otlp, at("localhost:4318"), false))
+        );
+        for bad in [
+            "",
+            "file:tasks",
+            "http://127.0.0.1:1",
+            "syslog+tls://host",
+            "syslog+tls://a:b@host:1",
+            "otlp+http://logs.example:4318",
+            "syslog+tcp://10.0.0.1:514",
+        ] {
+            assert!(kind(bad).is_err(), "{bad}");
+        }
+    }
+}

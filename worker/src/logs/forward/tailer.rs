@@ -1,0 +1,261 @@
+//! Tails the logs that are forwarded, round-robin across tasks.
+
+use super::checkpoint::Checkpoints;
+use super::format::LogEntry;
+use super::{BATCH_BYTES, LogSource};
+use crate::launcher_client::{LauncherClient, RuntimeError};
+use crate::logs::{LogError, LogReader, ReadState};
+use bulkhead_launcher::message::LauncherErrorCode;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::LogLine;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum number of logs of removed tasks that are kept open until they are forwarded. Each uses up to 10
+/// MiB of disk.
+const MAX_REMOVED_LOGS: usize = 64;
+/// Delay before retrying a log that could not be read.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The tailer of all forwarded logs.
+#[derive(Debug, Default)]
+pub(super) struct LogTailer {
+    all: BTreeMap<TaskId, TailedLog>,
+    /// The task that was read last, for round-robin.
+    last: Option<TaskId>,
+}
+
+#[derive(Debug)]
+struct TailedLog {
+    source: Arc<LogSource>,
+    reader: LogReader,
+    /// Lines before this time have already been forwarded.
+    since_ms: i64,
+    /// Timestamp of the last line that was read.
+    until_ms: i64,
+    is_removed: bool,
+    has_ended: bool,
+    /// The earliest time for a retry after a read error.
+    retry_at: Option<Instant>,
+}
+
+impl LogTailer {
+    /// Updates the set of tasks that have a log. The log of a removed task is still read to its end.
+    pub(super) fn set_sources(&mut self, sources: &[LogSource], checkpoints: &Checkpoints) {
+        self.all.values_mut().for_each(|log| log.is_removed = true);
+        for source in sources
+            .iter()
+            .filter(|source| !checkpoints.is_complete(source.task))
+        {
+            let log = self.all.entry(source.task).or_insert_with(|| TailedLog {
+                source: Arc::new(source.clone()),
+                reader: LogReader::default(),
+                since_ms: checkpoints.position(source.task),
+                until_ms: 0,
+                is_removed: false,
+                has_ended: false,
+                retry_at: None,
+            });
+            log.is_removed = false;
+        }
+        let removed = self.all.iter().filter(|(_, log)| log.is_removed);
+        let removed: Vec<TaskId> = removed.map(|(task, _)| *task).collect();
+        for task in &removed[..removed.len().saturating_sub(MAX_REMOVED_LOGS)] {
+            tracing::warn!(task.id = %task, "dropping the rest of a removed task's log: too many logs are waiting to be forwarded");
+            self.all.remove(task);
+        }
+    }
+
+    /// Opens the next files of each log, so that they stay readable after their task is removed.
+    pub(super) async fn open_files(&mut self, runtime: &LauncherClient) {
+        for log in self.all.values_mut() {
+            if let Err(error) = log.reader.ensure_open(runtime, log.source.task).await {
+                log.handle_error(&error);
+            }
+        }
+    }
+
+    /// Reads new lines round-robin. Returns them, and whether more are available.
+    pub(super) async fn read(&mut self, runtime: &LauncherClient) -> (Vec<LogEntry>, bool) {
+        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let first = self.all.range((after, Bound::Unbounded));
+        let order: Vec<TaskId> = first.chain(&self.all).map(|(task, _)| *task).collect();
+        let (mut batch, mut bytes, mut has_more) = (Vec::new(), 0, false);
+        for task in &order[..self.all.len()] {
+            if bytes >= BATCH_BYTES {
+                return (batch, true);
+            }
+            let log = self.all.get_mut(task).expect("it was just listed");
+            if log.has_ended || log.retry_at.is_some_and(|at| Instant::now() < at) {
+                continue;
+            }
+            let (lines, log_has_more) = log
+                .read(runtime)
+                .await
+                .inspect_err(|error| log.handle_error(error))
+                .unwrap_or_default();
+            has_more |= log_has_more;
+            for line in lines.into_iter().filter(|line| line.at >= log.since_ms) {
+                bytes += line.text.len();
+                let source = log.source.clone();
+                batch.push(LogEntry { source, line });
+            }
+            self.last = Some(*task);
+        }
+        (batch, has_more)
+    }
+
+    /// Drops the logs that were read to their end. Must be called after all their lines were delivered.
+    pub(super) fn remove_finished(&mut self, checkpoints: &mut Checkpoints) {
+        self.all.retain(|task, log| {
+            if log.has_ended {
+                checkpoints.mark_complete(*task);
+            }
+            !log.has_ended
+        });
+    }
+}
+
+impl TailedLog {
+    /// Reads one chunk. Returns its lines, and whether more are available.
+    async fn read(&mut self, runtime: &LauncherClient) -> Result<(Vec<LogLine>, bool), LogError> {
+        self.reader.ensure_open(runtime, self.source.task).await?;
+        let (step, mut lines) = self.reader.read()?;
+        self.until_ms = lines.last().map_or(self.until_ms, |line| line.at);
+        // The log of a removed task may lack its end marker, and nothing will write one.
+        if step == ReadState::End || step == ReadState::CaughtUp && self.is_removed {
+            lines.extend(self.reader.flush_partial_lines());
+            self.has_ended = true;
+        }
+        Ok((lines, step == ReadState::More))
+    }
+
+    /// Schedules a retry after a read error, or gives up if the task is gone.
+    fn handle_error(&mut self, error: &LogError) {
+        let is_gone = matches!(error, LogError::Runtime(RuntimeError::Rejected(cause)) if cause.code == LauncherErrorCode::UnknownTask);
+        if is_gone || self.is_removed {
+            tracing::debug!(task.id = %self.source.task, %error, "stopped forwarding a log");
+            self.has_ended = true;
+            return;
+        }
+        tracing::warn!(task.id = %self.source.task, error = %crate::error_chain(error), "could not read a log; will retry");
+        self.reader = LogReader::default();
+        self.since_ms = self.since_ms.max(self.until_ms);
+        self.retry_at = Some(Instant::now() + RETRY_DELAY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launcher_client::tests::{FakeLauncher, connected};
+    use bulkhead_launcher::log_file::{LogWriter, Stream};
+    use bulkhead_launcher::message::{LauncherError, Reply, Request};
+    use std::fs::File;
+    use std::os::fd::OwnedFd;
+    use std::path::Path;
+
+    fn source(number: u8) -> LogSource {
+        LogSource {
+            task: TaskId::from_bytes([number; 16]),
+            service: "web".into(),
+            slot: number.into(),
+        }
+    }
+
+    fn write(directory: &Path, number: u8) -> LogWriter {
+        let directory = directory.join(source(number).task.to_string());
+        std::fs::create_dir(&directory).expect("a directory");
+        LogWriter::create(File::open(directory).expect("a directory").into(), 64 << 20).expect("a log")
+    }
+
+    async fn serve_log_files(far: &FakeLauncher, directory: &Path) {
+        loop {
+            let (envelope, _) = far.next().await;
+            let Request::Logs { task } = envelope.request else {
+                panic!("{:?}", envelope.request)
+            };
+            match File::open(directory.join(task.as_str()).join("current")) {
+                Ok(file) => far.reply(envelope.id, Ok(Reply::Logs), &[OwnedFd::from(file)]),
+                Err(_) => {
+                    let refusal =
+                        LauncherError::new(LauncherErrorCode::Internal, "no descriptors".to_owned());
+                    far.reply(envelope.id, Err(refusal), &[]);
+                }
+            }
+        }
+    }
+
+    async fn read(logs: &mut LogTailer, directory: &Path) -> (Vec<(u32, String)>, bool) {
+        let (runtime, far, _events, _driver) = connected();
+        let (batch, has_more) = tokio::select! {
+            read = logs.read(&runtime) => read,
+            () = serve_log_files(&far, directory) => unreachable!(),
+        };
+        let text = |entry: LogEntry| {
+            (
+                entry.source.slot,
+                String::from_utf8_lossy(&entry.line.text).into_owned(),
+            )
+        };
+        (batch.into_iter().map(text).collect(), has_more)
+    }
+
+    #[tokio::test]
+    async fn noisy_task_does_not_starve_others() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let sent = Checkpoints::open(directory.path().join("sent"));
+        let (mut loud, mut quiet) = (write(directory.path(), 1), write(directory.path(), 2));
+        for _ in 0..4_000 {
+            loud.append(
+                Stream::Output,
+                1_000_000,
+                &[b"x".repeat(999), b"\n".to_vec()].concat(),
+            );
+        }
+        quiet.append(Stream::Output, 1_000_000, b"here\n");
+        let mut logs = LogTailer::default();
+        logs.set_sources(&[source(1), source(2)], &sent);
+        let (batch, has_more) = read(&mut logs, directory.path()).await;
+        assert!(has_more && batch.contains(&(2, "here".into())));
+        let mut lines = batch.len();
+        while let (batch, true) = read(&mut logs, directory.path()).await {
+            lines += batch.len();
+        }
+        assert_eq!(lines, 4_001);
+    }
+
+    #[tokio::test]
+    async fn removed_task_log_is_flushed_to_the_end() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sent = Checkpoints::open(directory.path().join("sent"));
+        let mut log = write(directory.path(), 1);
+        log.append(Stream::Output, 1_000_000, b"one\ntwo");
+        let mut logs = LogTailer::default();
+        logs.set_sources(&[source(1)], &sent);
+        read(&mut logs, directory.path()).await;
+        std::fs::remove_dir_all(directory.path().join(source(1).task.to_string())).expect("removed");
+        logs.set_sources(&[], &sent);
+        let (batch, _) = read(&mut logs, directory.path()).await;
+        assert_eq!(batch, [(1, "two".to_owned())]);
+        logs.remove_finished(&mut sent);
+        assert!(logs.all.is_empty() && sent.is_complete(source(1).task));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unreadable_log_is_retried() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sent = Checkpoints::open(directory.path().join("sent"));
+        let mut logs = LogTailer::default();
+        logs.set_sources(&[source(1)], &sent);
+        assert_eq!(read(&mut logs, directory.path()).await, (vec![], false));
+        logs.remove_finished(&mut sent);
+        write(directory.path(), 1).append(Stream::Output, 1_000_000, b"late\n");
+        tokio::time::advance(RETRY_DELAY).await;
+        let (batch, _) = read(&mut logs, directory.path()).await;
+        assert_eq!(batch, [(1, "late".to_owned())]);
+    }
+}

@@ -1,0 +1,215 @@
+//! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
+
+use super::inbound::{self, ClientKind, StreamEndpoint};
+use super::routing_table::RoutingTable;
+use super::stats::{Edge, TrafficCounters};
+use super::{Mesh, datagrams, http};
+use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
+use bulkhead_proto::policy::{self, Access};
+use futures::FutureExt as _;
+use std::io;
+use std::sync::Arc;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::LazyConfigAcceptor;
+
+/// Authorizes traffic from one source to one port of a local task, against the service's current policy.
+#[derive(Debug, Clone)]
+pub(crate) struct Authorizer {
+    pub(super) table: watch::Receiver<Arc<RoutingTable>>,
+    pub(super) stats: TrafficCounters,
+    /// The source service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`].
+    pub(super) source: String,
+    pub(super) destination: TaskId,
+    /// The port as written in permissions, for example `tcp/80`.
+    pub(super) port_resource: String,
+    /// The key under which the traffic is counted.
+    pub(super) edge: Edge,
+}
+
+impl Authorizer {
+    /// Returns the source's current access level.
+    pub(super) fn access(&self) -> Access {
+        self.access_in(&self.table.borrow())
+    }
+
+    fn access_in(&self, table: &RoutingTable) -> Access {
+        table.access(&self.source, self.destination, &self.port_resource)
+    }
+
+    /// Returns whether the policy allows the request, ignoring audit mode.
+    pub(super) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
+        self.would_allow_in(&self.table.borrow(), method, resource)
+    }
+
+    fn would_allow_in(&self, table: &RoutingTable, method: &str, resource: &[u8]) -> bool {
+        let inbound = table.inbound_policy(self.destination);
+        inbound.is_some_and(|rules| rules.would_allow(&self.source, &self.port_resource, method, resource))
+    }
+
+    /// Returns whether the policy allows all traffic on the port, ignoring audit mode.
+    pub(super) fn would_allow_all(&self) -> bool {
+        self.would_allow(policy::CONNECT, self.port_resource.as_bytes())
+    }
+
+    /// Waits until the policy no longer allows uninspected traffic.
+    pub(super) async fn connection_revoked(&self) {
+        let is_revoked =
+            |table: &RoutingTable| matches!(self.access_in(table), Access::Denied | Access::Requests);
+        wait_for_table(self.table.clone(), is_revoked).await;
+    }
+
+    /// Waits until the policy no longer allows this request.
+    pub(super) async fn request_revoked(&self, method: &str, resource: &[u8]) {
+        let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
+            Access::Denied => true,
+            Access::Any | Access::Audited => false,
+            Access::Requests => !self.would_allow_in(table, method, resource),
+        };
+        wait_for_table(self.table.clone(), is_forbidden).await;
+    }
+}
+
+/// Waits until the routing table satisfies `predicate`. Never returns if the sender is dropped first.
+pub(super) async fn wait_for_table(
+    mut table: watch::Receiver<Arc<RoutingTable>>,
+    predicate: impl Fn(&RoutingTable) -> bool,
+) {
+    if table.wait_for(|table| predicate(table)).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+/// A TCP or UDP socket in a task's network namespace.
+pub(super) trait TaskSocket: Sized {
+    /// Whether this is a UDP socket.
+    const UDP: bool;
+
+    /// Connects to a port of a local task, so that the application sees the client's address.
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self>;
+}
+
+impl TaskSocket for TcpStream {
+    const UDP: bool = false;
+
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+        inbound::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
+    }
+}
+
+impl TaskSocket for UdpSocket {
+    const UDP: bool = true;
+
+    async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
+        inbound::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
+    }
+}
+
+impl Mesh {
+    /// Opens a socket to a local task if its service's policy allows `caller`, which is a service name or
+    /// `None` for an external client.
+    pub(super) async fn open_inbound<S: TaskSocket>(
+        &self,
+        caller: Option<&str>,
+        client: ClientKind,
+        called: TaskId,
+        port: u16,
+    ) -> io::Result<InboundConnection<S>> {
+        let table = self.table();
+        let edge = Edge::new(
+            caller.unwrap_or_default(),
+            &table.task_routes(called)?.service,
+            port,
+        );
+        let authorizer = Authorizer {
+            port_resource: policy::port_resource(port, S::UDP),
+            source: caller.unwrap_or(policy::EXTERNAL_CLIENT).to_owned(),
+            stats: self.stats.clone(),
+            table: self.table.subscribe(),
+            destination: called,
+            edge: if S::UDP {
+                edge.with_request("UDP".into())
+            } else {
+                edge
+            },
+        };
+        match authorizer.access() {
+            Access::Any | Access::Audited => {}
+            Access::Requests if !S::UDP => {}
+            Access::Requests | Access::Denied => {
+                // Denials for tasks are counted on the source node, once for all replicas that were tried.
+                if caller.is_none() {
+                    self.stats.record_denied(&authorizer.edge, 1, "");
+                }
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+        }
+        let site = match client {
+            ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(called, port)?,
+            ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
+        };
+        let server = S::open(self, called, port, client).await?;
+        Ok(InboundConnection {
+            server,
+            authorizer,
+            tls: site,
+        })
+    }
+}
+
+/// A TCP connection or UDP socket to a task's application, with its authorizer.
+#[derive(Debug)]
+pub(crate) struct InboundConnection<S> {
+    pub(super) server: S,
+    pub(super) authorizer: Authorizer,
+    /// The certificate with which the client's TLS is terminated, if any.
+    pub(super) tls: Option<IngressCertificate>,
+}
+
+impl InboundConnection<UdpSocket> {
+    /// Relays datagrams without inspecting them.
+    pub(super) async fn relay(mut self, client: &mut impl datagrams::DatagramEndpoint) -> io::Result<()> {
+        let listed = self.authorizer.would_allow_all();
+        let _open = self
+            .authorizer
+            .stats
+            .record_allowed(self.authorizer.edge.clone(), listed);
+        datagrams::relay(client, &mut self.server, self.authorizer.connection_revoked()).await
+    }
+}
+
+impl InboundConnection<TcpStream> {
+    /// Proxies traffic between the client and the application, as far as the policy allows.
+    pub(super) async fn proxy<C: StreamEndpoint>(self, client: C) {
+        let Some(site) = &self.tls else {
+            return self.proxy_plaintext(client).await;
+        };
+        let accepting = async {
+            let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client).await?;
+            let config = site.config(handshake.client_hello().alpn().into_iter().flatten());
+            handshake.into_stream(config).await
+        };
+        match timeout(HANDSHAKE_TIMEOUT, accepting).await {
+            Ok(Ok(client)) => self.proxy_plaintext(client).boxed().await,
+            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake with a client failed"),
+            Err(_elapsed) => tracing::debug!("TLS handshake with a client timed out"),
+        }
+    }
+
+    async fn proxy_plaintext<C: StreamEndpoint>(self, mut client: C) {
+        let mut server = self.server;
+        let authorizer = self.authorizer;
+        match authorizer.access() {
+            Access::Denied => client.reset(),
+            Access::Any => {
+                let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
+                inbound::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
+            }
+            Access::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
+            Access::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,
+        }
+    }
+}

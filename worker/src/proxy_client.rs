@@ -1,0 +1,185 @@
+//! The worker's client for the proxy. It sends the proxy its configuration and forwards the proxy's requests
+//! to a manager.
+//!
+//! The proxy is started for the first task that has a network, or the first published port. While no worker
+//! is running, the proxy keeps its last configuration.
+
+use crate::daemon::member::Member;
+use crate::proxy::ipc::IpcChannel;
+use crate::session::ManagerConnection;
+use bulkhead_launcher::message::Request;
+use bulkhead_proto::limits;
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::wire::discovery_client::DiscoveryClient;
+use bulkhead_proto::wire::discovery_response::Answer;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::from_proxy::Message as From;
+use bulkhead_proto::wire::to_proxy::Message as To;
+use bulkhead_proto::wire::{
+    DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy, TrafficStats,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+/// Delay before reconnecting after the proxy could not be reached.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time to wait for a manager's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent requests from the proxy, which times out its own requests.
+const MAX_PENDING_REQUESTS: usize = 64;
+
+/// The host ports that could not be bound, with the reasons.
+pub(crate) type PortErrors = BTreeMap<HostPort, String>;
+
+/// The reply channel of a request for this node's traffic statistics.
+pub(crate) type StatsReply = oneshot::Sender<Vec<TrafficStats>>;
+
+/// Keeps the proxy configured for as long as the agent publishes configurations. Bind errors are published to
+/// `port_errors` for the task statuses, and `stats_requests` delivers requests for traffic statistics.
+pub(crate) async fn run(
+    member: Arc<Member>,
+    mut configs: watch::Receiver<Option<Arc<ProxyConfig>>>,
+    port_errors: watch::Sender<PortErrors>,
+    mut stats_requests: mpsc::Receiver<StatsReply>,
+) {
+    // A proxy may still run with the configuration of an earlier worker. If nothing needs it now, its ports must close.
+    let is_unneeded = configs
+        .wait_for(Option::is_some)
+        .await
+        .is_ok_and(|config| !config.as_deref().is_some_and(needs_proxy));
+    if is_unneeded && let Err(error) = member.node.runtime.execute(Request::EndProxy).await {
+        tracing::debug!(%error, "could not stop the proxy");
+    }
+    while configs
+        .wait_for(|config| config.as_deref().is_some_and(needs_proxy))
+        .await
+        .is_ok()
+    {
+        let (result, pause) = match member.node.runtime.connect_peer().await {
+            Ok(socket) => (
+                serve_proxy(&member, socket, &mut configs, &port_errors, &mut stats_requests).await,
+                RETRY_DELAY / 10,
+            ),
+            Err(error) => (Err(io::Error::other(error)), RETRY_DELAY),
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, "lost the connection to the proxy; reconnecting");
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Returns whether the configuration has any local task or published port.
+fn needs_proxy(config: &ProxyConfig) -> bool {
+    let published = config.published.as_ref();
+    !config.tasks.is_empty() || published.is_some_and(|published| !published.services.is_empty())
+}
+
+/// Serves one proxy connection until it closes.
+async fn serve_proxy(
+    member: &Member,
+    socket: std::os::fd::OwnedFd,
+    carried: &mut watch::Receiver<Option<Arc<ProxyConfig>>>,
+    port_errors: &watch::Sender<PortErrors>,
+    counts: &mut mpsc::Receiver<StatsReply>,
+) -> io::Result<()> {
+    let mut link: IpcChannel<ToProxy, FromProxy> = IpcChannel::new(socket)?;
+    // Tasks need new certificates when the key ring changes.
+    let mut managers = member.managers.subscribe();
+    managers.mark_changed();
+    carried.mark_changed();
+    port_errors.send_replace(PortErrors::new()); // a new proxy may be able to bind them
+    let (mut pending, mut counting) = (JoinSet::new(), VecDeque::new());
+    loop {
+        let (number, message) = tokio::select! {
+            biased;
+            Ok(()) = managers.changed() => (0, To::Member(membership(member))),
+            changed = carried.changed() => {
+                changed.map_err(io::Error::other)?;
+                let carried = carried.borrow_and_update().clone();
+                (0, To::Carried(carried.as_deref().cloned().unwrap_or_default()))
+            }
+            Some(answer) = pending.join_next() => answer.map_err(io::Error::other)?,
+            Some(counts) = counts.recv() => {
+                counting.push_back(counts);
+                (0, To::Count(StatsRequest {}))
+            }
+            received = link.recv() => {
+                let FromProxy { number, message } = received?;
+                match message.ok_or(io::ErrorKind::InvalidData)? {
+                    From::Unopened(received) => {
+                        let ports = received.ports.into_iter();
+                        let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
+                        port_errors.send_replace(ports.collect());
+                    }
+                    // The proxy responds to statistics requests in order.
+                    From::Counted(counted) => {
+                        let counts: StatsReply = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
+                        let _ = counts.send(counted.stats); // the requester may be gone
+                    }
+                    request @ (From::Certify(_) | From::Look(_)) => {
+                        let connected = member.connected.borrow().clone();
+                        let is_full = pending.len() >= MAX_PENDING_REQUESTS;
+                        pending.spawn(async move {
+                            let answer = match is_full {
+                                true => To::Failure("too many concurrent requests to the managers; try again later".into()),
+                                false => forward_to_manager(connected, request).await,
+                            };
+                            (number, answer)
+                        });
+                    }
+                }
+                continue;
+            }
+        };
+        let message = Some(message);
+        link.send(&ToProxy { number, message }).await?;
+    }
+}
+
+fn membership(member: &Member) -> Membership {
+    let subject = member.key_store.identity.subject();
+    let config = &member.node.config;
+    Membership {
+        cluster_id: subject.cluster.to_wire(),
+        node_id: subject.node.to_wire(),
+        publish_address: config.publish_address.to_string(),
+        mesh_port: config.mesh_port.into(),
+        key_ring: member.managers.borrow().key_ring,
+    }
+}
+
+/// Forwards a certificate or discovery request to the manager of this node's session.
+async fn forward_to_manager(connected: Option<ManagerConnection>, message: From) -> To {
+    let answer = async {
+        let none = || Status::unavailable("this node has no session with a manager");
+        let channel = connected.ok_or_else(none)?.channel;
+        let request = match message {
+            From::Certify(request) => {
+                let answer = DispatcherClient::new(channel).certify_tasks(request).await?;
+                return Ok(To::Certified(answer.into_inner()));
+            }
+            From::Look(request) => request,
+            From::Unopened(_) | From::Counted(_) => {
+                return Err(Status::internal("not a request"));
+            }
+        };
+        let mut client = DiscoveryClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let answer = Some(match request.kind() {
+            Kind::Cluster => Answer::Status(client.status(request).await?.into_inner()),
+            _ => Answer::List(client.list(request).await?.into_inner()),
+        });
+        Ok(To::Seen(DiscoveryResponse { answer }))
+    };
+    match timeout(RESPONSE_TIMEOUT, answer).await {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(status)) => To::Failure(status.message().to_owned()),
+        Err(_elapsed) => To::Failure("the request to the manager timed out".into()),
+    }
+}

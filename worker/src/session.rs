@@ -1,0 +1,448 @@
+//! The worker's session with a manager: one stream, on which it sends heartbeats and reports, and receives
+//! assignments and requests.
+//!
+//! The session decides only which manager to connect to and when to give up on it; the agent interprets the
+//! assignments. Any unexpected message closes the session, and each new session starts with the complete
+//! state, so a lost message costs only a reconnect.
+
+mod budget;
+mod exec_streams;
+mod fetch;
+mod log_streams;
+mod retry;
+
+pub use fetch::ManagerBlobFetcher;
+
+use crate::agent::{AgentInput, AgentOutput, AgentSummary, AssignmentError, ClusterPosition};
+use crate::launcher_client::LauncherClient;
+use crate::proxy_client::StatsReply;
+use crate::{error_chain, send_if_changed};
+use budget::LogRateLimiter;
+use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
+use bulkhead_identity::platform::environment::Clock;
+use bulkhead_identity::x509::bundle::MAX_ROOTS;
+use bulkhead_identity::x509::certificate::MAX_CERTIFICATE_BYTES;
+use bulkhead_identity::{DialError, Identity, tls};
+use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::{self, NODE_TIMEOUTS, Timeouts};
+use bulkhead_proto::wire;
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::session_down::Message as Down;
+use bulkhead_proto::wire::session_up::Message as Up;
+use futures::TryFutureExt as _;
+use log_streams::LogStreams;
+use retry::ReconnectPolicy;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+/// Range of heartbeat intervals that a manager may request.
+const HEARTBEAT_INTERVALS: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(50)..=limits::WORKER_HEARTBEAT_INTERVAL;
+/// Capacity of the send queue. A full queue delays reports, but never the heartbeats of a stream that is
+/// making progress.
+const SEND_QUEUE_CAPACITY: usize = 16;
+/// Maximum number of managers in a cluster.
+const MAX_MANAGERS: usize = 64;
+/// Maximum length of a manager's address.
+const MAX_ADDRESS_LEN: usize = 300;
+
+/// The manager that this node has a session with.
+#[derive(Debug, Clone)]
+pub struct ManagerConnection {
+    /// The manager's address, as it was dialed.
+    pub manager: String,
+    /// The channel, for RPCs other than the session stream.
+    pub channel: Channel,
+}
+
+impl ManagerConnection {
+    /// Waits until there is a session.
+    pub(crate) async fn wait(mut watched: watch::Receiver<Option<ManagerConnection>>) -> ManagerConnection {
+        let session = watched.wait_for(Option::is_some).await.ok();
+        match session.and_then(|current| current.clone()) {
+            Some(session) => session,
+            None => std::future::pending().await, // the worker is shutting down
+        }
+    }
+}
+
+/// The reason why a session closed.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error("could not dial the manager's address")]
+    Dial(#[from] DialError),
+    #[error("the manager returned an error")]
+    Rpc(#[from] Box<tonic::Status>),
+    #[error("the manager did not respond in time")]
+    OpenTimeout,
+    #[error("the manager closed the stream")]
+    Closed,
+    #[error("no message from the manager for {} ms", .0.as_millis())]
+    HeartbeatTimeout(Duration),
+    #[error("protocol error: the manager sent {0}")]
+    UnexpectedMessage(&'static str),
+    #[error(transparent)]
+    Assignments(#[from] AssignmentError),
+    #[error("this node has a new certificate")]
+    Rekeyed,
+    #[error("the host is shutting down")]
+    HostShutdown,
+    #[error("the agent has exited")]
+    AgentExited,
+}
+
+/// The session loop and its dependencies.
+#[derive(Debug)]
+pub struct Session {
+    /// The node's identity.
+    pub identity: Identity,
+    /// The node's description, as reported to the managers.
+    pub description: wire::NodeDescription,
+    /// The managers' addresses, the trusted roots and the signing root. The session keeps them up to date.
+    pub managers: watch::Sender<wire::Managers>,
+    /// Publishes the current connection to other components.
+    pub connected: watch::Sender<Option<ManagerConnection>>,
+    /// The launcher client, for logs and exec.
+    pub runtime: LauncherClient,
+    /// Sends requests for this node's traffic statistics.
+    pub stats_requests: mpsc::Sender<StatsReply>,
+    /// The agent's state, for the first message of a session.
+    pub agent_summary: watch::Receiver<AgentSummary>,
+    /// Messages to the agent.
+    pub inputs: mpsc::Sender<AgentInput>,
+    /// Messages from the agent.
+    pub outputs: mpsc::Receiver<AgentOutput>,
+    /// The clock for heartbeat timestamps.
+    pub clock: Arc<dyn Clock>,
+}
+
+impl Session {
+    /// Maintains a session with a manager until the agent exits. `seed` randomizes the choice of manager and
+    /// the retry delays.
+    pub async fn run(mut self, seed: u64) {
+        let mut retry = ReconnectPolicy::new(seed);
+        let directory = ManagerDirectory::default();
+        // Exec commands survive a reconnect.
+        let mut execs = SideStreams::new();
+        let mut node_timeout = Timeouts::DEFAULT.node;
+        loop {
+            let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
+                return;
+            };
+            let managers: Vec<String> = managers.into_iter().map(|entry| entry.address).collect();
+            let mut was_connected = false;
+            if let Some(manager) = retry.next(&managers) {
+                let open_timeout = retry.open_timeout(managers.len(), node_timeout);
+                let end = match self.open_stream(manager, expect, open_timeout).await {
+                    Err(end) => end,
+                    Ok(stream) => {
+                        let Err(end) = self
+                            .serve_stream(manager, stream, &mut execs, &mut node_timeout)
+                            .await;
+                        was_connected = true;
+                        directory.record_contact();
+                        end
+                    }
+                };
+                self.connected.send_replace(None);
+                match end {
+                    SessionError::AgentExited => return,
+                    SessionError::Rekeyed | SessionError::HostShutdown => {
+                        tracing::info!(reason = %end, "starting a new session");
+                        retry.repeat_last();
+                        continue;
+                    }
+                    end => tracing::warn!(manager, error = %error_chain(&end), "the session closed"),
+                }
+            }
+            let wait = sleep(retry.next_delay(was_connected, managers.len()));
+            if self.while_draining_agent(wait).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Runs `future` while discarding the agent's output, so that the agent never blocks. The next session
+    /// resends everything. Returns `None` if the agent has exited.
+    async fn while_draining_agent<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(future);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut future => return Some(done),
+                output = self.outputs.recv() => drop(output?),
+            }
+        }
+    }
+
+    /// Returns the managers to try, or an empty set if none can be verified. Returns `None` if the agent has
+    /// exited.
+    async fn trusted_managers(&mut self, directory: &ManagerDirectory) -> Option<TrustedManagers> {
+        let managers = self.managers.borrow().managers.clone();
+        if managers.is_empty() {
+            tracing::error!("no manager address is known; join the cluster again");
+        }
+        let current = self.identity.current();
+        let trusted = directory.trusted_managers(&current, &managers);
+        let trusted = self.while_draining_agent(trusted).await?;
+        Some(trusted.unwrap_or_else(|error| {
+            tracing::warn!(
+                %error,
+                "this node was offline and needs more than one manager to confirm the list of managers; \
+                 start the other managers, or join again if they are permanently lost"
+            );
+            TrustedManagers::empty()
+        }))
+    }
+
+    /// Opens the stream and receives the manager's welcome.
+    async fn open_stream(
+        &mut self,
+        manager: &str,
+        expect: tls::ExpectedServer,
+        open: Duration,
+    ) -> Result<SessionStream, SessionError> {
+        // Subscribe before opening the stream, so that a certificate that is installed meanwhile triggers a
+        // reconnect.
+        let rekeyed = self.identity.changed();
+        let channel = tls::channel(&self.identity, manager, expect)?;
+        let (up, messages) = mpsc::channel(SEND_QUEUE_CAPACITY);
+        let summary = self.agent_summary.borrow().clone();
+        let mut description = self.description.clone();
+        if summary.host_shutting_down {
+            // The node becomes not-ready, so the scheduler places the replacements of its tasks elsewhere.
+            description.sandbox_error = SessionError::HostShutdown.to_string();
+        }
+        let hello = Up::Hello(wire::SessionHello {
+            description: Some(description),
+            seen_epoch: summary.seen.epoch,
+            seen_index: summary.seen.index,
+            trusts: self.identity.current().bundle.key_ids(),
+            task_ids: summary.tasks.iter().map(|task| task.to_wire()).collect(),
+        });
+        up.try_send(message(hello)).map_err(|_| SessionError::Closed)?;
+        let mut client = DispatcherClient::new(channel.clone())
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
+        let opened = async move {
+            let opened = client.session(ReceiverStream::new(messages)).await;
+            let mut down = opened.map_err(Box::new)?.into_inner();
+            let first = down
+                .message()
+                .await
+                .map_err(Box::new)?
+                .ok_or(SessionError::Closed)?;
+            Ok::<_, SessionError>((down, first))
+        };
+        let opened = self.while_draining_agent(timeout(open, opened)).await;
+        let (down, first) = opened
+            .ok_or(SessionError::AgentExited)?
+            .map_err(|_| SessionError::OpenTimeout)??;
+        let Some(Down::Welcome(welcome)) = first.message else {
+            return Err(SessionError::UnexpectedMessage(
+                "a first message that is not a welcome",
+            ));
+        };
+        if welcome.node_id != self.identity.subject().node.as_bytes() {
+            return Err(SessionError::UnexpectedMessage("another node's welcome"));
+        }
+        let (seen, got) = (self.agent_summary.borrow().seen, seen(&welcome));
+        if got < seen {
+            return Err(AssignmentError::Stale { seen, got }.into());
+        }
+        Ok(SessionStream {
+            up,
+            down,
+            channel,
+            welcome,
+            rekeyed,
+            announced_shutdown: summary.host_shutting_down,
+        })
+    }
+
+    /// Exchanges messages until the session fails. Keeps `node_timeout` at the value that the manager sent
+    /// last.
+    async fn serve_stream(
+        &mut self,
+        manager: &str,
+        mut stream: SessionStream,
+        execs: &mut SideStreams,
+        node_timeout: &mut Duration,
+    ) -> Result<Infallible, SessionError> {
+        let up = stream.up;
+        let channel = stream.channel;
+        let welcome = stream.welcome;
+        while self.outputs.try_recv().is_ok() {} // discard output from an earlier session
+        tracing::info!(
+            manager,
+            node.name = welcome.name,
+            "established a session with a manager"
+        );
+        let mut log_streams = SideStreams::new();
+        let logs = Arc::new(LogStreams {
+            runtime: self.runtime.clone(),
+            stats_requests: self.stats_requests.clone(),
+            rate_limiter: LogRateLimiter::new(),
+        });
+        let period = match welcome.heartbeat_ms {
+            0 => limits::WORKER_HEARTBEAT_INTERVAL,
+            requested => Duration::from_millis(requested),
+        };
+        let mut heartbeat =
+            tokio::time::interval(period.clamp(*HEARTBEAT_INTERVALS.start(), *HEARTBEAT_INTERVALS.end()));
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_received = Instant::now();
+        *node_timeout = timeouts::clamp(welcome.node_timeout_ms, &NODE_TIMEOUTS);
+        let mut clock_is_off = false; // warn only once per session
+        // An input for which the agent has no capacity yet. The stream is not read meanwhile.
+        let mut pending = Some(AgentInput::Welcome(seen(&welcome)));
+        self.connected.send_replace(Some(ManagerConnection {
+            manager: manager.to_owned(),
+            channel: channel.clone(),
+        }));
+        loop {
+            let silence = Timeouts::session(*node_timeout);
+            // Each branch is cancel-safe: a message is either consumed completely or stays queued.
+            tokio::select! {
+                biased;
+                _ = heartbeat.tick() => {
+                    let now = self.clock.now_ms();
+                    // If the queue is full, the stream has stalled and the heartbeat timeout will close the
+                    // session.
+                    let _ = up.try_send(message(Up::Alive(wire::Heartbeat { now })));
+                }
+                _ = stream.rekeyed.changed() => return Err(SessionError::Rekeyed),
+                true = host_shutdown(&mut self.agent_summary), if !stream.announced_shutdown => return Err(SessionError::HostShutdown),
+                permit = self.inputs.reserve(), if pending.is_some() => {
+                    let permit = permit.map_err(|_| SessionError::AgentExited)?;
+                    if let Some(input) = pending.take() {
+                        permit.send(input);
+                    }
+                    last_received = Instant::now(); // the delay was on this side
+                }
+                output = next_output(&up, &mut self.outputs) => {
+                    let (permit, output) = output?;
+                    permit.send(message(output?));
+                }
+                down = stream.down.message(), if pending.is_none() => {
+                    last_received = Instant::now();
+                    let down = down.map_err(Box::new)?.ok_or(SessionError::Closed)?;
+                    match down.message {
+                        Some(Down::Beat(beat)) => {
+                            *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
+                            clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
+                        }
+                        Some(Down::Assignments(update)) => pending = Some(AgentInput::Assignments(Box::new(update))),
+                        Some(Down::StatusAck(ack)) => pending = Some(AgentInput::Acknowledged(ack.sequence)),
+                        Some(Down::Managers(list)) => self.update_managers(list)?,
+                        Some(Down::Published(list)) => pending = Some(AgentInput::Published(list)),
+                        Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
+                            logs.clone().serve(request, others, channel.clone())
+                        }),
+                        Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
+                            exec_streams::serve(request, others, self.runtime.clone(), channel.clone())
+                        }),
+                        Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second welcome")),
+                        None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),
+                    }
+                }
+                () = sleep_until(last_received + silence), if pending.is_none() => return Err(SessionError::HeartbeatTimeout(silence)),
+            }
+        }
+    }
+
+    fn update_managers(&self, message: wire::Managers) -> Result<(), SessionError> {
+        let list = &message.managers;
+        let fits = |address: &str| !address.is_empty() && address.len() <= MAX_ADDRESS_LEN;
+        if list.is_empty() || list.len() > MAX_MANAGERS || !list.iter().all(|entry| fits(&entry.address)) {
+            return Err(SessionError::UnexpectedMessage(
+                "an empty or oversized list of managers",
+            ));
+        }
+        let fits = |root: &Vec<u8>| root.len() <= MAX_CERTIFICATE_BYTES;
+        if message.roots.len() > MAX_ROOTS || !message.roots.iter().all(fits) {
+            return Err(SessionError::UnexpectedMessage("an oversized list of roots"));
+        }
+        send_if_changed(&self.managers, message);
+        Ok(())
+    }
+
+    /// Returns whether the local clock is skewed from the manager's, and logs a warning if so. Certificates
+    /// are validated against the local clock.
+    fn check_clock_skew(&self, manager: &str, theirs: i64) -> bool {
+        let ahead_ms = self.clock.now_ms().saturating_sub(theirs);
+        let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::MAX_CLOCK_SKEW.as_millis();
+        if is_off {
+            tracing::warn!(
+                manager,
+                ahead_ms,
+                "the clock of this node differs too much from the manager's; synchronize it"
+            );
+        }
+        is_off
+    }
+}
+
+/// An open session stream.
+struct SessionStream {
+    up: mpsc::Sender<wire::SessionUp>,
+    down: tonic::Streaming<wire::SessionDown>,
+    channel: Channel,
+    /// The manager's first message.
+    welcome: wire::Welcome,
+    /// Changes when the node's certificate is replaced.
+    rekeyed: watch::Receiver<u64>,
+    /// Whether the first message reported that the host is shutting down.
+    announced_shutdown: bool,
+}
+
+/// The log and exec streams that run in addition to the session stream. Dropping the set closes them.
+type SideStreams = JoinSet<()>;
+
+/// Spawns a log or exec stream, which the manager identifies by `stream`. `serve` receives the number of
+/// other open streams.
+fn spawn_stream<F>(streams: &mut SideStreams, stream: u64, serve: impl FnOnce(usize) -> F)
+where
+    F: Future<Output = Result<(), tonic::Status>> + Send + 'static,
+{
+    while streams.try_join_next().is_some() {}
+    let ended = move |error| tracing::debug!(stream, %error, "log or exec stream closed with an error");
+    streams.spawn(serve(streams.len()).unwrap_or_else(ended));
+}
+
+/// Waits until the host starts to shut down. Returns `false` if the agent exits first.
+async fn host_shutdown(summary: &mut watch::Receiver<AgentSummary>) -> bool {
+    summary
+        .wait_for(|summary| summary.host_shutting_down)
+        .await
+        .is_ok()
+}
+
+/// Waits for capacity in the send queue, and only then receives the agent's next message.
+async fn next_output<'a>(
+    up: &'a mpsc::Sender<wire::SessionUp>,
+    outputs: &mut mpsc::Receiver<AgentOutput>,
+) -> Result<(mpsc::Permit<'a, wire::SessionUp>, AgentOutput), SessionError> {
+    let permit = up.reserve().await.map_err(|_| SessionError::Closed)?;
+    let output = outputs.recv().await.ok_or(SessionError::AgentExited)?;
+    Ok((permit, output))
+}
+
+fn message(message: Up) -> wire::SessionUp {
+    wire::SessionUp {
+        message: Some(message),
+    }
+}
+
+fn seen(welcome: &wire::Welcome) -> ClusterPosition {
+    ClusterPosition {
+        epoch: welcome.epoch,
+        index: welcome.index,
+    }
+}
