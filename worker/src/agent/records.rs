@@ -1,9 +1,9 @@
 //! The records that survive a worker restart: each task's last observed status, and the epoch and index of
 //! the latest assignments.
 //!
-//! Each record is a file that is replaced atomically. Most records are not synced, because a restarted worker
-//! can rebuild them from the launcher's task list and the managers' assignments. Two facts exist nowhere else
-//! and are synced before they are acted on: that a task is about to be started, and the managers' epoch.
+//! Statuses are stored in sled, which does not survive a power cut. A worker can rebuild them from the
+//! launcher's task list and the managers' assignments. Two facts exist nowhere else, so they are in files that
+//! are synced before the worker acts on them: that a task is about to be started, and the managers' epoch.
 
 use crate::agent::ClusterPosition;
 use crate::agent::task_state::{Observed, State};
@@ -12,74 +12,124 @@ use bulkhead_proto::TaskId;
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 /// Name of the file with the latest epoch and index. It cannot collide with a task ID.
 const SEEN_FILE: &str = "seen";
+const DATABASE_DIRECTORY: &str = "statuses";
+/// A node's records take a few kilobytes.
+const CACHE_BYTES: u64 = 1 << 20;
+const OPEN_ATTEMPTS: usize = 100;
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Task records on disk.
 #[derive(Debug)]
 pub struct TaskRecords {
+    /// Holds the database, the epoch, and a start marker for each task, named by its ID.
     directory: PathBuf,
+    statuses: sled::Db,
     /// The highest epoch and index received from a manager.
     pub(crate) seen: ClusterPosition,
 }
 
 impl TaskRecords {
-    /// Opens the records, creating the directory if needed.
+    /// Opens the records, creating the directory if needed. A corrupt database is replaced with an empty one.
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         let seen = fs::read(directory.join(SEEN_FILE)).unwrap_or_default();
-        let seen = serde_json::from_slice(&seen).unwrap_or_default();
-        let directory = directory.to_owned();
-        Ok(TaskRecords { directory, seen })
+        Ok(TaskRecords {
+            statuses: open_database(&directory.join(DATABASE_DIRECTORY))?,
+            directory: directory.to_owned(),
+            seen: serde_json::from_slice(&seen).unwrap_or_default(),
+        })
     }
 
-    /// Loads all task records, skipping corrupt ones.
+    /// Loads the most advanced status of each task, skipping corrupt records.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
-        let mut found = BTreeMap::new();
+        let mut found: BTreeMap<TaskId, Observed> = BTreeMap::new();
+        let mut add = |task: TaskId, bytes: &[u8]| match Observed::decode(bytes) {
+            Ok(status) if status.state() != State::Unspecified => {
+                if found
+                    .get(&task)
+                    .is_none_or(|known| known.state() <= status.state())
+                {
+                    found.insert(task, status);
+                }
+            }
+            Ok(_) | Err(_) => tracing::warn!(task.id = %task, "skipping corrupt task record"),
+        };
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
-            let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
-                continue;
-            };
-            match Observed::decode(&fs::read(entry.path())?[..]) {
-                Ok(status) if status.state() != State::Unspecified => drop(found.insert(task, status)),
-                Ok(_) | Err(_) => tracing::warn!(task.id = %task, "skipping corrupt task record"),
+            if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
+                add(task, &fs::read(entry.path())?);
+            }
+        }
+        for entry in self.statuses.iter() {
+            let (key, value) = entry?;
+            if let Ok(task) = TaskId::try_from(&key[..]) {
+                add(task, &value);
             }
         }
         Ok(found)
     }
 
-    /// Stores a task's status.
+    /// Stores a task's status. `Starting` survives a power cut, and later states survive a crash of the worker.
     pub fn put(&self, task: TaskId, status: &Observed) -> io::Result<()> {
-        let must_sync = status.state() == State::Starting;
-        self.write(&task.to_string(), &status.encode_to_vec(), must_sync)
+        if status.state() == State::Starting {
+            return replace(&self.directory.join(task.to_string()), &status.encode_to_vec());
+        }
+        self.statuses.insert(task.as_bytes(), status.encode_to_vec())?;
+        if status.state() > State::Starting {
+            self.statuses.flush()?;
+        }
+        Ok(())
     }
 
     /// Deletes a task's record.
     pub fn remove(&self, task: TaskId) -> io::Result<()> {
+        self.statuses.remove(task.as_bytes())?;
         match fs::remove_file(self.directory.join(task.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// Stores the highest epoch and index received from a manager.
+    /// Stores the highest epoch and index received from a manager. A new epoch is synced.
     pub fn set_seen(&mut self, seen: ClusterPosition) -> io::Result<()> {
         let before = std::mem::replace(&mut self.seen, seen);
-        self.write(SEEN_FILE, &serde_json::to_vec(&seen)?, seen.epoch != before.epoch)
-    }
-
-    /// Replaces a file atomically. If `must_sync` is set, the data is durable when this returns.
-    fn write(&self, name: &str, content: &[u8], must_sync: bool) -> io::Result<()> {
-        if must_sync {
-            return replace(&self.directory.join(name), content);
+        let (path, content) = (self.directory.join(SEEN_FILE), serde_json::to_vec(&seen)?);
+        if seen.epoch != before.epoch {
+            return replace(&path, &content);
         }
-        let new = self.directory.join("new");
-        fs::write(&new, content)?;
-        fs::rename(new, self.directory.join(name))
+        let temporary = self.directory.join("new");
+        fs::write(&temporary, content)?;
+        fs::rename(temporary, path)
     }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "it waits for sled's threads, which no simulation controls"
+)]
+fn open_database(path: &Path) -> io::Result<sled::Db> {
+    // Without a flush interval, an idle worker has no thread that wakes up.
+    let config = sled::Config::new()
+        .path(path)
+        .cache_capacity(CACHE_BYTES)
+        .flush_every_ms(None);
+    for _ in 1..OPEN_ATTEMPTS {
+        match config.open() {
+            Ok(database) => return Ok(database),
+            // The threads of a database that this process has just dropped hold its lock for a moment.
+            Err(sled::Error::Io(_)) => std::thread::sleep(OPEN_RETRY_DELAY),
+            Err(error) => {
+                tracing::warn!(%error, "the task status database is corrupt; replacing it");
+                fs::remove_dir_all(path)?;
+            }
+        }
+    }
+    Ok(config.open()?)
 }
 
 #[cfg(test)]
@@ -99,6 +149,7 @@ mod tests {
         records.remove(two).expect("remove");
         records.remove(two).expect("and again");
         records.set_seen(seen).expect("set");
+        drop(records);
         let records = TaskRecords::open(directory.path()).expect("open again");
         assert_eq!(
             records.tasks().expect("tasks"),
@@ -108,13 +159,34 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_record_is_skipped() {
+    fn start_marker_survives_the_loss_of_the_database() {
+        let directory = tempfile::tempdir().expect("directory");
+        let task = TaskId::from_bytes([1; 16]);
+        let status = |state: State| Observed {
+            state: state.into(),
+            ..assigned(5)
+        };
+        let records = TaskRecords::open(directory.path()).expect("open");
+        for state in [State::Preparing, State::Starting, State::Running] {
+            records.put(task, &status(state)).expect("put");
+            assert_eq!(records.tasks().expect("tasks")[&task].state(), state);
+        }
+        drop(records);
+        fs::remove_dir_all(directory.path().join(DATABASE_DIRECTORY)).expect("removed");
+        let records = TaskRecords::open(directory.path()).expect("open again");
+        assert_eq!(records.tasks().expect("tasks")[&task].state(), State::Starting);
+    }
+
+    #[test]
+    fn corrupt_records_are_skipped() {
         let directory = tempfile::tempdir().expect("directory");
         let records = TaskRecords::open(directory.path()).expect("open");
-        for (n, corrupt) in [(1, &b""[..]), (2, b"{}")] {
-            let name = TaskId::from_bytes([n; 16]).to_string();
-            fs::write(directory.path().join(name), corrupt).expect("written");
-        }
+        records.statuses.insert([1; 16], b"{}").expect("inserted");
+        fs::write(
+            directory.path().join(TaskId::from_bytes([2; 16]).to_string()),
+            b"",
+        )
+        .expect("written");
         assert!(records.tasks().expect("tasks").is_empty());
     }
 }
