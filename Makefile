@@ -1,6 +1,6 @@
-# `make` builds the programs into target/release; `make test` runs every test; `make demo` builds them for trying and shows the
-# tour; `make bench` measures and prints the table of speed. All do their own set-up.
-# CARGO_TARGET_DIR is honoured.
+# `make` builds the binaries into target/release. `make test` runs every test. `make demo` builds debug binaries and runs the
+# demo. `make bench` runs the benchmarks and prints the results. Each target installs its own dependencies.
+# CARGO_TARGET_DIR is honored.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -8,12 +8,12 @@ TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
 PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
-# Named one by one: built together with the simulator, they would have its features too, like a clock that can be paused.
+# Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-launcher
 
 .PHONY: all setup test test-kernels test-interop test-rotation chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 
-# Builds are in a directory named after the machine's kind; this puts the programs of one where people look for them.
+# Cargo builds into a directory named after the target triple. This hard-links one profile's binaries into the usual directory.
 define link
 	@mkdir -p "$(TARGET_DIR)/$(1)"
 	@for program in $(PROGRAMS); do \
@@ -25,7 +25,7 @@ all: setup
 	cargo build --release --locked $(PACKAGES) --bins
 	$(call link,release)
 
-# The one native package: libseccomp's static archive and headers.
+# Installs the only native dependency: libseccomp's static archive and headers.
 setup:
 	@bash scripts/setup.sh
 
@@ -40,8 +40,8 @@ test-kernels: setup
 	bash tests/guest/kernel.sh 6.1
 	bash tests/guest/kernel.sh 6.12
 
-# The speed of a real cluster, beside Debian's etcd. ONLY=write,kill measures some parts, QUICK=1 does it with few
-# repetitions, FORMAT=json prints JSON, which is kept in any case; FOLDER is on the disk to measure.
+# Benchmarks a real cluster against Debian's etcd. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
+# FORMAT=json prints the JSON results, which are always saved. FOLDER is a directory on the disk to measure.
 bench: all
 	cargo build --release --locked -p bulkhead-bench
 	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); \
@@ -49,17 +49,17 @@ bench: all
 		$${etcd:+--etcd "$$etcd"} $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
 		$(if $(FORMAT),--format $(FORMAT)) $(if $(FOLDER),--dir "$(FOLDER)")
 
-# Rotations of the root: a hundred seeds of whole programs in simulation, and ten under load on real ones, each under a leader that is
-# killed. Minutes, and root.
+# Tests root CA rotation: 100 seeds with simulated daemons, and 10 rotations under load on a real cluster, killing the leader
+# during each. It takes minutes and needs root.
 test-rotation: setup
 	cargo build --locked --workspace --bins
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
 	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotations-while-managers-are-away.yml --report chaos-report/away
 	cargo test --locked --workspace --test e2e -- --ignored --nocapture rotations::
 
-# Simulated replicas on SEEDS seeds and whole programs on a hundred, and MINUTES of everything on real programs where root runs
-# it: within a quarter of an hour. It is the build of the tests: an optimising one takes longer than all the rest. Reports are in
-# chaos-report/ and the directories wire and live in it.
+# Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real
+# cluster for MINUTES. It finishes within 15 minutes. It uses the debug build, because an optimized build takes longer than all
+# the rest. Reports are written to chaos-report/ and its subdirectories wire and live.
 SEEDS ?= 1000
 MINUTES ?= 3
 chaos: setup
@@ -68,28 +68,28 @@ chaos: setup
 	"$(DEBUG)/bulkhead-chaos" sim --seeds $(SEEDS)
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/wire
 	if [ "$$(id -u)" = 0 ]; then "$(DEBUG)/bulkhead-chaos" live --minutes $(MINUTES) --report chaos-report/live; \
-	else echo "clusters of real programs need root: sudo make chaos" >&2; fi
+	else echo "tests on real clusters need root: sudo make chaos" >&2; fi
 
-# Breaks clusters of real programs for HOURS, one campaign after the other, each on a seed of its own; reports are in
-# soak-report/. The first one that finds something ends it.
+# Runs consecutive chaos campaigns on real clusters for HOURS, each with its own seed, and stops at the first failure.
+# Reports are written to soak-report/.
 HOURS ?= 1
 soak: all
 	@bash scripts/setup.sh networks
 	cargo build --release --locked -p bulkhead-chaos
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash scripts/soak.sh "$(TARGET_DIR)/$(HOST)/release/bulkhead-chaos" $(HOURS)
 
-# Bugs that are switched on, one at a time: each has to be found, and by how many seeds.
+# Enables one mutant (injected bug) at a time, checks that it is detected, and reports how many seeds detect it.
 mutants: setup
 	cargo build --locked --workspace --bins --features bulkhead-chaos/mutants
 	"$(DEBUG)/bulkhead-chaos" mutants
 
-# Each parser of bytes from outside for EACH seconds, driven by coverage; findings are in target/fuzz. A short form, with random and
-# damaged bytes, is part of `make test`.
+# Runs coverage-guided fuzzing on each parser of untrusted input for EACH seconds. Findings are written to target/fuzz.
+# `make test` includes a short version that uses random and corrupted input.
 EACH ?= 60
 fuzz: setup
 	bash scripts/fuzz.sh $(EACH)
 
-# Images of other tools; they come from Debian, through apt when root.
+# Tests images produced by other tools. The tools are Debian packages, which are installed with apt when run as root.
 test-interop: setup
 	@missing=; for program in umoci skopeo busybox docker-registry openssl; do command -v "$$program" >/dev/null || missing=1; done; \
 	install="apt-get install -y --no-install-recommends umoci skopeo busybox-static docker-registry openssl"; \
@@ -99,24 +99,24 @@ test-interop: setup
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --nocapture foreign_image:: foreign_registry::
 
-# The log store against a plain preallocated file, in the directory FOLDER (default: the temporary one).
+# Benchmarks the log store against a plain preallocated file, in the directory FOLDER (default: the temporary directory).
 bench-log:
 	cargo run --release --locked -p bulkhead-raft --example log_bench -- $(FOLDER)
 
-# The tour against real programs; KEEP=1 leaves the cluster up. They are not optimised: a newcomer sees a cluster sooner, and the
-# tour is no slower to look at.
+# Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It uses debug binaries, which build sooner and do not
+# make the demo noticeably slower.
 demo:
 	@bash scripts/setup.sh demo
-	@echo "Building the programs, which takes some minutes at the first time."
+	@echo "Building the binaries. The first build takes a few minutes."
 	cargo build --locked $(PACKAGES) --bins
 	$(call link,debug)
 	BULKHEAD_BIN="$(TARGET_DIR)/debug" KEEP=$(KEEP) bash scripts/demo.sh
 
-# The image of the compose cluster, of these programs: chaos/compose/docker-compose.yml tells how to use it.
+# Builds the image for the Compose cluster from these binaries. See chaos/compose/docker-compose.yml for usage.
 compose-image: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/build.sh
 
-# The compose cluster, from `up` to `down -v`; needs docker, docker-compose and root.
+# Tests the Compose cluster from `up` to `down -v`. It needs docker, docker-compose and root.
 compose-test: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/test.sh
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The tour: a cluster on this machine, a service with a secret, and what happens when machines and programs die.
-# Every command is printed before it runs. BULKHEAD_BIN: the directory of the programs. KEEP=1 leaves the cluster up.
+# Demo: starts a local cluster, runs a service with a secret, and shows what happens when nodes and processes fail.
+# Every command is printed before it runs. BULKHEAD_BIN is the directory of the binaries. KEEP=1 leaves the cluster running.
 set -euo pipefail
 
 bin=$(cd "${BULKHEAD_BIN:-target/release}" && pwd)
@@ -9,17 +9,17 @@ fail() { printf 'demo: %s\n' "$*" >&2; exit 1; }
 command -v curl >/dev/null || fail "curl is missing: apt-get install -y curl"
 
 work=$(mktemp -d "${TMPDIR:-/tmp}/bulkhead-demo.XXXXXX")
-chmod 711 "$work" # every node's user must be able to pass it
+chmod 711 "$work" # every node's user must be able to traverse it
 export PATH="$bin:$PATH" XDG_CONFIG_HOME="$work/config" BULKHEAD_DEV_DIR="$work/dev"
 unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
 
 say() { printf '\n== %s\n' "$*"; }
 run() { printf '\n$ %s\n' "$*"; "$@"; }
-# Repeats a command until it succeeds or the seconds are over.
+# Retries a command until it succeeds. Fails after $1 seconds.
 within() {
     local end=$((SECONDS + $1)); shift
     until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$end" ] || fail "this did not come true in time: $*"
+        [ "$SECONDS" -lt "$end" ] || fail "timed out waiting for: $*"
         sleep 0.1
     done
 }
@@ -27,9 +27,9 @@ cleanup() {
     local code=$?
     trap - EXIT
     if [ "${KEEP:-0}" = 1 ] && [ $code = 0 ]; then
-        printf '\nThe cluster stays up. To use it:\n'
+        printf '\nThe cluster is still running. To use it:\n'
         printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
-        printf 'To end it: bulkhead dev down; rm -r %q\n' "$work"
+        printf 'To stop it: bulkhead dev down; rm -r %q\n' "$work"
         exit 0
     fi
     if [ $code != 0 ] && [ -d "$work/dev" ]; then
@@ -44,18 +44,18 @@ cleanup() {
 }
 trap cleanup EXIT
 
-own="a user, a control group and an address"
-[ "$(id -u)" = 0 ] || own="a namespace for tasks, and an address"
-say "Three managers and two workers: each has $own of its own"
+own="user, cgroup and IP address"
+[ "$(id -u)" = 0 ] || own="task namespace and IP address"
+say "Three managers and two workers: each has its own $own"
 run bulkhead dev up --managers 3 --workers 2 --fast-failover --subnet "$subnet"
 run bulkhead cluster status
 run bulkhead node ls
 
-say "An image: one static program and nothing else"
+say "An image: a single static binary"
 run bulkhead image pack "$bin/bulkhead-probe" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
 run bulkhead image ls
 
-say "A secret: sealed before it reaches the log, and sent only to nodes whose tasks need it"
+say "A secret: encrypted before it reaches the Raft log, and sent only to nodes whose tasks need it"
 printf '\n$ echo … | bulkhead secret create db-password -\n'
 printf 'correct horse battery staple' | bulkhead secret create db-password -
 run bulkhead secret ls
@@ -72,10 +72,10 @@ run curl -s --max-time 5 "http://$subnet.4:8080/secret/db-password"
 echo
 run bulkhead service logs --tail 2 web
 
-# Without a static busybox there is nothing to make such an image of.
+# The next image can only be built from a static busybox.
 lost=worker-1 other=worker-2
 if busybox=$(command -v busybox) && ! ldd "$busybox" >/dev/null 2>&1; then
-    say "An image as others make them: it starts as root, becomes another user, and keeps its data"
+    say "A conventional image: it starts as root, switches to another user, and stores data in a volume"
     bash "$(dirname "$0")/shop-image.sh" "$work/shop.tar"
     run bulkhead image load "$work/shop.tar"
     run bulkhead service create --name shop --volume goods:/data --publish 8081:8080 shop:1
@@ -88,7 +88,7 @@ if busybox=$(command -v busybox) && ! ldd "$busybox" >/dev/null 2>&1; then
     sells() { [ "$(bulkhead exec shop -- sh -c 'read line </data/index.html; echo "$line"')" = "twelve apples" ]; }
 fi
 
-say "The leader's machine dies: the next write waits for an election, and no task notices"
+say "The leader's node fails: the next write waits for an election, and no task is affected"
 running() { bulkhead service ps web --filter state=running -q | sort; }
 before=$(running)
 printf '\n$ bulkhead dev kill leader\n'
@@ -103,7 +103,7 @@ voting() { [ "$(bulkhead dev status --filter state=ready --filter role=manager -
 within 15 voting
 run bulkhead cluster status
 
-say "A worker's machine dies: its replicas run on the other one, and what has its data there waits for it"
+say "A worker node fails: its replicas move to the other worker, and tasks with a volume on it wait for it to rejoin"
 run bulkhead dev kill "$lost"
 elsewhere() { [ "$(bulkhead service ps web --filter state=running --filter node="$other" -q | wc -l)" = 3 ]; }
 within 20 elsewhere
@@ -117,7 +117,7 @@ if declare -F sells >/dev/null; then
     run bulkhead service rm shop
 fi
 
-say "A worker's program crashes: its tasks run on, and are adopted"
+say "A worker daemon crashes: its tasks keep running and are adopted after the restart"
 before=$(running)
 run bulkhead dev kill --agent-only "$other"
 within 15 ready
@@ -126,9 +126,9 @@ after=$(running)
 run bulkhead dev status
 
 if bulkhead node inspect worker-1 | grep -q 'tasks cannot connect to services'; then
-    say "Services that call each other: not shown, since it takes root and BPF"
+    say "Service-to-service traffic: skipped, because it needs root and BPF"
 else
-    say "A page calls an API on the other node, and that its database: each lets only the one before it"
+    say "A page connects to an API on the other node, and the API to its database: each allows only its own client"
     nodes=$(bulkhead node ls --filter role=worker --format json | grep -o '"id": *"[a-z0-9]*"' | cut -d'"' -f4)
     here=$(sed -n 1p <<<"$nodes") there=$(sed -n 2p <<<"$nodes")
     run bulkhead service create --name db --allow-from api --constraint "node.id==$here" web:1
@@ -144,14 +144,14 @@ else
     within 10 answers
     run curl -s --max-time 5 "$page/call/api:80/call/db:80/health"
 
-    say "A back door in the page gets no further than the page"
+    say "A backdoor in the page gets no more access than the page has"
     run curl -s --max-time 5 -X DELETE "$page/call/api:80/user/7"
     run curl -s --max-time 5 "$page/call/db:80/health"
     run curl -s --max-time 5 "$page/call/203.0.113.5:443"
     run bulkhead traffic
     run bulkhead service rm page api db
 
-    say "The same from a stack file, as Docker and Compose have it"
+    say "The same from a stack file in Docker Compose format"
     cat >"$work/docker-compose.yml" <<'END'
 services:
   page:
@@ -174,19 +174,19 @@ END
     run bulkhead stack rm shop
 fi
 
-say "An update replaces one replica at a time, and loses no request"
+say "An update replaces one replica at a time, without dropping requests"
 printf '\n$ bulkhead service update web --env-add GREETING=hello --replicas 4\n'
 bulkhead service update web --env-add GREETING=hello --replicas 4 &
 update=$! asked=0
 while kill -0 "$update" 2>/dev/null; do
-    curl -sf --max-time 5 "http://$subnet.$((4 + asked % 2)):8080/health" >/dev/null || fail "request $asked was lost"
+    curl -sf --max-time 5 "http://$subnet.$((4 + asked % 2)):8080/health" >/dev/null || fail "request $asked failed"
     asked=$((asked + 1))
 done
 wait "$update"
-echo "$asked requests were answered meanwhile, none was lost"
+echo "$asked requests succeeded during the update, and none failed"
 run bulkhead service ls
 
-say "What fits nowhere is refused with the reason, for each node"
+say "An unschedulable service fails with a reason for each node"
 printf '\n$ bulkhead service create --name big --reserve-memory 900g web:1\n'
 code=0; bulkhead service create --name big --reserve-memory 900g web:1 || code=$?
 [ "$code" = 7 ] || fail "the exit code was $code instead of 7"
@@ -194,16 +194,16 @@ echo "(exit code $code)"
 run bulkhead service rm big
 
 if command -v openssl >/dev/null; then
-    say "Everything that crosses a wire is TLS 1.3"
+    say "All network traffic uses TLS 1.3"
     printf '\n$ openssl s_client -alpn h2 -connect %s\n' "$subnet.1:7443"
-    # It ends with an error: it has no root to check the chain against.
+    # openssl exits with an error, because it has no root certificate to verify the chain against.
     seen=$(openssl s_client -alpn h2 -connect "$subnet.1:7443" </dev/null 2>/dev/null || true)
-    grep -E 'New, TLS|^subject=' <<<"$seen" || fail "no handshake"
+    grep -E 'New, TLS|^subject=' <<<"$seen" || fail "the TLS handshake failed"
     if openssl s_client -alpn h2 -connect "$subnet.1:7443" -tls1_2 </dev/null >/dev/null 2>&1; then fail "TLS 1.2 was accepted"; fi
-    echo "TLS 1.2: refused"
+    echo "TLS 1.2: rejected"
 fi
 
-say "Everything ends"
+say "Cleanup"
 if [ "${KEEP:-0}" != 1 ]; then
     run bulkhead service rm web
     run bulkhead dev down

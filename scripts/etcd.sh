@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Finds an etcd for `make bench` to measure beside us, and prints its path: the one in PATH, or else Debian's package,
-# unpacked into the directory $1. It is not installed, since that would also start it as a service. Without one the
-# benchmark goes on and says in its table what is missing.
+# Prints the path of an etcd binary for `make bench` to compare against: the one in PATH, or else Debian's package, unpacked
+# into the directory $1. The package is not installed, because that would also start etcd as a service. Without etcd, the
+# benchmark continues and notes the missing results in its table.
 set -u
 
 directory=$1
@@ -17,11 +17,11 @@ fetch() (
     dpkg-deb -x etcd-server_*.deb .
 )
 if command -v apt-get >/dev/null; then
-    # The package index is fetched only where the download fails without it, which only root can do.
+    # Update the package index only if the download fails. Updating needs root.
     fetch >/dev/null 2>&1 || { [ "$(id -u)" = 0 ] && apt-get update -qq && fetch; } >/dev/null 2>&1
 fi
 if [ -x "$program" ]; then
     echo "$program"
 else
-    echo "bench: no etcd here; as root: apt-get update && apt-get install -y etcd-server" >&2
+    echo "bench: etcd not found; run as root: apt-get update && apt-get install -y etcd-server" >&2
 fi

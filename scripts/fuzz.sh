@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# fuzz.sh SECONDS: drives each parser of bytes from outside by coverage for so long; ONLY=token,csr: these alone.
-# What is found is kept in target/fuzz/findings, and what covers most in target/fuzz/corpus, for the next run.
+# fuzz.sh SECONDS: runs coverage-guided fuzzing on each parser of untrusted input for SECONDS. ONLY=token,csr selects targets.
+# Findings are saved in target/fuzz/findings. The inputs with the best coverage are kept in target/fuzz/corpus for the next run.
 set -euo pipefail
 
 seconds=$1
@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 directory=${CARGO_TARGET_DIR:-target}/fuzz
 host=$(rustc -vV | sed -n 's/^host: //p')
 command -v c++ >/dev/null || { echo "fuzz: needs a C++ compiler: apt-get install -y g++" >&2; exit 3; }
-# What `cargo fuzz build --sanitizer none` sets; it works on stable Rust. Not static: libFuzzer's own runtime is not.
+# The flags that `cargo fuzz build --sanitizer none` sets; they work on stable Rust. Linking is dynamic, as libFuzzer's runtime is.
 passes="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters"
 passes="$passes -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares --cfg fuzzing"
 RUSTFLAGS="$passes -L native=${LIBSECCOMP_LIB_PATH:-/usr/lib/$(gcc -print-multiarch)}" CARGO_PROFILE_DEV_OPT_LEVEL=1 \
@@ -30,6 +30,6 @@ for name in ${names//,/ }; do
         /stat::peak_rss_mb/ {m=$2} END {printf "%s runs, %s edges covered, %s MiB", n, c, m}' "$directory/$name.log")"
 done
 if [ "${#failed[@]}" -gt 0 ]; then
-    echo "found something: ${failed[*]}; see $directory/NAME.log and $directory/findings" >&2
+    echo "fuzz targets failed: ${failed[*]}; see $directory/NAME.log and $directory/findings" >&2
     exit 1
 fi

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Installs what the build needs and a Rust toolchain does not bring: libseccomp's static archive, and a C compiler. With
-# `networks` also what tests take: `ip` and `nft`, which make and cut the networks of chaos runs, and `newuidmap`, for clusters of a plain
-# user. With `demo` what the tour takes. With `guest` it installs QEMU and the tools that tests/guest/kernel.sh needs.
+# Installs the build dependencies that a Rust toolchain does not include: libseccomp's static archive and a C compiler.
+# `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
+# for rootless clusters. `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
 
-command -v cargo >/dev/null || fail "no cargo: install a stable Rust toolchain with rustup first"
+command -v cargo >/dev/null || fail "cargo not found: install a stable Rust toolchain with rustup first"
 
 missing=()
 command -v cc >/dev/null || missing+=(gcc libc6-dev)
@@ -16,7 +16,7 @@ archive() {
     compgen -G '/usr/lib/*/libseccomp.a' >/dev/null || [ -e /usr/lib/libseccomp.a ]
 }
 archive || missing+=(libseccomp-dev)
-if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # without root there are no such runs
+if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as root
     PATH=$PATH:/usr/sbin:/sbin
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)
@@ -31,7 +31,7 @@ if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; the
 fi
 if [ "${1:-}" = demo ]; then
     command -v curl >/dev/null || missing+=(curl)
-    # The tour shows more with it.
+    # busybox enables an optional part of the demo.
     [ "$(id -u)" != 0 ] || command -v busybox >/dev/null || missing+=(busybox-static)
     [ "$(id -u)" = 0 ] || command -v newuidmap >/dev/null || missing+=(uidmap)
 fi
@@ -52,8 +52,8 @@ fi
 
 install="apt-get install -y --no-install-recommends ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "these packages are missing; run as root: $install"
-command -v apt-get >/dev/null || fail "no apt-get here; install what Debian calls: ${missing[*]}"
+command -v apt-get >/dev/null || fail "apt-get not found; install the equivalents of these Debian packages: ${missing[*]}"
 export DEBIAN_FRONTEND=noninteractive
-# The package index is fetched only where the install fails without it.
+# Update the package index only if the installation fails.
 $install >/dev/null 2>&1 || { apt-get update -qq && $install; } >/dev/null || fail "failed: $install"
 archive || fail "libseccomp.a is still not found; set LIBSECCOMP_LIB_PATH to its directory"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Writes to FILE an image as others make them, in the format of `docker save`: Debian's busybox, and a start script that begins as root,
-# gives the data directory to a user and becomes that user, as those of databases do. busybox has to be a static program.
+# Writes a conventional image to the file $1, in `docker save` format. It contains Debian's busybox and an entrypoint that, like
+# those of database images, starts as root, chowns the data directory and switches to its owner. busybox must be statically linked.
 set -euo pipefail
 file=$1
 work=$(mktemp -d)

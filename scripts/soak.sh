@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# soak.sh CHAOS HOURS: campaigns on clusters of real programs, one after the other, until the hours are over or a rule breaks.
-# BULKHEAD_BIN: the directory of the programs. REPORT: where reports go. FROM: the first seed. LENGTH: minutes of each campaign.
+# soak.sh CHAOS HOURS: runs consecutive chaos campaigns on real clusters until HOURS have passed or an invariant is violated.
+# BULKHEAD_BIN: directory of the binaries. REPORT: report directory. FROM: first seed. LENGTH: minutes per campaign.
 set -euo pipefail
 
 chaos=$1 hours=$2
 bin=${BULKHEAD_BIN:-target/release} report=${REPORT:-soak-report} seed=${FROM:-1} length=${LENGTH:-20}
 plans=(mixed rotation mixed partition mixed leader quorum disk clock)
-[ "$(id -u)" = 0 ] || { echo "soak: clusters of real programs need root" >&2; exit 3; }
+[ "$(id -u)" = 0 ] || { echo "soak: tests on real clusters need root" >&2; exit 3; }
 seconds=$(awk "BEGIN { print int($hours * 3600) }")
 mkdir -p "$report"
 while [ "$SECONDS" -lt "$seconds" ]; do

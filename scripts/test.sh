@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
 # Builds and runs every test: `make test`. It uses `cargo test` and no other runner, since a fresh toolchain has none.
 #
-# The end-to-end tests wait for a good part of their time, so the unit tests are compiled meanwhile, at the lowest priority. They
-# run afterwards, by themselves. Every command names the whole workspace: with fewer crates, the packages would have other
-# features and be compiled again.
+# The end-to-end tests spend much of their time waiting, so the unit tests are compiled concurrently at the lowest priority and
+# run afterwards, on their own. Every command selects the whole workspace: with fewer crates, the dependencies would get different
+# features and be recompiled.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# Data for incremental builds only slows a build of everything.
+# Incremental compilation only slows down a full build.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-# Two tests for each processor, as `Place` in tests/src/place.rs allows two clusters for each.
+# Two tests per CPU, because `TestSlot` in tests/src/isolation.rs allows two clusters per CPU.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
 
 cargo build --locked --workspace --bins --examples --test '*'
-# Started without cargo, which would wait for the build beside it.
+# The e2e binary is run directly, because cargo would block on the concurrent build.
 e2e=$(cargo test --locked --workspace --test e2e --no-run --message-format json |
     sed -n 's/.*"executable":"\([^"]*\/e2e-[^"]*\)".*/\1/p')
 
 others=(cargo test --locked --workspace --exclude bulkhead-tests)
-# If this build fails, the last command builds again and says why.
+# If this build fails, the `cargo test` below rebuilds and reports the error.
 nice -n 19 "${others[@]}" --no-run >/dev/null 2>&1 &
 failed=0
 (cd tests && "$e2e") || failed=1

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Runs a command as a plain user who has subordinate ids, and who exists for this command alone: in a mount namespace, /etc/passwd,
-# /etc/subuid and /etc/subgid know it. Needs root, and newuidmap (package uidmap). GROUPS_OF_USER: control groups to enter.
+# Runs a command as a temporary non-root user with subordinate IDs. The user is added to /etc/passwd, /etc/subuid and /etc/subgid
+# only in a private mount namespace. Needs root and newuidmap (package uidmap). GROUPS_OF_USER lists the cgroups to join.
 set -e
 user=77300 first=77400000
 if [ "$1" != --inside ]; then exec unshare --mount sh "$0" --inside "$@"; fi
 shift
 
-# Shows a file with one line more. What it is made of is gone at once.
+# Bind-mounts a copy of file $1, with line $2 appended, over the original. The temporary copy is unlinked immediately.
 add() {
     draft=$(mktemp)
     { cat "$1" 2>/dev/null || true; echo "$2"; } >"$draft"

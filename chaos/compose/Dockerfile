@@ -1,6 +1,6 @@
-# Our static programs and nothing else: no shell, no library, no account. `build.sh` sends them.
+# Contains only the static binaries: no shell, libraries or user accounts. `build.sh` supplies the build context.
 FROM scratch
 COPY bulkhead bulkhead-manager bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-probe /bin/
-# Docker gives a fresh volume the owner and mode of the image's directory under it. The user is that of the compose file.
+# A new volume inherits the owner and mode of its mount point in the image. The UID matches docker-compose.yml.
 COPY --chown=1879047936:1879047936 empty /data/manager
 COPY --chown=1879047936:1879047936 empty /operator

@@ -1,37 +1,37 @@
-# A lab cluster on one machine: three managers and two workers, each a container of our static programs.
+# A test cluster on one host: three managers and two workers, each in a container that holds only the static binaries.
 #
-#   make compose-image                                           # builds the programs and the image, once
-#   docker-compose -f chaos/compose/docker-compose.yml up -d     # healthy in some seconds; `ps` shows it
+#   make compose-image                                           # builds the binaries and the image, once
+#   docker-compose -f chaos/compose/docker-compose.yml up -d     # healthy in a few seconds; check with `ps`
 #   alias lab='docker-compose -f chaos/compose/docker-compose.yml run --rm -T cli'
 #   lab node ls                                                  # `bulkhead` as this cluster's first operator
 #   lab image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
 #   echo secret | lab secret create db-password -
 #   lab service create --name web --replicas 2 --secret db-password --publish 8080:80 web:1
-#   lab service ls                                               # its URLs answer on this machine
-#   docker-compose -f chaos/compose/docker-compose.yml down -v   # removes everything, the volumes too
+#   lab service ls                                               # its URLs are reachable from this host
+#   docker-compose -f chaos/compose/docker-compose.yml down -v   # removes everything, including the volumes
 #
-# A worker here is a lab worker: its container's root has CAP_SYS_ADMIN and no system call filter, so whoever breaks out
-# of a task into its launcher is held by no more than that. Tasks are isolated as everywhere; the node is not. For work,
-# run the programs on machines (docs/operations/by-hand.md). docs/operations/compose.md says more.
+# These workers are for testing only. Root in a worker's container has CAP_SYS_ADMIN and no seccomp filter, so an attacker who
+# escapes from a task into the launcher gets those privileges. Tasks are isolated as usual; the node is not. In production, run
+# the daemons directly on hosts (docs/operations/by-hand.md). See docs/operations/compose.md for details.
 #
 # Needs: Linux 6.1 or newer, docker engine 20.10, docker-compose 1.29 or newer.
 
 x-common: &common
   image: ${BULKHEAD_IMAGE:-localhost/bulkhead}
-  init: false          # the programs are made to be process 1: they take SIGTERM and reap what ends
-  read_only: true      # what may be written is a volume or a tmpfs
+  init: false          # the daemons are designed to run as PID 1: they handle SIGTERM and reap child processes
+  read_only: true      # only volumes and tmpfs mounts are writable
   logging:
     driver: json-file
     options: {max-size: 10m, max-file: "2"}
 
 x-manager: &manager
   <<: *common
-  # The user of every network program here, managers and workers alike: so each can read the join token of its role, which
-  # belongs to the user of `init`. No account has this id. The image and the tmpfs volumes below name it too.
+  # All network-facing daemons (managers and workers) run as this user, so each can read its role's join token, which is owned
+  # by the user of `init`. No account has this UID. The image and the tmpfs volumes below also specify it.
   user: "1879047936:1879047936"
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  restart: on-failure  # a manager whose store or consensus fails ends with an exit code and is started again
+  restart: on-failure  # a manager whose store or consensus fails exits with an error and is restarted
   environment: {BULKHEAD_SOCKET: /run/bulkhead/manager.sock}
   healthcheck: &health
     test: [CMD, bulkhead, health]
@@ -42,22 +42,22 @@ x-manager: &manager
 
 x-worker: &worker
   <<: *common
-  # The launcher is root of the container; the worker that it starts is the user above, without any capability.
+  # The launcher runs as root in the container. It starts the worker as the user above, with no capabilities.
   cap_drop: [ALL]
   cap_add:
     - SYS_ADMIN        # mounts, namespaces and cgroup limits of tasks
-    - SETUID           # a task's ids are not the container's: they are written into its user namespace's map,
-    - SETGID           # and files are made as them; the worker's user is changed to
+    - SETUID           # SETUID and SETGID: write a task's IDs, which differ from the container's, to its user namespace's
+    - SETGID           # ID maps, create files with those IDs, and switch to the worker's user
     - DAC_OVERRIDE     # the launcher opens volume directories, which belong to the tasks' users
     - SYS_PTRACE       # `exec` joins the namespaces of a task with --init, whose PID 1 is not dumpable
   security_opt:
     - "no-new-privileges:true"
-    # Docker's filter refuses pivot_root. A task has a filter of its own, far stricter.
+    # Docker's seccomp profile denies pivot_root. Each task has its own, much stricter filter.
     - "seccomp:unconfined"
-    # Docker's AppArmor profile refuses every mount. Without effect on hosts without AppArmor.
+    # Docker's AppArmor profile denies all mounts. This option has no effect on hosts without AppArmor.
     - "apparmor:unconfined"
   restart: on-failure
-  tmpfs: [/run]        # which id ranges are in use, until the container stops
+  tmpfs: [/run]        # records the ID ranges in use until the container stops
   healthcheck:
     <<: *health
     # The health check needs no privileges, so it runs as the worker's user.
@@ -86,8 +86,8 @@ services:
     volumes: ["manager-3:/data/manager", "manager-token:/tokens:ro"]
     tmpfs: ["/run/bulkhead:uid=1879047936,mode=0700"]
 
-  # Once, and again at each `up` without harm: makes the cluster through the first manager's socket, keeps the operator's
-  # key, and writes a join token for the managers and one for the workers, each into memory that only that role sees.
+  # Idempotent one-shot job that runs at each `up`. It creates the cluster through the first manager's socket, saves the operator's
+  # key, and writes a manager and a worker join token, each to a tmpfs that only that role mounts.
   init:
     <<: *manager
     network_mode: none
@@ -98,7 +98,7 @@ services:
               --operator, lab, --allow-fault-injection, --token-dir, /tokens, --token-uses, "2"]
     volumes: ["socket:/run/bulkhead", "operator:/operator", "manager-token:/tokens/manager", "worker-token:/tokens/worker"]
 
-  # Each worker's data directory has another name: from it follows where its id ranges begin.
+  # Each worker's data directory has a different name, because the name determines where its ID ranges start.
   worker-1:
     <<: *worker
     hostname: worker-1
@@ -115,7 +115,7 @@ services:
               --join, "manager-1:7443", --token-file, /tokens/token, --name, worker-2]
     volumes: ["worker-2:/data/worker-2", "worker-token:/tokens:ro"]
 
-  # Not a part of `up`: `docker-compose run --rm -T cli …` is `bulkhead …` with the operator's key.
+  # Not started by `up`. `docker-compose run --rm -T cli …` runs `bulkhead …` with the operator's key.
   cli:
     <<: *manager
     profiles: [cli]
@@ -123,18 +123,18 @@ services:
     healthcheck: {disable: true}
     environment: {XDG_CONFIG_HOME: /operator}
     entrypoint: [bulkhead]
-    tmpfs: [/tmp]      # an image in the making
+    tmpfs: [/tmp]      # temporary files while an image is built
     volumes: ["operator:/operator"]
 
 volumes:
-  # On volumes, not in the containers' own layers: a task's root is an overlay, and overlay cannot stand on overlay.
+  # Data is on volumes, not in the containers' writable layers: a task's root is an overlayfs, whose upper layer cannot be on another.
   manager-1:
   manager-2:
   manager-3:
   worker-1:
   worker-2:
   operator:
-  # In memory, for the network programs' user alone; gone with the last container that has them.
+  # tmpfs volumes that only the daemons' user can access. Their contents are lost when the last container that mounts them stops.
   socket: &memory
     driver_opts: {type: tmpfs, device: tmpfs, o: "size=1m,mode=0700,uid=1879047936,gid=1879047936,nosuid,nodev,noexec"}
   manager-token: *memory

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# The compose cluster, tried whole: it comes up, runs a service with a secret, loses its leader and a worker's network, is
-# stopped and started, and leaves nothing behind. BULKHEAD_BIN: the directory of the programs. HEALTHY_WITHIN: the seconds
-# that the first start may take, for a machine that is busy with other things.
+# End-to-end test of the Compose cluster: starts it, runs a service with a secret, kills the leader, disconnects a worker,
+# restarts the cluster, and checks for leaked resources. BULKHEAD_BIN: directory of the binaries. HEALTHY_WITHIN: timeout in
+# seconds for the first start; raise it on a busy host.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 fail() { printf 'compose-test: %s\n' "$*" >&2; exit 1; }
-needs() { command -v "$1" >/dev/null || fail "no $1: install it, on Debian with: apt-get install -y $2"; }
+needs() { command -v "$1" >/dev/null || fail "$1 not found; on Debian, install it with: apt-get install -y $2"; }
 needs docker docker.io
 needs docker-compose docker-compose
 needs curl curl
-docker version >/dev/null 2>&1 || fail "docker does not answer: start it with: systemctl start docker"
-[ "$(id -u)" = 0 ] || fail "it looks into processes and volumes of the containers, so it needs root: sudo make compose-test"
+docker version >/dev/null 2>&1 || fail "docker is not responding: start it with: systemctl start docker"
+[ "$(id -u)" = 0 ] || fail "this test inspects the containers' processes and volumes, so it needs root: sudo make compose-test"
 
 HEALTHY_WITHIN=${HEALTHY_WITHIN:-30}
 project=bulkhead-test-$$
@@ -25,16 +25,16 @@ say() { printf '\n== %s\n' "$*"; }
 ok() { printf 'ok: %s\n' "$*"; }
 now() { printf '%s' "${EPOCHREALTIME/[.,]/}"; } # microseconds
 since() { local took=$((($(now) - $1) / 10000)); printf '%d.%02d s' $((took / 100)) $((took % 100)); }
-# Repeats a command until it succeeds or the seconds are over.
+# Retries a command until it succeeds. Fails after $1 seconds.
 within() {
     local end=$((SECONDS + $1)); shift
     until "$@" >/dev/null 2>&1; do
-        [ "$SECONDS" -lt "$end" ] || fail "this did not come true in time: $*"
+        [ "$SECONDS" -lt "$end" ] || fail "timed out waiting for: $*"
         sleep 0.2
     done
 }
 compose() { docker-compose "$@" 2>>"$work/compose.log" || fail "docker-compose $*: $(tail -n 3 "$work/compose.log")"; }
-# `bulkhead` as the operator, as the file's header tells; and through a manager's own socket, which is quicker.
+# `lab` runs `bulkhead` as the operator (see the header of docker-compose.yml). `ask` uses a manager's local socket, which is faster.
 lab() { compose run --rm -T cli "$@"; }
 ask() { docker exec -i "${id[$1]}" bulkhead "${@:2}"; }
 healthy() { # services
@@ -69,11 +69,11 @@ started=$(now) before=$SECONDS
 compose up -d
 for service in "${managers[@]}" "${workers[@]}" init; do id[$service]=$(container "$service"); done
 within $((HEALTHY_WITHIN - SECONDS + before)) healthy "${managers[@]}" "${workers[@]}"
-ok "five are healthy $(since "$started") after 'up'"
+ok "all five nodes are healthy $(since "$started") after 'up'"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed"
 lab node ls
 
-say "A service with a secret answers on both workers"
+say "A service with a secret responds on both workers"
 value=$(head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \n')
 lab image pack /bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
 printf %s "$value" | lab secret create db-password -
@@ -82,19 +82,19 @@ lab service ps web
 for worker in "${workers[@]}"; do
     within 10 curl -sf --max-time 2 "http://$(address "$worker")/health"
     got=$(curl -s --max-time 5 "http://$(address "$worker")/secret/db-password")
-    [ "$got" = "$value" ] || fail "the task on $worker has another secret than was made"
+    [ "$got" = "$value" ] || fail "the task on $worker has the wrong secret value"
     ok "$worker: $(curl -s --max-time 5 "http://$(address "$worker")/")"
 done
 limit=$(cat $(find /sys/fs/cgroup -path "*${id[worker-1]}*/bulkhead-*/*/*" \( -name memory.limit_in_bytes -o -name memory.max \)) | sort -u)
 [ "$limit" = 268435456 ] || fail "the tasks' memory limit is '$limit', not the default of 256 MiB"
-ok "the memory limit of the tasks is in force"
-task_users() { # the users of a worker's tasks, as this machine counts them
+ok "the memory limit of the tasks is enforced"
+task_users() { # prints the host UIDs of a worker's tasks
     local supervisor
     for supervisor in $(pgrep -P "$(pid_of "$1")" -f ^bulkhead-supervisor); do status "$(pgrep -P "$supervisor")" Uid | cut -f1; done
 }
 users=$(for worker in "${workers[@]}"; do task_users "$worker"; done | sort -u)
-[ "$(awk '$1 >= 1879048192' <<<"$users" | wc -l)" = 4 ] || fail "the four tasks are not four users of the tasks' range: $users"
-ok "each task has a user of its own on this machine"
+[ "$(awk '$1 >= 1879048192' <<<"$users" | wc -l)" = 4 ] || fail "the four tasks do not have four distinct UIDs in the task ID range: $users"
+ok "each task has its own UID on the host"
 
 say "A task uses a volume, and exec runs a command in the task"
 # With --init, PID 1 of the task is not dumpable, so exec needs SYS_PTRACE.
@@ -124,36 +124,36 @@ ok "a write succeeded $(since "$killed") after the kill of $leader"
 ok "no task was replaced"
 docker start "${id[$leader]}" >/dev/null
 within 30 healthy "${managers[@]}"
-ask "$leader" secret ls | grep -q written-after || fail "$leader came back without what was written meanwhile"
-ok "$leader is back"
+ask "$leader" secret ls | grep -q written-after || fail "$leader rejoined without the write that it missed"
+ok "$leader rejoined"
 
 say "A worker loses its network"
 on() { [ "$(ask manager-1 service ps web --filter state=running --filter "node=$1" -q | wc -l)" = "$2" ]; }
 ready() { ask manager-1 node ls --filter "name=$1" | grep -q ' ready '; }
 groups() { find /sys/fs/cgroup -path "*${id[$1]}*" -path '*/bulkhead-*/*' -type d | grep .; }
 none() { ! groups "$1"; }
-groups worker-1 >/dev/null || fail "no control groups of tasks are found on worker-1"
+groups worker-1 >/dev/null || fail "no task cgroups found on worker-1"
 lost=$(now)
 docker network disconnect "${project}_default" "${id[worker-1]}"
 within 30 on worker-2 4
-ok "its replicas run on the other one after $(since "$lost")"
+ok "its replicas run on the other worker after $(since "$lost")"
 docker network connect "${project}_default" "${id[worker-1]}"
 back=$(now)
 within 30 ready worker-1
 within 30 healthy worker-1
-ok "it is ready again $(since "$back") after its network"
+ok "it is ready again $(since "$back") after reconnecting"
 within 30 none worker-1
-ok "it stopped its old copies"
+ok "it stopped its stale tasks"
 
-say "What the programs may"
+say "Process privileges"
 must() { [ "$2" = "$3" ] || fail "$1 is '$2', not '$3'"; }
 nothing=0000000000000000
 for service in "${managers[@]}" "${workers[@]}"; do
     pid=$(pid_of "$service")
     must "$service: no_new_privs" "$(status "$pid" NoNewPrivs)" 1
-    awk '$5 == "/" { print $6 }' "/proc/$pid/mountinfo" | grep -qw ro || fail "$service: its root can be written"
+    awk '$5 == "/" { print $6 }' "/proc/$pid/mountinfo" | grep -qw ro || fail "$service: its root filesystem is writable"
     must "$service: privileged" "$(docker inspect -f '{{.HostConfig.Privileged}}' "${id[$service]}")" false
-    must "$service: bindings of host directories" "$(docker inspect -f '{{range .Mounts}}{{if eq .Type "bind"}}{{.Source}}{{end}}{{end}}' "${id[$service]}")" ""
+    must "$service: bind mounts" "$(docker inspect -f '{{range .Mounts}}{{if eq .Type "bind"}}{{.Source}}{{end}}{{end}}' "${id[$service]}")" ""
 done
 for manager in "${managers[@]}"; do
     pid=$(pid_of "$manager")
@@ -161,7 +161,7 @@ for manager in "${managers[@]}"; do
     for set in CapInh CapPrm CapEff CapBnd CapAmb; do must "$manager: $set" "$(status "$pid" $set)" $nothing; done
     must "$manager: seccomp" "$(status "$pid" Seccomp)" 2
 done
-ok "managers: a plain user, no capability in any set, a system call filter, a read-only root"
+ok "managers: non-root user, no capabilities in any set, seccomp filter, read-only root filesystem"
 for worker in "${workers[@]}"; do
     launcher=$(pid_of "$worker")
     must "$worker: the launcher's capabilities" "$(status "$launcher" CapBnd)" 00000000002800c2 # SYS_ADMIN, SYS_PTRACE, SETUID, SETGID, DAC_OVERRIDE
@@ -174,12 +174,12 @@ done
 ok "workers: the launcher has five capabilities, the worker none"
 seen=$(curl -s --max-time 5 "http://$(address worker-2)/inspect")
 for set in CapInh CapPrm CapEff CapBnd CapAmb; do grep -q "\"$set\":\"$nothing\"" <<<"$seen" || fail "a task has capabilities: $seen"; done
-if grep -Eq 'docker|/data/' <<<"$seen"; then fail "a task sees a part of its node: $seen"; fi
-ok "tasks: no capability in any set, nothing of the container in sight"
+if grep -Eq 'docker|/data/' <<<"$seen"; then fail "node paths are visible in a task: $seen"; fi
+ok "tasks: no capabilities in any set, no container paths visible"
 
 say "The secret is in no log and on no disk"
 hex() { od -An -v -tx1 | tr -d ' \n'; }
-forms() { # raw, hexadecimal, base64 at each of the three alignments without the ends that depend on the neighbours
+forms() { # prints the secret raw, in hex, and in base64 at all three alignments, without the ends that depend on adjacent bytes
     printf '%s\n' "$value"
     printf %s "$value" | hex; echo
     printf %s "$value" | hex | tr a-f A-F; echo
@@ -194,7 +194,7 @@ for service in "${!id[@]}"; do
     if docker logs "${id[$service]}" 2>&1 | grep -qFaf "$work/forms"; then fail "the secret is in the log of $service"; fi
 done
 volumes=$(docker volume ls -q --filter "label=com.docker.compose.project=$project")
-[ "$(wc -w <<<"$volumes")" = 9 ] || fail "these volumes are not the nine that are expected: $volumes"
+[ "$(wc -w <<<"$volumes")" = 9 ] || fail "expected nine volumes, found: $volumes"
 files=0
 for volume in $volumes; do
     directory=$(docker volume inspect -f '{{.Mountpoint}}' "$volume")
@@ -204,26 +204,26 @@ done
 [ "$files" -gt 20 ] || fail "only $files files were searched"
 ok "$files files of 9 volumes and all logs were searched"
 
-say "It is stopped and started"
+say "The cluster is stopped and restarted"
 stopped=$(now)
 compose stop
 ok "stopped after $(since "$stopped")"
 for service in "${managers[@]}" "${workers[@]}"; do
     must "$service: exit code" "$(docker inspect -f '{{.State.ExitCode}}' "${id[$service]}")" 0
 done
-ok "all ended by themselves"
+ok "all daemons exited cleanly"
 started=$(now)
 compose up -d
 within 30 healthy "${managers[@]}" "${workers[@]}"
-ok "five are healthy $(since "$started") after 'up'"
+ok "all five nodes are healthy $(since "$started") after 'up'"
 all() { [ "$(running manager-1 | wc -l)" = 4 ]; }
 within 60 all
 lab secret ls -q >/dev/null
 ok "its service runs again $(since "$started") after 'up'"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed the second time"
 
-say "Nothing is left"
+say "No resources are leaked"
 compose down -v
-[ -z "$(leftovers)" ] || fail "this is left: $(leftovers)"
+[ -z "$(leftovers)" ] || fail "leaked resources: $(leftovers)"
 docker rmi "$BULKHEAD_IMAGE" >/dev/null
-ok "no container, network, volume or control group"
+ok "no container, network, volume or cgroup remains"

@@ -1,6 +1,6 @@
-# The root of the cluster is rotated while the leader is cut off, a worker dies and the network is split. No request may
-# fail for it, no task may end but those of the worker that dies and of one in the smaller half of the split, and in the end
-# every node has a certificate of the one root that is left.
+# The root CA is rotated while the leader is isolated, a worker is killed and the network is partitioned. The rotation must not
+# fail any request. Only the tasks of the killed worker and of a worker in the minority partition may stop. At the end, every
+# node must have a certificate issued by the only remaining root.
 #
 #   sudo bulkhead-chaos run chaos/scenarios/rotation-under-partition.yml
 

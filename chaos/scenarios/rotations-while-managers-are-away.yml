@@ -1,6 +1,6 @@
-# The root is rotated every eighteen seconds, each time while managers are away: killed, cut off from each other, standing
-# still. Whoever missed it must be back before it leads, or within a moment: a majority without its leader must choose another
-# one, and in the end every manager has a certificate of the one root that is left.
+# The root CA is rotated every 18 seconds, each time while managers are killed, partitioned or paused. A manager that missed a
+# rotation must rejoin before it becomes leader, or immediately after. A majority that loses its leader must elect a new one.
+# At the end, every manager must have a certificate issued by the only remaining root.
 #
 #   sudo bulkhead-chaos run chaos/scenarios/rotations-while-managers-are-away.yml
 

@@ -1,4 +1,4 @@
-# A web service that calls another one, while workers are cut off from each other and from the managers, and their programs die.
+# A web service sends requests to another while workers are partitioned from each other and the managers, and their daemons crash.
 #
 #   sudo bulkhead-chaos run chaos/scenarios/services-call.yml
 
@@ -15,7 +15,7 @@ services:
     replicas: 3
     publish: 8080
     calls: [back]
-    path: /relay/back:80/health   # well only if `back` answered
+    path: /relay/back:80/health   # succeeds only if `back` responded
 faults:
   - {every: 15s, from: 5s, fault: isolate, target: worker, for: 4s}
   - {every: 15s, from: 12s, fault: kill-agent, target: worker}

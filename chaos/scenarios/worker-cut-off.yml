@@ -1,5 +1,5 @@
-# A worker loses its network for eight seconds, and later all of it dies. Its tasks start again elsewhere; requests that go
-# to it until then fail.
+# One worker is disconnected for eight seconds, and later another worker node is killed. Their tasks are rescheduled on other
+# nodes; until then, requests to the affected worker fail.
 #
 #   sudo bulkhead-chaos run chaos/scenarios/worker-cut-off.yml
 
@@ -14,4 +14,4 @@ faults:
   - {every: 15s, from: 10s, probability: 0.5, fault: pause, target: follower, for: 2s}
 expect:
   answered: 70%
-  restarts: 6             # those of two of three workers
+  restarts: 6             # the tasks of two of the three workers
