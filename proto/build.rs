@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.AssignedSecret",
             "bulkhead.v1.PortCertificate",
             "bulkhead.v1.CreateSecretRequest",
+            "bulkhead.v1.SetRegistryRequest",
             "bulkhead.v1.EnrollRequest",
             "bulkhead.v1.CreateJoinTokenResponse",
             "bulkhead.v1.JoinRequest",
