@@ -74,8 +74,8 @@ impl Contexts {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
             let reason = "no context is selected, and --context is not set";
-            let help = "on a manager, run the command with sudo; otherwise select a context with 'bulkhead context use', \
-                        or create a cluster with 'bulkhead init' or 'bulkhead dev up'";
+            let help = "if this host is in no cluster, run 'bulkhead init', 'bulkhead join' or 'bulkhead dev up'; on a \
+                        manager, use sudo; elsewhere, select a context with 'bulkhead context use'";
             CliError::new(Code::NoContext, "context", reason, help)
         })?;
         let context = self.at(&chosen);

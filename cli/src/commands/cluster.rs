@@ -310,17 +310,14 @@ async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Resu
     let mut client = daemon.local();
     let help = "run 'bulkhead node ls' to check whether the node has left";
     let call = client.leave(LeaveRequest { force });
-    let LeaveResponse {
-        name,
-        deregistered: told,
-        ..
-    } = call_once("cluster leave", LEAVE_TIMEOUT, help, call).await?;
-    app.info(&match told {
-        true => format!("{name} has left the cluster and was removed from the node list"),
-        false => {
-            format!("{name} has left, but the cluster was not notified; run 'bulkhead node rm {name}' against the \
-             cluster")
-        }
+    let LeaveResponse { name, deregistered } = call_once("cluster leave", LEAVE_TIMEOUT, help, call).await?;
+    app.info(&if deregistered {
+        format!("{name} has left the cluster and was removed from the node list")
+    } else {
+        format!(
+            "{name} has left, but the cluster was not notified; if another manager remains, run \
+             'bulkhead node rm {name}' there"
+        )
     });
     Ok(())
 }
