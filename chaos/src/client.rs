@@ -29,7 +29,7 @@ pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// A writer tries the next manager after this time, so that it measures the cluster and not one stalled
 /// manager.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(400);
-/// How long a write is retried before its outcome is recorded as unknown.
+/// Time limit for retrying a write before its outcome is recorded as unknown.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts, for managers that fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(5);

@@ -155,7 +155,7 @@ pub(crate) async fn rm(
     Ok(())
 }
 
-/// How a removed object is identified in the output.
+/// The way to identify a removed object in the output.
 #[derive(Clone, Copy)]
 pub(crate) enum Identify {
     ById,

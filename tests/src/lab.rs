@@ -26,7 +26,7 @@ pub fn bin_dir() -> PathBuf {
     let directory = std::env::var_os("BULKHEAD_BIN")
         .map(PathBuf::from)
         .unwrap_or_else(|| {
-            // target/TRIPLE/debug/deps/test-program
+            // target/TRIPLE/debug/deps/test-binary
             let test = std::env::current_exe().expect("a test has a path");
             test.ancestors()
                 .nth(2)

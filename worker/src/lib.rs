@@ -6,7 +6,7 @@
 //! modules carry them out.
 //!
 //! [`proxy`] and [`proxy::mesh`] run in a separate process, `bulkhead-proxy`, which holds the tasks' keys but not
-//! the node's. `carrier` configures it.
+//! the node's. `proxy_client` configures it.
 
 pub mod agent;
 pub mod daemon;

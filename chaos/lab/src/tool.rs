@@ -26,7 +26,7 @@ pub fn run(mut command: Command, input: &str) -> anyhow::Result<String> {
     check_output(&command, output)
 }
 
-/// Runs `program` with more arguments, and returns what it printed. Dropping the future kills the program.
+/// Runs `program` with more arguments, and returns what it printed. Dropping the future kills the process.
 pub async fn output(program: &[impl AsRef<str>], arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::from(command(program));
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);

@@ -7,7 +7,7 @@ use bulkhead_proto::{CODE_KEY, Code};
 use rustls::AlertDescription;
 use tonic::Status;
 
-/// How an attack was blocked. The catalog names the expected rejection for each attack, because any other
+/// The rejection that blocked an attack. The catalog names the expected rejection for each attack, because any other
 /// failure may be accidental.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {

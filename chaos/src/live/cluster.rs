@@ -31,7 +31,7 @@ pub(super) struct Node {
     pub(super) address: Ipv4Addr,
 }
 
-/// Where the target cluster runs, and how to create it if necessary.
+/// The kind of target cluster, with the settings to create it if necessary.
 #[derive(Debug)]
 pub(crate) enum ClusterKind {
     /// Local processes, with separate namespaces for each node.

@@ -24,11 +24,11 @@ use super::relay::{self, Impairment};
 use super::watch::sample;
 use crate::client::{Client, RPC_TIMEOUT, rotate_root_request, update_node_request};
 
-/// How often the daemons are polled.
+/// Interval between polls of the daemons.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before a daemon that exited on its own is restarted, as a service manager would.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How often resource usage is sampled.
+/// Interval between resource usage samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A failed revert is retried at this interval. At the end of a run, retries stop after [`HEAL_TIMEOUT`].
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

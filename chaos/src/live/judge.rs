@@ -16,10 +16,10 @@ use crate::counts::{Counter, Counts};
 use crate::history::HistoryData;
 use crate::rules::{Rule, Violation};
 
-/// How long after a fault on its node a task may still stop because of it: the node is marked down, rejoins,
+/// Period after a fault on its node in which a task may still stop because of it: the node is marked down, rejoins,
 /// and learns that the task was replaced.
 const GRACE_US: u64 = 45_000_000;
-/// How long after its disk space is freed a manager may still exit because of the full disk.
+/// Period after its disk space is freed in which a manager may still exit because of the full disk.
 const DISK_FULL_GRACE_US: u64 = 5_000_000;
 
 /// The exit statuses of a Rust process that panicked.
@@ -45,7 +45,7 @@ pub(super) struct FaultRecord {
     pub(super) end_us: u64,
     /// The reason why the fault was skipped, if it was.
     pub(super) skipped: Option<String>,
-    /// How the fault was reverted.
+    /// Description of how the fault was reverted.
     pub(super) undo: &'static str,
     /// The longest gap between acknowledged writes, from `start_us` to the first acknowledgment after
     /// `struck_us`. `None` if there was no such acknowledgment.

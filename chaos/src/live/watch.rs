@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::record::{Event, EventKind, Observations, Record, Sample, TaskRun};
 use crate::settled::{is_running, tasks_of};
 
-/// How often each manager is polled.
+/// Interval between polls of each manager.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// If no manager responds for this long, either the cluster is down or it no longer trusts the operator's
 /// certificate.

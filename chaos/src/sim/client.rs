@@ -21,7 +21,7 @@ use crate::counts::Counter;
 use crate::history::WriteOutcome;
 use crate::rules::Rule;
 
-/// How long a client waits for a paused process.
+/// Maximum time a client waits for a paused process.
 const PAUSED_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of objects that conditional writes contend for.
 const REGISTERS: usize = 2;

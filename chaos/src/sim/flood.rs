@@ -28,7 +28,7 @@ const CLIENTS: u64 = 1_000;
 const VALUE_BYTES: usize = 1_024;
 /// The delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// How often snapshots are polled. Much shorter than the time between snapshots.
+/// Interval between polls for snapshots. Much shorter than the time between snapshots.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a flood.

@@ -41,7 +41,7 @@ const VALUE: &[u8] = b"what no file may hold";
 const MEMORY: u64 = 4 << 30;
 /// The operator whose certificate is revoked during the run.
 const GUEST: &str = "guest";
-/// How long a partitioned manager may still accept a revoked key, plus a margin for requests in flight.
+/// Maximum time a partitioned manager may still accept a revoked key, plus a margin for requests in flight.
 const REVOCATION_GRACE: Duration =
     Timeouts::freshness(Timeouts::SHORTEST.election).saturating_add(Duration::from_millis(100));
 /// The time allowed for the cluster to start, without faults.

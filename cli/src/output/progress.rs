@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::json_line;
 
-/// How progress is shown.
+/// The format of progress output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
 pub(crate) enum ProgressKind {
     /// Repainted on a terminal, plain elsewhere

@@ -25,7 +25,7 @@ use crate::{
     BundleError, Certificate, Credentials, CredentialsError, DialError, KeyError, ProfileError, Subject, tls,
 };
 
-/// How long a challenge is valid.
+/// Time for which a challenge is valid.
 const CHALLENGE_TTL: Duration = Duration::from_secs(60);
 /// Timeout of a re-enrollment at one manager.
 const REENROLL_TIMEOUT: Duration = Duration::from_secs(10);

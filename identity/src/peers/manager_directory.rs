@@ -14,10 +14,10 @@ use crate::peers::manager_discovery::{self, DiscoveryError, Quorum};
 use crate::tls::ExpectedServer;
 use crate::{Credentials, PinnedKeys};
 
-/// How long the list from the last session is trusted. Failing over to another manager takes less. With a
+/// Time for which the list from the last session is trusted. Failing over to another manager takes less. With a
 /// longer time, a worker would rejoin a restored cluster too late, after its tasks were started elsewhere.
 const SESSION_LIST_TTL: Duration = Duration::from_secs(2);
-/// How long a discovered list is trusted. Halving it doubles the queries to a cluster that has no quorum.
+/// Time for which a discovered list is trusted. Halving it doubles the queries to a cluster that has no quorum.
 const DISCOVERED_LIST_TTL: Duration = Duration::from_secs(30);
 
 /// The managers to connect to, and how to verify them.

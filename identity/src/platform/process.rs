@@ -248,7 +248,7 @@ mod tests {
 
     /// Runs an ignored test of this file in a child process, because confinement is irreversible.
     fn in_child(test: &str) {
-        let program = std::env::current_exe().expect("this program");
+        let program = std::env::current_exe().expect("the path of this binary");
         let done = Command::new(program)
             .args([
                 "--ignored",

@@ -160,7 +160,7 @@ impl NoteTable {
     }
 }
 
-/// A buffer for audit notes. Clones share it. [`commit`] and [`clone::watch`](crate::ca::clone::watch) must
+/// A buffer for audit notes. Clones share it. [`commit`] and [`crate::ca::clone_detection::watch`] must
 /// be running.
 #[derive(Debug, Clone, Default)]
 pub struct AuditBuffer {

@@ -97,7 +97,7 @@ impl SignerError {
     }
 }
 
-/// How soon a signer will be needed.
+/// The urgency with which a signer is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Urgency {
     /// At the next regular renewal.

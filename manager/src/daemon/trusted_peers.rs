@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::{self, clone_detection};
 use crate::replication::freshness::FreshnessMonitor;
 
-/// How long the local state or a discovered list stays valid without contact with a quorum. Well above an
+/// Time for which the local state or a discovered list stays valid without contact with a quorum. Well above an
 /// election, even on an overloaded machine. A partitioned manager accepts a removed manager for at most this
 /// long.
 const TRUST_TTL: Duration = Duration::from_secs(30);

@@ -48,7 +48,7 @@ pub(crate) struct NewEpoch {
     pub(crate) report: wire::RecoverySummary,
 }
 
-/// Why a node cannot be forgotten.
+/// The reason why a node cannot be forgotten.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForgetNodeError {
     /// No node or operator matches the selector.

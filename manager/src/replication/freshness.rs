@@ -16,7 +16,7 @@ pub(crate) use keep::record_clock_offsets;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// How long a gap in freshness is remembered. An election takes less time.
+/// Time for which a gap in freshness is remembered. An election takes less time.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
 /// Maximum number of read indexes waiting to be applied. A window spans 3.3 requests, so at most four can
@@ -26,7 +26,7 @@ const MAX_PENDING_READS: usize = 8;
 /// Freshness state of this replica. All times come from one monotonic clock.
 #[derive(Debug)]
 pub struct Freshness {
-    /// How long one read index keeps the replica fresh.
+    /// Time for which one read index keeps the replica fresh.
     window: Duration,
     applied: u64,
     confirmed_sent_at: Option<Duration>,

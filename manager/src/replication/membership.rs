@@ -71,7 +71,7 @@ fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
     })
 }
 
-/// Why a manager may not leave.
+/// The reason why a manager may not leave.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LeaveError {
     /// No manager has this member id.

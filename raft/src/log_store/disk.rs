@@ -30,7 +30,7 @@ pub(super) struct OpenSegment {
 pub(super) struct Tail {
     /// Segments in use, oldest first; frames go to the last.
     pub(super) segments: VecDeque<OpenSegment>,
-    /// Where the next frame goes in the last segment.
+    /// Offset of the next frame in the last segment.
     pub(super) offset: u64,
     /// The next frame's position in the chain.
     pub(super) next: FramePosition,

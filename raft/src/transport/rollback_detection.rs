@@ -8,8 +8,8 @@
 //! that was in contact with it is enough.
 //!
 //! A member authenticates its own watermarks with an HMAC ([`WatermarkKey`]) and trusts only those with a
-//! valid tag, whoever relays them. Watermarks are stored per reporter, so a member that forges some cannot
-//! displace those reported by others.
+//! valid tag, regardless of which member relays them. Watermarks are stored per reporter, so a member that forges
+//! some cannot displace those reported by others.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -10,7 +10,7 @@ use bulkhead_tests::{OutputFollower, TestCluster, eventually, may_run};
 
 /// A value that must not appear on any manager's disk.
 const CANARY: &[u8] = b"canary-5f0d3c1e-of-the-locked";
-/// How many times the manager is killed. `BULKHEAD_TEST_KILLS` overrides it.
+/// Number of times the manager is killed. `BULKHEAD_TEST_KILLS` overrides it.
 const KILLS: u32 = 5;
 
 /// Collects the path and contents of every regular file under `directory`.

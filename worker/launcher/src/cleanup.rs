@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long killed processes may take to exit.
+/// Maximum time killed processes may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Records the paths of the task cgroups, in addition to earlier ones: a launcher may be restarted in another

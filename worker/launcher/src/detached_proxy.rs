@@ -28,7 +28,7 @@ const RECORD_FILE: &str = "proxy";
 /// The record of a proxy that is being replaced.
 const PREVIOUS_RECORD_FILE: &str = "proxy.previous";
 const SOCKET_FILE: &str = "proxy.sock";
-/// How long a killed proxy may take to exit.
+/// Maximum time a killed proxy may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts and adopts the detached proxy of one data directory.

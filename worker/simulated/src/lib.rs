@@ -34,7 +34,7 @@ pub use session::renew;
 const MAX_CONCURRENT_JOINS: usize = 16;
 /// The delay between attempts to join or to open a session, as in a real worker.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a worker retries a join or a renewal before it gives up.
+/// Maximum time a worker retries a join or a renewal before it gives up.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The resources that each worker reports: CPU in millicores, and memory in bytes.
 const RESOURCES: (u64, u64) = (64_000, 256 << 30);

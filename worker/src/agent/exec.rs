@@ -28,7 +28,7 @@ use zeroize::Zeroizing;
 
 /// Maximum size of one chunk of output, in bytes.
 const CHUNK_BYTES: usize = 32 << 10;
-/// How long to wait for more output after the process has exited. Buffered output is available immediately,
+/// Maximum time to wait for more output after the process has exited. Buffered output is available immediately,
 /// but child processes may keep the streams open indefinitely.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 

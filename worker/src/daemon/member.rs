@@ -29,9 +29,9 @@ use tonic::Status;
 
 /// Capacity of the node's blob store, in bytes.
 const BLOB_STORE_CAPACITY: u64 = 64 << 30;
-/// How long `join` waits for the first session. The node keeps trying afterwards.
+/// Maximum time `join` waits for the first session. The node keeps trying afterwards.
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a manager to acknowledge that this node is leaving.
+/// Maximum time to wait for a manager to acknowledge that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;

@@ -26,7 +26,7 @@ use crate::output::text;
 
 /// Timeout for an unlock. The manager replays its log before it responds.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for the managers to adopt a new key. A running manager does so within seconds.
+/// Maximum time to wait for the managers to adopt a new key. A running manager does so within seconds.
 const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The subject of errors in this module.

@@ -12,7 +12,7 @@ use crate::client::connection::Connection;
 use crate::commands::health;
 use crate::error::{CliError, CliResultExt as _, Code};
 
-/// How long a daemon may take to answer or to become ready on a slow host.
+/// Maximum time a daemon may take to answer or to become ready on a slow host.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -58,7 +58,7 @@ pub(crate) struct InitOptions {
                   Examples:\n  sudo bulkhead join BULKHEAD-1-...\n  sudo bulkhead join --token-file token.txt"
 )]
 pub(crate) struct JoinOptions {
-    // `scrub` replaces a token among the arguments with `--token-file -` before they are parsed.
+    // `hide_join_token` replaces a token among the arguments with `--token-file -` before they are parsed.
     /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,

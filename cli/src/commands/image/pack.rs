@@ -172,14 +172,14 @@ mod tests {
             ..Default::default()
         };
         let (one, two) = (pack(&program(&[1]), &options), pack(&program(&[1]), &options));
-        let (one, two) = (one.expect("a static program"), two.expect("a static program"));
+        let (one, two) = (one.expect("a static binary"), two.expect("a static binary"));
         assert_eq!(one.archive, two.archive);
         let other = PackOptions {
             user: Some("0".into()),
             ..options
         };
         assert_ne!(
-            pack(&program(&[1]), &other).expect("a static program").manifest,
+            pack(&program(&[1]), &other).expect("a static binary").manifest,
             one.manifest
         );
     }

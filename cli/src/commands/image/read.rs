@@ -440,7 +440,7 @@ mod tests {
             reference: Some("web:1".into()),
             ..Default::default()
         };
-        pack(&program(&[1]), &options).expect("a static program").archive
+        pack(&program(&[1]), &options).expect("a static binary").archive
     }
 
     fn read(archive: &[u8], wanted: Option<&str>) -> Result<Manifest, Code> {

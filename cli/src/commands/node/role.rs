@@ -14,7 +14,7 @@ use crate::commands::host::ssh;
 use crate::error::CliError;
 use crate::output::text;
 
-/// How long `node rm` waits for a manager to leave the quorum.
+/// Maximum time `node rm` waits for a manager to leave the quorum.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Promotes nodes one at a time, because each promotion changes the quorum.

@@ -1,4 +1,4 @@
-//! Parses and formats the values of service flags. Parsers that other commands share are in `crate::field`.
+//! Parses and formats the values of service flags. Parsers that other commands share are in `crate::args::field`.
 
 use std::num::NonZeroU16;
 

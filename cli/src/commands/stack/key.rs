@@ -40,7 +40,8 @@ type Read<T> = fn(&mut Reader<'_>, &Node, &mut T);
 
 /// A key of a YAML map that is read into a `T`.
 ///
-/// Where a method follows the constructor, the compiler needs to be told `T` for the closures: `Key::<Draft>::field(…).note(…)`.
+/// If a method follows the constructor, the compiler needs to be told `T` for the closures:
+/// `Key::<Draft>::field(…).note(…)`.
 pub(super) struct Key<T: 'static> {
     /// The key's name. Several keys with the same handling are separated by spaces.
     pub(super) names: &'static str,

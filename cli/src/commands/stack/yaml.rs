@@ -128,7 +128,7 @@ pub(super) enum Value {
 /// A map's entries in source order.
 pub(super) type Map = Vec<(Rc<str>, Node)>;
 
-/// How a value is merged with the same key in an earlier file.
+/// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Merge {
     /// Both values are merged.

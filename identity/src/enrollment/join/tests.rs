@@ -43,7 +43,7 @@ impl Service for FakeManager {
 
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         let request = request.into_inner();
-        self.requests.lock().expect("heard").push(request.clone());
+        self.requests.lock().expect("not poisoned").push(request.clone());
         if let Some((grpc, code)) = self.refusal {
             let mut status = Status::new(grpc, "the join token\x1b[2J expired");
             status
@@ -174,7 +174,7 @@ async fn worker_join_reports_each_step() {
         .collect();
     assert_eq!(done, ["name", "tcp", "root", "clock", "token", "certificate"]);
     assert_eq!(
-        manager.requests.lock().expect("heard")[0].join_token_secret,
+        manager.requests.lock().expect("not poisoned")[0].join_token_secret,
         [0xAB; 16]
     );
 }
@@ -195,7 +195,7 @@ async fn retry_after_lost_response_is_same_node() {
         let received = manager
             .requests
             .lock()
-            .expect("heard")
+            .expect("not poisoned")
             .pop()
             .expect("it was asked");
         let key = crate::x509::csr::public_key(&received.csr)
@@ -228,7 +228,7 @@ async fn retry_after_rejection_uses_new_key() {
         let received = manager
             .requests
             .lock()
-            .expect("heard")
+            .expect("not poisoned")
             .pop()
             .expect("it was asked");
         keys.push(
@@ -268,7 +268,7 @@ async fn secret_is_not_sent_to_wrong_root() {
     let (address, _server) = impostor.serve().await;
     let (outcome, _) = join(&[&address], ours.join_token()).await;
     assert_eq!(outcome.expect_err("another root").code(), Code::RootMismatch);
-    assert!(impostor.requests.lock().expect("heard").is_empty());
+    assert!(impostor.requests.lock().expect("not poisoned").is_empty());
 }
 
 #[tokio::test]
@@ -287,7 +287,7 @@ async fn token_for_retired_root_is_reported_as_outdated() {
         "{error}"
     );
     assert!(
-        now.requests.lock().expect("heard").is_empty(),
+        now.requests.lock().expect("not poisoned").is_empty(),
         "the secret is not sent"
     );
 }
@@ -319,7 +319,12 @@ async fn pending_approval_survives_restart() {
             panic!("it waits: {ended:?}")
         }
     };
-    let received = manager.requests.lock().expect("heard").pop().expect("it asked");
+    let received = manager
+        .requests
+        .lock()
+        .expect("not poisoned")
+        .pop()
+        .expect("it asked");
     let key = crate::x509::csr::public_key(&received.csr)
         .expect("a request")
         .key_id();
@@ -369,7 +374,7 @@ async fn secret_is_not_sent_to_impostor_with_copied_root() {
     let _server = AbortOnDropHandle::new(task);
     let (outcome, _) = join(&[&address], ours.join_token()).await;
     assert_eq!(outcome.expect_err("an impostor").code(), Code::WrongPeer);
-    assert!(ours.requests.lock().expect("heard").is_empty());
+    assert!(ours.requests.lock().expect("not poisoned").is_empty());
 }
 
 #[tokio::test]
@@ -404,7 +409,7 @@ async fn each_failure_has_code_and_hint() {
         assert!(last.hint.contains(hint) && error.hint() == last.hint, "{last:?}");
         assert!(!last.detail.contains('\x1b') && !format!("{error:?}{last:?}").contains("171, 171"));
         assert_eq!(
-            manager.requests.lock().expect("heard").is_empty(),
+            manager.requests.lock().expect("not poisoned").is_empty(),
             code == Code::ClockSkew
         );
     }

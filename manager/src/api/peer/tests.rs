@@ -187,7 +187,7 @@ async fn leader_with_skewed_clock_does_not_evaluate_expiry() {
             continue;
         }
         reported_ms = responses.last().map(|response| response.ahead_ms).or(reported_ms);
-        // A transaction with the leader's skewed time is rejected, whoever sends it.
+        // A transaction with the leader's skewed time is rejected, regardless of the sender.
         if let Err(rejected) = client.forward(forwarded(now())).await {
             break rejected;
         }

@@ -10,7 +10,7 @@ use bulkhead_proto::object::{rollback_target, task_template};
 use bulkhead_proto::wire::{self, UpdateState};
 use bulkhead_proto::{ServiceId, limits};
 
-/// Why a service cannot be changed.
+/// The reason why a service cannot be changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReviseError {
     /// The service is being removed.

@@ -21,7 +21,7 @@ use bulkhead_lab::client::{Control, create, secret};
 const RATE: u64 = 1_000;
 /// The number of writers, which share the rate equally.
 const WRITERS: u64 = 20;
-/// How long the writers run before and after the shutdown.
+/// Time for which the writers run before and after the shutdown.
 const MARGIN: Duration = Duration::from_millis(400);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -15,7 +15,7 @@ use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::client::new_id;
 
-/// How often a manager that still serves the node is polled.
+/// Interval between polls of a manager that still serves the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -8,10 +8,10 @@ use crate::message::{LauncherError, Reply};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// How long the previous proxy may run once the worker has a configuration, which that proxy will never receive.
+/// Maximum time the previous proxy may run once the worker has a configuration, which that proxy will never receive.
 /// The proxies' own timeouts add up to less.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long a new proxy waits for a previous one that hangs, or that is already draining.
+/// Maximum time a new proxy waits for a previous one that hangs, or that is already draining.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The times at which the previous proxy is killed.

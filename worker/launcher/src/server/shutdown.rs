@@ -10,9 +10,9 @@ use crate::message::{Event, FromLauncher, TaskState};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// How long the worker may take to exit after SIGTERM.
+/// Maximum time the worker may take to exit after SIGTERM.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How long the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
+/// Maximum time the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The launcher's progress toward its exit. It only moves forward through these phases.

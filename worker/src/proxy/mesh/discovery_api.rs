@@ -29,7 +29,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-/// How long a response is cached.
+/// Time for which a response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum time to wait for the worker's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

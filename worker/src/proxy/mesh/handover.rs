@@ -27,14 +27,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How long a new proxy waits for certificates before it takes over without them.
+/// Maximum time a new proxy waits for certificates before it takes over without them.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long either proxy waits for the other while the sockets are transferred.
+/// Maximum time either proxy waits for the other while the sockets are transferred.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an inherited socket stays open if the new proxy's configuration does not use it.
+/// Time for which an inherited socket stays open if the new proxy's configuration does not use it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a replaced proxy serves its open connections. It receives no policy changes during this time.
+/// Time for which a replaced proxy serves its open connections. It receives no policy changes during this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port.
 const MAX_INHERITED_SOCKETS: usize = 2 << 16;

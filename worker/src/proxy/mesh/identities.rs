@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
+/// Time for which a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
 /// certificates from the previous one until then.
 const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 

@@ -22,7 +22,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long a connection to a local replica waits for a launcher that is restarting.
+/// Maximum time a connection to a local replica waits for a launcher that is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The source of a connection.

@@ -313,7 +313,7 @@ impl RoutingTable {
     }
 
     /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
-    /// formatted by [`bulkhead_proto::policy::place`].
+    /// formatted by [`bulkhead_proto::policy::port_resource`].
     pub(crate) fn access(&self, source: &str, destination: TaskId, place: &str) -> Access {
         if !self.local_tasks.contains_key(&destination) {
             return Access::Denied;

@@ -124,7 +124,7 @@ struct TransitionTables {
     new: Vec<u8>,
     /// The cluster object in each phase.
     clusters: [Cluster; 3],
-    /// What a worker or manager does when it learns of a phase.
+    /// The action that a worker or manager takes when it learns of a phase.
     due: [[[Option<RotationAction>; 3]; CREDENTIAL_STATES]; 2],
     /// Whether a worker or manager can connect to a manager, by the enrollment protocol and by the ordinary
     /// one.
