@@ -1,5 +1,7 @@
 //! The tree of commands, and the dispatch to their modules.
 
+mod examples;
+
 use std::io::Write;
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
@@ -28,7 +30,8 @@ use crate::output::text;
     about = "Manage a Bulkhead cluster",
     after_help = "Run 'bulkhead help COMMAND' for details. Other help topics: exit-codes, errors, stack-keys (the keys \
      of stack files).",
-    disable_help_subcommand = true
+    disable_help_subcommand = true,
+    mut_subcommands = examples::add
 )]
 pub struct CommandLine {
     #[command(flatten)]
