@@ -209,3 +209,7 @@ if [ "${KEEP:-0}" != 1 ]; then
     run bulkhead dev down
 fi
 printf '\nThe tour is over.\n'
+if [ "${KEEP:-0}" != 1 ]; then
+    printf '\nTry these commands next:\n  export PATH=%q:$PATH\n' "$bin"
+    printf '  bulkhead %s\n' 'dev up' 'node ls' 'service create --help' 'dev down'
+fi
