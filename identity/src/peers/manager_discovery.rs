@@ -105,12 +105,12 @@ pub fn select_trusted(
     let fresh: Vec<&ManagerList> = answers.iter().filter(|answer| answer.fresh).collect();
     // A stale manager may have missed a removal. Stale responses are used only if too few are fresh, as after
     // a power outage.
-    let heard = match fresh.len() >= needed.max(1) {
+    let usable = match fresh.len() >= needed.max(1) {
         true => fresh,
         false => answers.iter().collect(),
     };
-    if heard.len() < needed {
-        let answered = heard.len();
+    if usable.len() < needed {
+        let answered = usable.len();
         return Err(match &responses.denial {
             Some(refusal) => DiscoveryError::Denied(refusal.clone()),
             None => DiscoveryError::TooFewResponses { answered, needed },
@@ -118,7 +118,7 @@ pub fn select_trusted(
     }
     let count = Tally {
         known,
-        responses: heard,
+        responses: usable,
         needed,
     };
     let named = count.responses.iter().flat_map(|answer| &answer.managers);

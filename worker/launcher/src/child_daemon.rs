@@ -67,7 +67,7 @@ impl ChildKind {
 /// The origin of a request, to which its reply is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Requester {
-    pub program: ChildKind,
+    pub kind: ChildKind,
     /// The run of the child that sent the request. Replies to an earlier run are dropped.
     pub run: u64,
     /// The id of the request.
@@ -118,7 +118,7 @@ pub(crate) fn drop_privileges_and_exec(kept: CapabilitySet) -> io::Result<()> {
 /// The worker or the proxy as a child of the launcher: its process and the connection to it.
 #[derive(Debug)]
 pub(crate) struct Child {
-    pub program: ChildKind,
+    pub kind: ChildKind,
     /// The arguments of the first stage: the uid, the binary, and the binary's own arguments.
     arguments: Vec<OsString>,
     /// The process and its start time.
@@ -142,9 +142,9 @@ pub(crate) struct Child {
 
 impl Child {
     /// Creates a child that is due to start immediately. `arguments` are those of the first stage.
-    pub(crate) fn new(program: ChildKind, arguments: Vec<OsString>) -> Child {
+    pub(crate) fn new(kind: ChildKind, arguments: Vec<OsString>) -> Child {
         Child {
-            program,
+            kind,
             arguments,
             running: None,
             detached: None,
@@ -160,7 +160,7 @@ impl Child {
     }
 
     fn name(&self) -> &'static str {
-        match self.program {
+        match self.kind {
             ChildKind::Worker => "worker",
             ChildKind::Proxy => "proxy",
             ChildKind::PreviousProxy => "previous proxy",
@@ -170,17 +170,17 @@ impl Child {
     /// Starts the child if it is wanted and due. Kills a child that has closed its socket or sent an invalid
     /// message.
     pub(crate) fn supervise(&mut self, is_wanted: bool, roles: &RoleSpawner) -> anyhow::Result<()> {
-        let program = self.name();
+        let kind = self.name();
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
-            let mut command = roles.command(&format!("bulkhead-run-{program}"));
+            let mut command = roles.command(&format!("bulkhead-run-{kind}"));
             command.envs(environment()).args(&self.arguments);
             let started = match &self.detached {
                 Some(detached) => detached.start(command),
                 None => role::start(&mut command),
             };
-            let (connection, process) = started.with_context(|| format!("could not start the {program}"))?;
-            tracing::info!(%program, pid = process.pid, "started");
+            let (connection, process) = started.with_context(|| format!("could not start the {kind}"))?;
+            tracing::info!(%kind, pid = process.pid, "started");
             self.running = Some((process, now));
             self.connection = Some(connection);
             self.adopted = false;
@@ -194,7 +194,7 @@ impl Child {
 
     /// Takes over the detached proxy of an earlier launcher.
     pub(crate) fn adopt(&mut self, connection: Connection, process: Process) {
-        tracing::info!(program = %self.name(), pid = process.pid, "adopted");
+        tracing::info!(kind = %self.name(), pid = process.pid, "adopted");
         self.running = Some((process, clock::monotonic()));
         self.connection = Some(connection);
         self.adopted = true;
@@ -238,8 +238,8 @@ impl Child {
             let now = clock::monotonic();
             (self.restart_delay, self.start_at) =
                 next_start(self.restart_delay, now.saturating_sub(since), now);
-            match self.program {
-                ChildKind::Worker | ChildKind::Proxy => tracing::warn!(program = %self.name(), pid, "exited"),
+            match self.kind {
+                ChildKind::Worker | ChildKind::Proxy => tracing::warn!(kind = %self.name(), pid, "exited"),
                 ChildKind::PreviousProxy => tracing::info!(pid, "the previous proxy has exited"),
             }
             self.disconnect();
@@ -280,7 +280,7 @@ impl Child {
         match self.connection.as_ref()?.receive() {
             Ok(Some((Envelope { id, request }, descriptors))) => {
                 let requester = Requester {
-                    program: self.program,
+                    kind: self.kind,
                     run: self.runs,
                     request: id,
                 };
@@ -288,7 +288,7 @@ impl Child {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
             Err(error) => {
-                tracing::warn!(program = %self.name(), %error, "unreadable request")
+                tracing::warn!(kind = %self.name(), %error, "unreadable request")
             }
             Ok(None) => {}
         }
@@ -312,7 +312,7 @@ impl Child {
                 Ok(()) => drop(self.outgoing.pop_front()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
                 Err(error) => {
-                    tracing::warn!(program = %self.name(), %error, "the process is not accepting messages and will be restarted");
+                    tracing::warn!(kind = %self.name(), %error, "the process is not accepting messages and will be restarted");
                     self.disconnect();
                 }
             }

@@ -83,14 +83,14 @@ impl DetachedProxy {
     /// Connects to the proxy of an earlier launcher. It becomes the previous proxy if it runs with another binary or other settings.
     pub(crate) fn adopt(&self) -> Option<(ChildKind, Connection, Process)> {
         let record = read_record(&self.state.join(RECORD_FILE))?;
-        let program = if record.fingerprint == self.fingerprint() {
+        let kind = if record.fingerprint == self.fingerprint() {
             ChildKind::Proxy
         } else {
             ChildKind::PreviousProxy
         };
         let process = record.process.open()?;
         let state = File::open(&self.state).ok()?;
-        Some((program, Connection::connect(&socket_path(&state)).ok()?, process))
+        Some((kind, Connection::connect(&socket_path(&state)).ok()?, process))
     }
 
     /// Returns a value that changes with the binary or the settings. It is a hash because `HTTPS_PROXY` can contain a password.

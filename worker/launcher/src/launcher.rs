@@ -236,10 +236,10 @@ fn open_server(options: &Options, data: &Path, power: IdMapMode) -> anyhow::Resu
 /// Adopts the proxy of an earlier launcher, or kills it if this launcher cannot connect to it.
 fn adopt_proxy(server: &mut Server, state: &Path) -> std::io::Result<()> {
     let detached = server.children[ChildKind::Proxy as usize].detached.as_ref();
-    let Some((program, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
+    let Some((kind, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
         return detached_proxy::kill(state);
     };
-    server.children[program as usize].adopt(connection, process);
+    server.children[kind as usize].adopt(connection, process);
     detached_proxy::kill_previous(state)
 }
 

@@ -130,9 +130,9 @@ impl Server {
         let mut phase = Phase::Serving;
         loop {
             if phase == Phase::Serving {
-                for program in ChildKind::ALL {
-                    let is_wanted = self.should_run(program);
-                    self.children[program as usize].supervise(is_wanted, &self.roles)?;
+                for kind in ChildKind::ALL {
+                    let is_wanted = self.should_run(kind);
+                    self.children[kind as usize].supervise(is_wanted, &self.roles)?;
                 }
             }
             self.run_once();
@@ -155,13 +155,13 @@ impl Server {
         }
     }
 
-    fn child(&mut self, program: ChildKind) -> &mut Child {
-        &mut self.children[program as usize]
+    fn child(&mut self, kind: ChildKind) -> &mut Child {
+        &mut self.children[kind as usize]
     }
 
     /// Returns whether a child should be running. The proxy runs once the worker requests it.
-    fn should_run(&self, program: ChildKind) -> bool {
-        match program {
+    fn should_run(&self, kind: ChildKind) -> bool {
+        match kind {
             ChildKind::Worker => true,
             ChildKind::Proxy => self.children[ChildKind::Worker as usize].peer_request.is_some(),
             ChildKind::PreviousProxy => false,
@@ -175,10 +175,7 @@ impl Server {
             .values()
             .any(|task| !task.replies_after_removal.is_empty());
         let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_INTERVAL);
-        let wanted = self
-            .children
-            .iter()
-            .filter(|child| self.should_run(child.program));
+        let wanted = self.children.iter().filter(|child| self.should_run(child.kind));
         let start_or_stop = match phase {
             Phase::Serving => wanted.filter_map(Child::due_at).min(),
             Phase::StoppingTasks | Phase::Done => None,
@@ -200,8 +197,8 @@ impl Server {
 
     /// Does all work that is possible without blocking.
     fn run_once(&mut self) {
-        for program in ChildKind::ALL {
-            self.handle_requests(program);
+        for kind in ChildKind::ALL {
+            self.handle_requests(kind);
         }
         self.advance_handover();
         self.poll_supervisors();
@@ -211,9 +208,9 @@ impl Server {
         self.children.iter_mut().for_each(Child::flush);
     }
 
-    fn handle_requests(&mut self, program: ChildKind) {
+    fn handle_requests(&mut self, kind: ChildKind) {
         for _ in 0..REQUEST_BATCH_SIZE {
-            let Some((requester, request, descriptors)) = self.child(program).receive() else {
+            let Some((requester, request, descriptors)) = self.child(kind).receive() else {
                 return;
             };
             if let Some(result) = self.handle(requester, request, descriptors).transpose() {
@@ -223,7 +220,7 @@ impl Server {
     }
 
     fn handle(&mut self, requester: Requester, request: Request, descriptors: Vec<OwnedFd>) -> HandlerResult {
-        if !is_permitted(requester.program, &request) {
+        if !is_permitted(requester.kind, &request) {
             return Err(LauncherError::invalid("only the worker may send this request"));
         }
         match request {
@@ -252,10 +249,10 @@ impl Server {
             | Request::Reach { ref task, .. }
             | Request::RefusedCalls { ref task } => self.forward_to_supervisor(requester, task, &request),
             Request::Meet => {
-                if requester.program == ChildKind::Worker {
+                if requester.kind == ChildKind::Worker {
                     self.begin_handover();
                 }
-                self.child(requester.program).peer_request = Some(requester);
+                self.child(requester.kind).peer_request = Some(requester);
                 self.connect_worker_and_proxy();
                 Ok(None)
             }
@@ -268,9 +265,9 @@ impl Server {
                 Ok(None)
             }
             Request::EndProxy => {
-                for program in [ChildKind::Proxy, ChildKind::PreviousProxy] {
-                    self.child(program).disconnect();
-                    self.child(program).signal(Signal::KILL);
+                for kind in [ChildKind::Proxy, ChildKind::PreviousProxy] {
+                    self.child(kind).disconnect();
+                    self.child(kind).signal(Signal::KILL);
                 }
                 Ok(Some(Reply::Done))
             }
@@ -300,7 +297,7 @@ impl Server {
         };
         let (near, far) = UnixStream::pair().ok().unzip();
         for (requester, end) in [(worker, near), (proxy, far)] {
-            self.child(requester.program).peer_request = None;
+            self.child(requester.kind).peer_request = None;
             let error = || LauncherError::busy("could not create a socket pair; try again");
             let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
             self.send_reply(requester, result, end.into_iter().map(Into::into).collect());
@@ -313,7 +310,7 @@ impl Server {
         result: Result<Reply, LauncherError>,
         descriptors: Vec<OwnedFd>,
     ) {
-        let child = self.child(requester.program);
+        let child = self.child(requester.kind);
         let id = requester.request;
         if child.runs == requester.run {
             child.enqueue(FromLauncher::Reply { id, result }, descriptors);
@@ -323,7 +320,7 @@ impl Server {
 
 /// Returns whether a child may send this request. The proxy may only send those needed to carry the tasks'
 /// traffic. The worker, which starts the tasks, may send any request.
-fn is_permitted(program: ChildKind, request: &Request) -> bool {
+fn is_permitted(kind: ChildKind, request: &Request) -> bool {
     let is_proxy_request = matches!(
         request,
         Request::Calls { .. }
@@ -334,7 +331,7 @@ fn is_permitted(program: ChildKind, request: &Request) -> bool {
             | Request::Predecessor
             | Request::Successor
     );
-    match program {
+    match kind {
         ChildKind::Worker => true,
         ChildKind::Proxy => is_proxy_request,
         // It must not overwrite the destinations that its successor has set.

@@ -91,7 +91,7 @@ mod tests {
             Some(Refusal::NotGranted { what: what.clone() }),
             Some(Refusal::NotOffered { what }),
         );
-        for (granted_on, node, refusal) in [
+        for (granted_on, node, expected) in [
             (vec![vec![]], node(1, "/srv/media", false), None),
             (vec![vec![1; 16]], node(1, "/", false), None),
             (vec![vec![1; 16]], node(2, "/srv/media", false), none.clone()),
@@ -99,7 +99,7 @@ mod tests {
             (vec![vec![]], node(1, "/srv/media", true), lacks.clone()),
             (vec![vec![]], node(1, "/srv/med", false), lacks),
         ] {
-            assert_eq!(request(granted_on).filter_reason(&node), refusal);
+            assert_eq!(request(granted_on).filter_reason(&node), expected);
         }
     }
 

@@ -37,7 +37,7 @@ impl Server {
 
     /// Records the `Predecessor` request of the current proxy.
     pub(super) fn request_predecessor(&mut self, requester: Requester) {
-        if requester.program == ChildKind::Proxy {
+        if requester.kind == ChildKind::Proxy {
             self.child(ChildKind::Proxy).handover = Some(requester);
             self.handover
                 .response
@@ -47,7 +47,7 @@ impl Server {
 
     /// Records the `Successor` request of the previous proxy. The current proxy repeats its request to the next launcher.
     pub(super) fn request_successor(&mut self, requester: Requester) {
-        if requester.program == ChildKind::PreviousProxy {
+        if requester.kind == ChildKind::PreviousProxy {
             self.child(ChildKind::PreviousProxy).handover = Some(requester);
         }
     }
@@ -75,7 +75,7 @@ impl Server {
         self.handover.response = None;
         let (near, far) = Connection::pair().ok().unzip();
         for (requester, end) in [(successor, near), (predecessor, far)] {
-            self.child(requester.program).handover = None;
+            self.child(requester.kind).handover = None;
             let error = || LauncherError::busy("could not create a socket pair");
             let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
             self.send_reply(requester, result, end.into_iter().map(Into::into).collect());

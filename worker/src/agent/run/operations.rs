@@ -37,7 +37,7 @@ impl From<RuntimeError> for ActionError {
         use LauncherErrorCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
         let is_final = |code| matches!(code, Invalid | Unsupported | HostileLayer | DigestMismatch);
         match &error {
-            RuntimeError::Rejected(refusal) if is_final(refusal.code) => {
+            RuntimeError::Rejected(error) if is_final(error.code) => {
                 ActionError::Permanent(error.to_string())
             }
             _ => ActionError::Transient(error.to_string()),
