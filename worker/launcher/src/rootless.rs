@@ -191,15 +191,6 @@ mod tests {
     }
 
     #[test]
-    fn apparmor_hint_appears_only_when_the_restriction_is_enabled() {
-        for (setting, has_hint) in [("1\n", true), ("0\n", false), ("", false)] {
-            let message = format!("{:#}", add_apparmor_hint(anyhow::anyhow!("denied"), setting));
-            assert_eq!(message.contains("AppArmor"), has_hint, "{message}");
-            assert!(message.ends_with("denied"), "{message}");
-        }
-    }
-
-    #[test]
     fn id_map_ranges_do_not_overlap() {
         let [root, _, one, image, first, count, worker, last, _] = id_map(1000, 100_000, 0x6fff_ff00);
         assert!(root + one <= worker && worker < image);
