@@ -32,6 +32,7 @@ mod machines;
 mod openssl;
 mod operations;
 mod plain_user;
+mod readiness;
 mod refusals;
 mod retired;
 mod roles;

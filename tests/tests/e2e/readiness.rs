@@ -1,0 +1,67 @@
+//! A node is ready only after it has started a sandbox.
+
+use std::path::PathBuf;
+
+use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+/// A read-only tmpfs that is unmounted on drop.
+struct ReadOnlyMount(PathBuf);
+
+impl ReadOnlyMount {
+    fn new(path: PathBuf) -> Self {
+        std::fs::create_dir(&path).expect("the parent exists");
+        mount(
+            Some("tmpfs"),
+            &path,
+            Some("tmpfs"),
+            MsFlags::MS_RDONLY,
+            None::<&str>,
+        )
+        .expect("running as root");
+        Self(path)
+    }
+}
+
+impl Drop for ReadOnlyMount {
+    fn drop(&mut self) {
+        let _ = umount2(&self.0, MntFlags::MNT_DETACH);
+    }
+}
+
+#[test]
+fn node_whose_sandbox_fails_is_not_ready_and_receives_no_task() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 2);
+    lab.pack("web:1");
+    lab.ok("dev kill worker-1");
+    let obstacle = ReadOnlyMount::new(lab.data("worker-1").join("launcher/sandbox.check"));
+    lab.ok("dev start worker-1");
+    let expect_state = |state: &str| {
+        eventually("the node has the expected state", || {
+            let node = lab.json("node inspect worker-1")[0].clone();
+            if node["state"] == state {
+                Ok(node)
+            } else {
+                Err(node.to_string())
+            }
+        })
+    };
+
+    let node = expect_state("not-ready");
+    assert!(node.to_string().contains("data directory"), "{node}");
+    lab.ok("service create --name web --replicas 2 web:1");
+    let tasks = lab.until_running("web", 2);
+    assert!(
+        tasks.iter().all(|task| text(task, "node") == "worker-2"),
+        "{tasks:?}"
+    );
+    assert_eq!(lab.list("service ps web").len(), 2);
+
+    lab.ok("dev kill worker-1");
+    drop(obstacle);
+    lab.ok("dev start worker-1");
+    expect_state("ready");
+}
