@@ -148,6 +148,11 @@ async fn clear_previous_membership(config: &Config, runtime: &LauncherClient) ->
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
+    remove_all_tasks(runtime).await
+}
+
+/// Kills and removes every task of the launcher.
+async fn remove_all_tasks(runtime: &LauncherClient) -> anyhow::Result<()> {
     let cleared = timeout(CLEANUP_TIMEOUT, async {
         loop {
             let tasks = runtime.tasks().await?;

@@ -824,3 +824,22 @@ async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
     assert!(node.terminate());
     assert!(forget(&node.data()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_leave_kills_the_tasks_before_it_returns() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start();
+    let (_, _session) = Box::pin(start_web_task(&node, &mut manager)).await;
+
+    let mut client = node.local().await;
+    client.leave(wire::LeaveRequest { force: true }).await.unwrap();
+    assert_eq!(
+        fs::read_dir(node.data().join("launcher/tasks")).unwrap().count(),
+        0
+    );
+    assert!(node.terminate());
+    assert_nothing_is_left(&node);
+}

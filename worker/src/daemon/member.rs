@@ -7,7 +7,7 @@ use crate::agent::run::DISK_ERROR_CONTEXT;
 use crate::daemon::cert_renewal;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
-use crate::daemon::{COMPONENT_EXITED, NodeContext};
+use crate::daemon::{COMPONENT_EXITED, NodeContext, remove_all_tasks};
 use crate::image::BlobStore;
 use crate::logs::forward;
 use crate::proxy_client;
@@ -101,7 +101,14 @@ pub(crate) async fn run(
         // Remove the key first. Without a key, the next start clears the remaining membership state.
         std::fs::remove_file(member.node.config.key_file()).context("could not remove the key file")?;
         tracing::info!(target: "audit", deregistered, "this node has left its cluster");
-        drop(reply.send(Ok(wire::LeaveResponse { deregistered, name })));
+        // The agent stops first, so that it starts no task after the others have been killed.
+        components.shutdown().await;
+        let response = remove_all_tasks(&member.node.runtime).await.map_err(|error| {
+            let message = format!("node '{name}' has left, but its tasks could not be killed: {error}");
+            let hint = "the worker keeps trying; see its log";
+            error_status(Code::Internal, tonic::Code::Internal, message, hint)
+        });
+        drop(reply.send(response.map(|()| wire::LeaveResponse { deregistered, name })));
         return Ok(());
     }
 }
