@@ -198,16 +198,23 @@ impl<'a> App<'a> {
         if self.global.yes {
             return Ok(());
         }
-        let not_confirmed =
-            |reason: &str| Err(CliError::new(Code::NotConfirmed, question, reason, "add --yes"));
+        let not_confirmed = |reason: &str| {
+            let reason = format!("{reason}: {question}");
+            Err(CliError::new(
+                Code::NotConfirmed,
+                "confirmation prompt",
+                reason,
+                "add --yes",
+            ))
+        };
         if !self.environment.stdin_terminal {
-            return not_confirmed("cannot prompt for confirmation: stdin is not a terminal");
+            return not_confirmed("stdin is not a terminal, so this question cannot be asked");
         }
         let _ = write!(self.err, "{} [y/N] ", printable(question)).and_then(|()| self.err.flush());
         let mut answer = String::new();
         match std::io::stdin().read_line(&mut answer) {
             Ok(_) if matches!(answer.trim(), "y" | "yes") => Ok(()),
-            _ => not_confirmed("the operation was not confirmed"),
+            _ => not_confirmed("the answer to this question was not 'yes'"),
         }
     }
 }

@@ -18,6 +18,8 @@ use crate::output::text;
 
 /// The prefix of a failed step's line.
 pub(crate) const FAILED: &str = "FAILED";
+/// The prefix of the line of a step that waits for an operator.
+pub(crate) const WAITING: &str = "waiting";
 
 /// The arguments that every node or operator needs to join.
 #[derive(Debug, Args)]
@@ -93,7 +95,13 @@ pub(crate) fn read_join_token(path: &Path) -> Result<Zeroizing<String>, CliError
     let input = input::read(path, limits::MAX_JOIN_TOKEN_BYTES, CHECK_PATH_HINT)?;
     let text = input.text().trim();
     let help = "copy the complete token from the output of 'bulkhead cluster join-token create'";
-    JoinToken::from_str(text).or_cli_error(Code::BadJoinToken, &input.source, help)?;
+    // A token on the command line also arrives as `-`.
+    let location = if path == Path::new("-") {
+        "join token"
+    } else {
+        &input.source
+    };
+    JoinToken::from_str(text).or_cli_error(Code::BadJoinToken, location, help)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 
@@ -117,7 +125,7 @@ impl JoinChecklist {
             StepState::Started => "...".to_owned(),
             StepState::Done => format!("ok{detail}"),
             StepState::Failed => format!("{FAILED}{detail}"),
-            StepState::Waiting => format!("waiting {}", step.detail),
+            StepState::Waiting => format!("{WAITING} {}", step.detail),
         };
         show(&step.step, &line);
         self.is_waiting = step.state() == StepState::Waiting;

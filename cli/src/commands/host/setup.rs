@@ -266,14 +266,17 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     Ok(worker.name)
 }
 
-/// Has a daemon join, and shows its steps.
+/// Makes a daemon join. It shows only the steps that fail or wait for an operator.
 async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Result<(), CliError> {
     let connection = daemon.connect();
     let (step_sender, mut steps) = tokio::sync::watch::channel(false);
     let mut progress = app.progress();
+    progress.set(daemon.name(), "joining");
     let joined = join::join_with_progress(&connection, request, |step, line| {
         step_sender.send_replace(step == "raft");
-        progress.set(daemon.name(), &format!("{step}: {line}"));
+        if line.starts_with(join::FAILED) || line.starts_with(join::WAITING) {
+            progress.set(daemon.name(), &format!("{step}: {line}"));
+        }
     });
     // A wait for approval has no deadline. Replication never starts if a firewall blocks this manager's port.
     let stalled = async {
@@ -284,11 +287,12 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
         joined = joined => joined.map(drop),
         () = stalled => Err(daemon.not_ready("the manager was admitted, but the leader does not replicate to it")),
     };
-    if result.is_err()
-        && daemon
-            .status()
-            .await
-            .is_ok_and(|status| status.phase() == Phase::Uninitialized)
+    if result.is_ok() {
+        progress.set(daemon.name(), "joined");
+    } else if daemon
+        .status()
+        .await
+        .is_ok_and(|status| status.phase() == Phase::Uninitialized)
     {
         // The join's error matters more, and a unit that stays enabled only waits on its socket.
         let _ = daemon.stop().await;
