@@ -22,9 +22,10 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
 use bulkhead_proto::wire::{
-    BlobChunk, CertifyTasksRequest, CertifyTasksResponse, DeregisterRequest, DeregisterResponse, ExecInput,
-    ExecOutput, FetchBlobRequest, LivenessReport, LogUp, PushLogsResponse, RenewRequest, RenewResponse,
-    SessionDown, SessionUp, StandbyHeartbeatRequest, StandbyHeartbeatResponse, WorkerAge, exec_output,
+    AnnounceRestartRequest, AnnounceRestartResponse, BlobChunk, CertifyTasksRequest, CertifyTasksResponse,
+    DeregisterRequest, DeregisterResponse, ExecInput, ExecOutput, FetchBlobRequest, LivenessReport, LogUp,
+    PushLogsResponse, RenewRequest, RenewResponse, SessionDown, SessionUp, StandbyHeartbeatRequest,
+    StandbyHeartbeatResponse, WorkerAge, exec_output,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{State, unchanged};
@@ -139,6 +140,28 @@ impl Dispatcher for DispatcherService {
     async fn certify_tasks(&self, request: Request<CertifyTasksRequest>) -> RpcResult<CertifyTasksResponse> {
         let (subject, _) = Principal::of(&request)?.node_and_key()?;
         endpoints::certify(&self.context, subject.node, request.get_ref()).map(Response::new)
+    }
+
+    async fn announce_restart(
+        &self,
+        request: Request<AnnounceRestartRequest>,
+    ) -> RpcResult<AnnounceRestartResponse> {
+        let caller = Principal::of(&request)?;
+        let (subject, _) = caller.node_and_key()?;
+        let id = request_id(&request.get_ref().request_id)?;
+        // Only a new session clears the flag, so the rate limit on sessions also limits these writes.
+        let decide = |state: &State| {
+            Ok(state.node(subject.node).and_then(|node| {
+                let mut new = node.clone();
+                new.session
+                    .as_mut()
+                    .filter(|session| !session.restarting)?
+                    .restarting = true;
+                Some(Step::replacing(node, new))
+            }))
+        };
+        self.context.change(&caller.actor, id, decide).await?;
+        Ok(Response::new(AnnounceRestartResponse {}))
     }
 
     async fn deregister(&self, request: Request<DeregisterRequest>) -> RpcResult<DeregisterResponse> {

@@ -89,6 +89,13 @@ pub async fn run(
         clock: machine.clock,
         entropy: machine.entropy,
     };
+    let stop = async {
+        stop.await;
+        let current = phase.borrow().clone();
+        if let NodePhase::Member(member) = current {
+            member::announce_restart(&member).await;
+        }
+    };
     let result = tokio::select! {
         biased;
         () = stop => {

@@ -109,7 +109,15 @@ impl Leader<'_> {
                 let tracked = state.node(node).filter(|record| record.role() != Role::Manager);
                 tracked.is_some_and(|record| record.status() != NodeStatus::Down || alive.contains(&node))
             });
-            let verdict = liveness.verdict(now);
+            let verdict = liveness.verdict(now, |node| {
+                // A host that shuts down is not ready, and has stopped its tasks.
+                let ready = state
+                    .node(node)
+                    .filter(|record| record.status() == NodeStatus::Ready);
+                ready
+                    .and_then(|record| record.session.as_ref())
+                    .is_some_and(|session| session.restarting)
+            });
             if let (LivenessVerdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
                 tracing::warn!(
                     ?silent,

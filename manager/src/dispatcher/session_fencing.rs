@@ -83,6 +83,7 @@ mod tests {
             id: vec![id; 16],
             address: format!("10.0.0.{id}"),
             member_id: 1,
+            restarting: false,
         }
     }
 

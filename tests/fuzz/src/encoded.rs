@@ -174,7 +174,7 @@ const READ: &[fn(&[u8])] = every_request!(
     ReadIndexRequest RecoverRequest RegisterEnvelopeKeyRequest RelayLogsRequest RemoveRequest RenewRequest RestoreRequest
     ReenrollRequest RevokeAllJoinTokensRequest RotateKeyRingRequest RotateRootRequest RotateUnlockKeyRequest SessionUp
     SetRecoveryKeyRequest ReadmitRequest UnlockRequest UpdateClusterRequest UpdateNodeRequest UpdateServiceRequest WatchRequest
-    DeregisterRequest CreateRequest
+    AnnounceRestartRequest DeregisterRequest CreateRequest
 );
 
 pub(crate) fn requests() -> Vec<Vec<u8>> {

@@ -51,3 +51,29 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
         worker["state_since"]
     );
 }
+
+#[test]
+fn restart_that_exceeds_the_node_timeout_keeps_the_tasks() {
+    if !may_run() {
+        return;
+    }
+    let lab = TestCluster::up(1, 1);
+    lab.ok("cluster update --node-timeout 5s");
+    lab.pack("web:1");
+    lab.ok("service create --name web web:1");
+    let tasks = lab.pids("web");
+    let node = || lab.json("node inspect worker-1")[0].clone();
+    let before = node();
+
+    // A stopped launcher cannot start the next worker.
+    let launcher = Pid::from_raw(lab.pid("worker-1", "bulkhead-launcher"));
+    let worker = Pid::from_raw(lab.pid("worker-1", "bulkhead-worker"));
+    kill(launcher, Signal::SIGSTOP).expect("it runs");
+    kill(worker, Signal::SIGTERM).expect("it runs");
+    std::thread::sleep(Duration::from_secs(7));
+    kill(launcher, Signal::SIGCONT).expect("it runs");
+
+    lab.until_all_ready();
+    assert_eq!(node()["state_since"], before["state_since"]);
+    assert_eq!(lab.pids("web"), tasks);
+}

@@ -33,6 +33,8 @@ const BLOB_STORE_CAPACITY: u64 = 64 << 30;
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a manager to acknowledge that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time to wait for a manager to commit the announcement of a restart. The launcher kills the worker after 10 s.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;
 
@@ -202,6 +204,22 @@ async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
             let hint = "the node is enrolled and keeps trying; see its log for the cause";
             report(wire::StepState::Failed, detail, hint).await;
         }
+    }
+}
+
+/// Tells the managers that this worker exits and leaves its tasks running, so that they wait longer for it.
+pub(super) async fn announce_restart(member: &Member) {
+    let connection = member.connected.borrow().clone();
+    let (Some(connection), Ok(request_id)) = (connection, random::<16>(&*member.node.entropy)) else {
+        return;
+    };
+    let mut client = DispatcherClient::new(connection.channel);
+    let request = client.announce_restart(wire::AnnounceRestartRequest {
+        request_id: request_id.into(),
+    });
+    let response = timeout(ANNOUNCE_TIMEOUT, request).await;
+    if let Err(error) = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
+        tracing::warn!(%error, "could not announce the restart; this worker must reconnect within the node timeout");
     }
 }
 

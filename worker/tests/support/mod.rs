@@ -428,6 +428,14 @@ impl Dispatcher for Shared {
         }))
     }
 
+    async fn announce_restart(
+        &self,
+        request: Request<wire::AnnounceRestartRequest>,
+    ) -> Result<Response<wire::AnnounceRestartResponse>, Status> {
+        caller(&request)?;
+        Ok(Response::new(wire::AnnounceRestartResponse {}))
+    }
+
     async fn deregister(
         &self,
         request: Request<wire::DeregisterRequest>,

@@ -24,6 +24,9 @@ const FREEZE_THRESHOLD_COUNT: usize = 3;
 /// Share of live workers that may fail together, in percent. Evictions freeze above both thresholds.
 const FREEZE_THRESHOLD_PERCENT: usize = 20;
 
+/// Number of additional node timeouts that a worker gets after it has announced a restart.
+const RESTART_EXTENSION_TIMEOUTS: u32 = 2;
+
 /// The heartbeat deadlines of the workers, on the leader's monotonic clock.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
@@ -116,12 +119,19 @@ impl FailureDetector {
 
     /// Returns the workers that are down at `now`. Has no side effects, so a failed commit yields the same
     /// verdict again. After the commit, the caller drops the node with [`retain`](Self::retain).
-    pub(crate) fn verdict(&self, now: Duration) -> LivenessVerdict {
+    ///
+    /// A worker for which `is_restarting` is true gets more time, because its tasks keep running while it restarts.
+    pub(crate) fn verdict(
+        &self,
+        now: Duration,
+        is_restarting: impl Fn(NodeId) -> bool + Copy,
+    ) -> LivenessVerdict {
         let live = self.deadlines.len();
+        let extension = self.timeout * RESTART_EXTENSION_TIMEOUTS;
         let silent_by = |at: Duration| {
-            self.deadlines
-                .iter()
-                .filter(move |(_, deadline)| **deadline <= at)
+            self.deadlines.iter().filter(move |(node, deadline)| {
+                **deadline <= at && (**deadline + extension <= at || !is_restarting(**node))
+            })
         };
         let down: BTreeSet<_> = silent_by(now).map(|(node, _)| *node).collect();
         let expiring = silent_by(now + FREEZE_WINDOW).count();
@@ -216,7 +226,7 @@ mod tests {
     fn check(liveness: &FailureDetector, after_ms: u64, down: &[u8]) {
         let expected = LivenessVerdict::Down(down.iter().map(|&number| id(number)).collect());
         assert_eq!(
-            liveness.verdict(millis(after_ms)),
+            liveness.verdict(millis(after_ms), |_| false),
             expected,
             "{after_ms} ms after the start"
         );
@@ -229,7 +239,7 @@ mod tests {
             live,
             silent: silent.iter().map(|&number| id(number)).collect(),
         };
-        assert_eq!(liveness.verdict(millis(2_500)), expected);
+        assert_eq!(liveness.verdict(millis(2_500), |_| false), expected);
     }
 
     #[test]
@@ -254,6 +264,17 @@ mod tests {
         liveness.record_heartbeat(id(0), Duration::ZERO, START);
         check(&liveness, 14_999, &[]);
         check(&liveness, 15_000, &[0]);
+    }
+
+    #[test]
+    fn restarting_worker_is_down_after_three_timeouts() {
+        let mut liveness = with_workers(2);
+        for number in 0..2 {
+            liveness.record_heartbeat(id(number), Duration::ZERO, millis(10_000));
+        }
+        let verdict = |at_ms| liveness.verdict(millis(at_ms), |node| node == id(0));
+        assert_eq!(verdict(17_499), LivenessVerdict::Down([id(1)].into()));
+        assert_eq!(verdict(17_500), LivenessVerdict::Down([id(0), id(1)].into()));
     }
 
     #[test]
