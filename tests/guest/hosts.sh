@@ -165,6 +165,9 @@ interrupt_until_done() {
 
 restart_unit() { on -n "$2" systemctl restart "$1"; }
 
+# Restarts the worker of Redis's node so slowly that connections from the web service's node have to wait.
+restart_slowly() { on -n server2 'systemctl stop bulkhead-worker && sleep 15 && systemctl start bulkhead-worker'; }
+
 boot_id() { on "$1" cat /proc/sys/kernel/random/boot_id; }
 
 has_rebooted() {
@@ -216,6 +219,7 @@ phase_deploy() {
 
 phase_restart() {
     without_disruption for_each_guest restart_unit bulkhead-worker
+    without_disruption restart_slowly
     without_disruption for_each_guest restart_unit bulkhead-manager
 }
 

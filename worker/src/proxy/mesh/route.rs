@@ -22,8 +22,10 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Maximum time a connection to a local replica waits for a launcher that is restarting.
+/// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// The error with which another node reports that its launcher is restarting.
+pub(super) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
 /// The source of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -148,11 +150,12 @@ impl Mesh {
                 Err(_elapsed) => io::ErrorKind::TimedOut.into(),
             };
             tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica");
-            // A local replica needs a socket from the launcher. An attempt that waited for a restarting launcher does not count.
-            let awaits_launcher = backend.node_address.is_none()
-                && self.runtime.is_disconnected()
-                && Instant::now() < restart_deadline;
-            if !(awaits_launcher && error.kind() == io::ErrorKind::TimedOut) {
+            // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.
+            let awaits_launcher = match backend.node_address {
+                None => self.runtime.is_disconnected() && error.kind() == io::ErrorKind::TimedOut,
+                Some(_) => error.kind() == LAUNCHER_RESTARTING,
+            };
+            if !awaits_launcher || Instant::now() >= restart_deadline {
                 attempts_left -= 1;
             }
             lock(balancer).record_failure(backend);

@@ -8,7 +8,7 @@
 use super::authorize::{InboundConnection, wait_for_table};
 use super::identities::SourceTask;
 use super::inbound::{ClientKind, ExternalClient, StreamEndpoint};
-use super::route::{CONNECT_TIMEOUT, Origin};
+use super::route::{CONNECT_TIMEOUT, LAUNCHER_RESTARTING, Origin};
 use super::{Mesh, accept_loop, address, datagrams};
 use crate::lock;
 use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
@@ -34,7 +34,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// HTTP/2 flow control windows in bytes, per stream and per tunnel. This node buffers that much for an
@@ -142,6 +142,7 @@ impl Mesh {
         match response.status() {
             StatusCode::OK => Ok(TunnelStream::new(send, response.into_body())),
             StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
+            StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }
     }
@@ -299,6 +300,7 @@ async fn serve_stream(
             tracing::warn!(target: "audit", caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
             StatusCode::FORBIDDEN
         }
+        Some(LAUNCHER_RESTARTING) => StatusCode::SERVICE_UNAVAILABLE,
         Some(_) => StatusCode::BAD_GATEWAY,
     };
     let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
@@ -362,9 +364,19 @@ async fn open_inbound(
     let inbound = timeout(
         CONNECT_TIMEOUT,
         mesh.open_inbound(service, client, destination, port),
-    )
-    .await?;
-    inbound.map(Either::Left)
+    );
+    // The client must learn of a restart before its own timeout, so that it keeps trying.
+    let restarting = async {
+        sleep(CONNECT_TIMEOUT / 4).await;
+        if !mesh.runtime.is_disconnected() {
+            std::future::pending().await
+        }
+    };
+    tokio::select! {
+        biased;
+        inbound = inbound => inbound?.map(Either::Left),
+        () = restarting => Err(LAUNCHER_RESTARTING.into()),
+    }
 }
 
 /// A bidirectional byte stream over an HTTP/2 stream.
