@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::authz::Principal;
-use crate::ca::{EnrollmentService, request_id};
+use crate::ca::EnrollmentService;
 use crate::context::Context;
 use crate::controllers::orchestrator::{Step, removal};
 use crate::image_store::{self, Registry};
@@ -68,6 +68,18 @@ pub(crate) struct DispatcherService {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl DispatcherService {
+    /// Commits a node's idempotent request under a request id that this manager generates.
+    async fn commit(
+        &self,
+        caller: &Principal,
+        decide: impl Fn(&State) -> Result<Option<Step>, Status>,
+    ) -> Result<Option<u64>, Status> {
+        let id = self.context.request_id().ok_or_else(|| {
+            Code::Internal.to_status("the manager's entropy source failed", "try another manager")
+        })?;
+        self.context.change(&caller.actor, id, decide).await
+    }
+
     /// Creates the server for workers and standbys. `enrollment` renews the certificates of all roles.
     pub(crate) fn server(
         context: Arc<Context>,
@@ -148,8 +160,18 @@ impl Dispatcher for DispatcherService {
     ) -> RpcResult<AnnounceRestartResponse> {
         let caller = Principal::of(&request)?;
         let (subject, _) = caller.node_and_key()?;
-        let id = request_id(&request.get_ref().request_id)?;
-        // Only a new session clears the flag, so the rate limit on sessions also limits these writes.
+        let now = self.context.clock.monotonic();
+        if !self
+            .context
+            .sessions
+            .rate_limiter()
+            .try_charge_commit(subject.node, now)
+        {
+            return Err(Code::Busy.to_status(
+                "this worker has exceeded its write rate limit",
+                "try again shortly",
+            ));
+        }
         let decide = |state: &State| {
             Ok(state.node(subject.node).and_then(|node| {
                 let mut new = node.clone();
@@ -160,14 +182,16 @@ impl Dispatcher for DispatcherService {
                 Some(Step::replacing(node, new))
             }))
         };
-        self.context.change(&caller.actor, id, decide).await?;
+        if self.commit(&caller, decide).await?.is_some() {
+            tracing::info!(target: "audit", node = %subject.node, "this worker announced a restart");
+        }
         Ok(Response::new(AnnounceRestartResponse {}))
     }
 
     async fn deregister(&self, request: Request<DeregisterRequest>) -> RpcResult<DeregisterResponse> {
         let caller = Principal::of(&request)?;
         let (subject, _) = caller.node_and_key()?;
-        let (id, context) = (request_id(&request.get_ref().request_id)?, &self.context);
+        let context = &self.context;
         let decide = |state: &State| {
             let Some(node) = state.node(subject.node) else {
                 return Ok(None);
@@ -186,7 +210,7 @@ impl Dispatcher for DispatcherService {
                 changes: removal::remove_node(state, subject.node, context.now_ms()),
             }))
         };
-        let index = context.change(&caller.actor, id, decide).await?;
+        let index = self.commit(&caller, decide).await?;
         if index.is_some() {
             tracing::info!(target: "audit", node = %subject.node, "this worker left the cluster");
         }

@@ -174,6 +174,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |ground| workers::flood_of_reports(ground).boxed_local(),
     },
     AttackCase {
+        name: "flood-of-announcements",
+        attack: "floods a manager with announcements of a restart",
+        capabilities: JOIN_TOKEN,
+        expected: Coded(Code::Busy),
+        slow: false,
+        run: |ground| workers::flood_of_announcements(ground).boxed_local(),
+    },
+    AttackCase {
         name: "wrong-clock",
         attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
         capabilities: "the last key of a demoted manager",

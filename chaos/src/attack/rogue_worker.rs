@@ -11,8 +11,8 @@ use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{
-    CertifyTasksRequest, EnrollRequest, EnrollResponse, Heartbeat, LogUp, NodeDescription, Role, SessionDown,
-    SessionHello, SessionUp, TaskKey,
+    AnnounceRestartRequest, CertifyTasksRequest, EnrollRequest, EnrollResponse, Heartbeat, LogUp,
+    NodeDescription, Role, SessionDown, SessionHello, SessionUp, TaskKey,
 };
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -107,6 +107,12 @@ impl Session {
         let mut response = self.client.certify_tasks(request).await?.into_inner();
         let certificate = response.certificates.pop().ok_or(Rejection::TimedOut)?;
         Ok((certificate, response.issuers))
+    }
+
+    /// Announces a restart, which makes the manager write the node's record.
+    pub(super) async fn announce_restart(&mut self) -> Result<(), Rejection> {
+        self.client.announce_restart(AnnounceRestartRequest {}).await?;
+        Ok(())
     }
 
     /// Sends lines in response to a log request.

@@ -247,6 +247,24 @@ pub(super) async fn flood_of_reports(ground: &mut AttackFixture) -> AttackResult
     })
 }
 
+/// Announces restarts until the manager rejects one.
+pub(super) async fn flood_of_announcements(ground: &mut AttackFixture) -> AttackResult {
+    /// Several times the burst that the rate limit allows.
+    const ANNOUNCEMENTS: usize = 2_000;
+    let joined = RogueWorker::join(ground, "restarter", NodeDescription::default()).await?;
+    let worker = joined.context("a worker with a valid join token was rejected")?;
+    let session = Session::open(ground.address(), &worker.identity, NodeDescription::default()).await;
+    let mut session = session.context("the rogue worker's session was rejected")?;
+    for _ in 0..ANNOUNCEMENTS {
+        if let Err(rejection) = session.announce_restart().await {
+            return Ok(Outcome::Blocked(rejection));
+        }
+    }
+    Ok(Outcome::Succeeded(format!(
+        "a manager accepted {ANNOUNCEMENTS} announcements"
+    )))
+}
+
 /// Returns a report that differs from the previous one in every field that can change.
 fn report(task: &Task, number: u64) -> TaskReport {
     TaskReport {

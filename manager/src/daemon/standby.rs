@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
 use bulkhead_identity::peers::manager_directory::ManagerDirectory;
-use bulkhead_identity::platform::environment::random;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::{Bundle, UnlockKey};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -110,14 +109,7 @@ impl Standby {
     pub(super) async fn withdraw(&self) -> Result<(), Status> {
         let mut last = Status::unavailable("no manager responded");
         for (attempt, manager) in self.managers().await.into_iter().enumerate() {
-            let random = random::<16>(&*self.machine.entropy);
-            let request_id = random.map_err(|_| Status::internal("no random bytes"))?.to_vec();
-            match timeout(
-                RPC_TIMEOUT,
-                client(manager).deregister(DeregisterRequest { request_id }),
-            )
-            .await
-            {
+            match timeout(RPC_TIMEOUT, client(manager).deregister(DeregisterRequest {})).await {
                 Ok(Ok(_)) => return Ok(()),
                 // The node is no longer listed, so an earlier attempt succeeded and its response was lost.
                 Ok(Err(status)) if attempt > 0 && status.code() == tonic::Code::PermissionDenied => {

@@ -44,6 +44,15 @@ impl ReportRateLimiter {
         let used = self.0.entry(worker).or_insert(now);
         *used += refill_time(bytes as u64);
     }
+
+    /// Charges one commit to a worker's budget. Returns `false`, and charges nothing, if the worker must wait.
+    pub(super) fn try_charge_commit(&mut self, worker: NodeId, now: Duration) -> bool {
+        let is_allowed = self.wait(worker, now).is_zero();
+        if is_allowed {
+            self.spend(worker, COMMIT_OVERHEAD_BYTES, now);
+        }
+        is_allowed
+    }
 }
 
 /// Returns the time needed to refill a budget of `bytes`.

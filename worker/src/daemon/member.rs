@@ -210,13 +210,11 @@ async fn report_first_session(member: Arc<Member>, steps: ProgressSender) {
 /// Tells the managers that this worker exits and leaves its tasks running, so that they wait longer for it.
 pub(super) async fn announce_restart(member: &Member) {
     let connection = member.connected.borrow().clone();
-    let (Some(connection), Ok(request_id)) = (connection, random::<16>(&*member.node.entropy)) else {
+    let Some(connection) = connection else {
         return;
     };
     let mut client = DispatcherClient::new(connection.channel);
-    let request = client.announce_restart(wire::AnnounceRestartRequest {
-        request_id: request_id.into(),
-    });
+    let request = client.announce_restart(wire::AnnounceRestartRequest {});
     let response = timeout(ANNOUNCE_TIMEOUT, request).await;
     if let Err(error) = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))) {
         tracing::warn!(%error, "could not announce the restart; this worker must reconnect within the node timeout");
@@ -240,10 +238,7 @@ async fn deregister(member: &Member) -> Result<(), Status> {
         .as_ref()
         .map(|session| session.channel.clone());
     let mut client = DispatcherClient::new(channel.ok_or_else(unreachable_error)?);
-    let request_id = random::<16>(&*member.node.entropy)
-        .map_err(|_| unreachable_error())?
-        .into();
-    let request = client.deregister(wire::DeregisterRequest { request_id });
+    let request = client.deregister(wire::DeregisterRequest {});
     let response = timeout(LEAVE_TIMEOUT, request)
         .await
         .map_err(|_| unreachable_error())?;

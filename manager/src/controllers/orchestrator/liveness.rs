@@ -121,19 +121,19 @@ impl FailureDetector {
     /// verdict again. After the commit, the caller drops the node with [`retain`](Self::retain).
     ///
     /// A worker for which `is_restarting` is true gets more time, because its tasks keep running while it restarts.
-    pub(crate) fn verdict(
-        &self,
-        now: Duration,
-        is_restarting: impl Fn(NodeId) -> bool + Copy,
-    ) -> LivenessVerdict {
+    pub(crate) fn verdict(&self, now: Duration, is_restarting: impl Fn(NodeId) -> bool) -> LivenessVerdict {
         let live = self.deadlines.len();
         let extension = self.timeout * RESTART_EXTENSION_TIMEOUTS;
         let silent_by = |at: Duration| {
-            self.deadlines.iter().filter(move |(node, deadline)| {
-                **deadline <= at && (**deadline + extension <= at || !is_restarting(**node))
-            })
+            self.deadlines
+                .iter()
+                .filter(move |(_, deadline)| **deadline <= at)
         };
-        let down: BTreeSet<_> = silent_by(now).map(|(node, _)| *node).collect();
+        let down: BTreeSet<_> = silent_by(now)
+            .filter(|(node, deadline)| **deadline + extension <= now || !is_restarting(**node))
+            .map(|(node, _)| *node)
+            .collect();
+        // Restarting workers count too, so that their announcements cannot hide a mass failure.
         let expiring = silent_by(now + FREEZE_WINDOW).count();
         if !down.is_empty() && expiring > FREEZE_THRESHOLD_COUNT.max(live * FREEZE_THRESHOLD_PERCENT / 100) {
             return LivenessVerdict::Frozen {
@@ -275,6 +275,20 @@ mod tests {
         let verdict = |at_ms| liveness.verdict(millis(at_ms), |node| node == id(0));
         assert_eq!(verdict(17_499), LivenessVerdict::Down([id(1)].into()));
         assert_eq!(verdict(17_500), LivenessVerdict::Down([id(0), id(1)].into()));
+    }
+
+    #[test]
+    fn restarting_workers_count_toward_a_mass_failure() {
+        let mut liveness = with_workers(10);
+        for number in 0..10 {
+            let at = if number < 6 { 10_000 } else { 20_000 };
+            liveness.record_heartbeat(id(number), Duration::ZERO, millis(at));
+        }
+        let verdict = liveness.verdict(millis(12_500), |node| (0..3).any(|number| node == id(number)));
+        assert!(
+            matches!(verdict, LivenessVerdict::Frozen { expiring: 6, .. }),
+            "{verdict:?}"
+        );
     }
 
     #[test]
