@@ -48,7 +48,7 @@ pub(crate) enum ClusterCommand {
     Join(join::ClusterJoinArgs),
     /// Remove this server, or the daemon at --socket, from its cluster
     Leave {
-        /// Leave even if the cluster cannot be notified or would lose its quorum
+        /// Kill running tasks, and leave even if the cluster cannot be notified or would lose its quorum
         #[arg(long)]
         force: bool,
     },
@@ -300,10 +300,14 @@ async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
     if daemons.is_empty() {
         daemons.push(app.connect_daemon()?);
     }
+    let mut result = Ok(());
     for daemon in daemons {
-        leave_with(&daemon, force, app).await?;
+        // With --force, the manager must delete its keys even if the worker reports an error.
+        if force || result.is_ok() {
+            result = result.and(leave_with(&daemon, force, app).await);
+        }
     }
-    Ok(())
+    result
 }
 
 async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), CliError> {

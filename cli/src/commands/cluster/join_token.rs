@@ -294,7 +294,7 @@ pub(super) async fn write_files(
     Ok(())
 }
 
-/// Writes a token to the file `join token` in a directory, readable only by its owner. The file appears
+/// Writes a token to the file `token` in a directory, readable only by its owner. The file appears
 /// atomically, because a daemon may be polling for it.
 fn write_file(directory: &Path, join_token: &str) -> Result<(), CliError> {
     let path = directory.join("token");
