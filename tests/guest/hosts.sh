@@ -143,7 +143,7 @@ install_package() {
         fail "the installation started or enabled a unit on $1"
 }
 
-# Runs a command that must fail with an error code, and shows the error: expect_error GUEST CODE COMMAND
+# Runs a command that must fail with a given error code or text, and shows the error: expect_error GUEST ERROR COMMAND
 expect_error() {
     local output
     ! output=$(on -n "$1" "$3" 2>&1) || fail "this command succeeded on $1: ${3%%BULKHEAD-1-*}"
@@ -281,7 +281,7 @@ phase_purge() {
 phase_bad_input() {
     local token expired_token
     for_each_guest install_package
-    expect_error server1 BH-E0124 "echo 5.10.0 >/tmp/release &&
+    expect_error server1 "Linux 5.10.0 is not supported" "echo 5.10.0 >/tmp/release &&
         unshare --mount sh -c 'mount --bind /tmp/release /proc/sys/kernel/osrelease && bulkhead init'"
     interrupt_until_done server1 INT "bulkhead init"
     on -n server1 'systemctl stop bulkhead-manager && bulkhead init --quiet'
@@ -295,7 +295,7 @@ phase_bad_input() {
     expect_error server2 BH-E0082 "bulkhead join $expired_token"
     expect_error server2 BH-E0062 "bulkhead join --name server1 $token"
     on server1 ip rule add to "$(guest_address server2)" ipproto 6 sport 7443 blackhole
-    expect_error server2 BH-E0124 "bulkhead join $token"
+    expect_error server2 "manager path" "bulkhead join $token"
     on server1 ip rule delete to "$(guest_address server2)" ipproto 6 sport 7443 blackhole
     interrupt_until_done server2 INT "bulkhead join $token"
     interrupt_until_done server3 KILL "bulkhead join $token"
@@ -311,7 +311,7 @@ on_laptop() {
 
 # The host side of the network acts as the laptop.
 phase_ssh() {
-    local laptop=$state/laptop block
+    local laptop=$state/laptop block output
     rm -rf "$laptop"
     dpkg-deb --extract "$deb" "$laptop"
     cp "$deb" "$laptop/"
@@ -322,7 +322,8 @@ phase_ssh() {
 
     on -n server3 bulkhead cluster leave --yes
     on_laptop "bulkhead node add --role worker root@server3"
-    ! on_laptop "bulkhead node promote --ssh root@server2 server3" || fail "a node was promoted on another machine"
+    ! output=$(on_laptop "bulkhead node promote --ssh root@server2 server3" 2>&1) || fail "a node was promoted on another machine"
+    [[ $output == *"does not run the worker of node server3"* ]] || fail "unexpected error: $output"
     on_laptop "bulkhead node promote --ssh root@server3 server3"
     wait_for "all nodes are ready" nodes_are_ready 3
     pass "a manager leaves, joins as a worker, and is promoted with one command"
