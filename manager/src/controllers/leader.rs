@@ -109,15 +109,8 @@ impl Leader<'_> {
                 let tracked = state.node(node).filter(|record| record.role() != Role::Manager);
                 tracked.is_some_and(|record| record.status() != NodeStatus::Down || alive.contains(&node))
             });
-            let verdict = liveness.verdict(now, |node| {
-                // A host that shuts down is not ready, and has stopped its tasks.
-                let ready = state
-                    .node(node)
-                    .filter(|record| record.status() == NodeStatus::Ready);
-                ready
-                    .and_then(|record| record.session.as_ref())
-                    .is_some_and(|session| session.restarting)
-            });
+            restarting_workers(&state).for_each(|node| liveness.record_restart(node, now));
+            let verdict = liveness.verdict(now);
             if let (LivenessVerdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
                 tracing::warn!(
                     ?silent,
@@ -225,6 +218,15 @@ fn ready_workers(state: &State) -> Vec<NodeId> {
         .filter(|node| matches!(node.role(), Role::Worker | Role::Standby));
     let ready = tracked.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
     ready.filter_map(|node| node.id[..].try_into().ok()).collect()
+}
+
+/// Returns the workers that have announced a restart. A host that shuts down is not ready, and has stopped its tasks.
+fn restarting_workers(state: &State) -> impl Iterator<Item = NodeId> {
+    state
+        .nodes()
+        .filter(|node| node.status() == NodeStatus::Ready)
+        .filter(|node| node.session.as_ref().is_some_and(|session| session.restarting))
+        .filter_map(|node| node.id[..].try_into().ok())
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ mod tests {
 
     fn down(heartbeats: &WorkerHeartbeats, liveness: &mut FailureDetector, ms: u64) -> Vec<NodeId> {
         heartbeats.feed(liveness, at(ms));
-        match liveness.verdict(at(ms), |_| false) {
+        match liveness.verdict(at(ms)) {
             LivenessVerdict::Down(down) => down.into_iter().collect(),
             frozen => panic!("{frozen:?}"),
         }

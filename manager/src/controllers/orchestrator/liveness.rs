@@ -35,6 +35,8 @@ pub(crate) struct FailureDetector {
     deadlines: BTreeMap<NodeId, Duration>,
     /// Workers from which this leader has not seen a heartbeat yet.
     awaited: BTreeSet<NodeId>,
+    /// When each worker was last seen with an announced restart.
+    restarting: BTreeMap<NodeId, Duration>,
     /// End of the period in which other managers may still be reporting to the previous leader.
     grace_until: Duration,
 }
@@ -75,6 +77,7 @@ impl FailureDetector {
             timeout,
             awaited: deadlines.keys().copied().collect(),
             deadlines,
+            restarting: BTreeMap::new(),
             grace_until: known_by,
         }
     }
@@ -97,6 +100,14 @@ impl FailureDetector {
         *known = (*known).max(deadline);
     }
 
+    /// Records that a worker has an announced restart at `now`. Its tasks keep running, so it gets more time.
+    ///
+    /// The record counts for one node timeout. A new session clears the announcement before its first heartbeat
+    /// reaches the leader, and the worker must not be marked as down in between.
+    pub(crate) fn record_restart(&mut self, node: NodeId, now: Duration) {
+        self.restarting.insert(node, now);
+    }
+
     /// Extends the deadlines of workers whose reporting manager was lost, so that they can reconnect to
     /// another one.
     ///
@@ -115,13 +126,18 @@ impl FailureDetector {
     pub(crate) fn retain(&mut self, mut expected: impl FnMut(NodeId) -> bool) {
         self.deadlines.retain(|node, _| expected(*node));
         self.awaited.retain(|node| self.deadlines.contains_key(node));
+        self.restarting
+            .retain(|node, _| self.deadlines.contains_key(node));
     }
 
     /// Returns the workers that are down at `now`. Has no side effects, so a failed commit yields the same
     /// verdict again. After the commit, the caller drops the node with [`retain`](Self::retain).
-    ///
-    /// A worker for which `is_restarting` is true gets more time, because its tasks keep running while it restarts.
-    pub(crate) fn verdict(&self, now: Duration, is_restarting: impl Fn(NodeId) -> bool) -> LivenessVerdict {
+    pub(crate) fn verdict(&self, now: Duration) -> LivenessVerdict {
+        let is_restarting = |node| {
+            self.restarting
+                .get(node)
+                .is_some_and(|seen| now < *seen + self.timeout)
+        };
         let live = self.deadlines.len();
         let extension = self.timeout * RESTART_EXTENSION_TIMEOUTS;
         let silent_by = |at: Duration| {
@@ -130,7 +146,7 @@ impl FailureDetector {
                 .filter(move |(_, deadline)| **deadline <= at)
         };
         let down: BTreeSet<_> = silent_by(now)
-            .filter(|(node, deadline)| **deadline + extension <= now || !is_restarting(**node))
+            .filter(|(node, deadline)| **deadline + extension <= now || !is_restarting(*node))
             .map(|(node, _)| *node)
             .collect();
         // Restarting workers count too, so that their announcements cannot hide a mass failure.
@@ -226,7 +242,7 @@ mod tests {
     fn check(liveness: &FailureDetector, after_ms: u64, down: &[u8]) {
         let expected = LivenessVerdict::Down(down.iter().map(|&number| id(number)).collect());
         assert_eq!(
-            liveness.verdict(millis(after_ms), |_| false),
+            liveness.verdict(millis(after_ms)),
             expected,
             "{after_ms} ms after the start"
         );
@@ -239,7 +255,7 @@ mod tests {
             live,
             silent: silent.iter().map(|&number| id(number)).collect(),
         };
-        assert_eq!(liveness.verdict(millis(2_500), |_| false), expected);
+        assert_eq!(liveness.verdict(millis(2_500)), expected);
     }
 
     #[test]
@@ -272,9 +288,19 @@ mod tests {
         for number in 0..2 {
             liveness.record_heartbeat(id(number), Duration::ZERO, millis(10_000));
         }
-        let verdict = |at_ms| liveness.verdict(millis(at_ms), |node| node == id(0));
-        assert_eq!(verdict(17_499), LivenessVerdict::Down([id(1)].into()));
-        assert_eq!(verdict(17_500), LivenessVerdict::Down([id(0), id(1)].into()));
+        liveness.record_restart(id(0), millis(17_499));
+        check(&liveness, 17_499, &[1]);
+        check(&liveness, 17_500, &[0, 1]);
+    }
+
+    #[test]
+    fn restarted_worker_stays_up_until_its_first_heartbeat_arrives() {
+        let mut liveness = with_workers(1);
+        liveness.record_heartbeat(id(0), Duration::ZERO, millis(10_000));
+        // The new session clears the announcement after the ordinary deadline.
+        liveness.record_restart(id(0), millis(13_000));
+        check(&liveness, 13_250, &[]);
+        check(&liveness, 15_500, &[0]);
     }
 
     #[test]
@@ -284,7 +310,8 @@ mod tests {
             let at = if number < 6 { 10_000 } else { 20_000 };
             liveness.record_heartbeat(id(number), Duration::ZERO, millis(at));
         }
-        let verdict = liveness.verdict(millis(12_500), |node| (0..3).any(|number| node == id(number)));
+        (0..3).for_each(|number| liveness.record_restart(id(number), millis(12_500)));
+        let verdict = liveness.verdict(millis(12_500));
         assert!(
             matches!(verdict, LivenessVerdict::Frozen { expiring: 6, .. }),
             "{verdict:?}"
