@@ -302,12 +302,13 @@ impl Joiner<'_> {
         }
     }
 
-    /// Validates a response. The certificate must be for our key, our role and the token's cluster, and the
-    /// roots must include the one that the token names.
+    /// Validates a response. The certificate must be for our key, our role and the token's cluster.
+    ///
+    /// The roots need not include the one that the token names, because a rotation can end during the request.
+    /// They came from a manager that was authenticated with that root.
     fn accept(&self, verified: VerifiedResponse) -> Result<Enrolled, JoinError> {
         let address = verified.address;
         let response = verified.response;
-        let named = verified.bundle.ders();
         let unusable = |what: &str| {
             let message = format!("the manager at {address} returned an unusable certificate: {what}");
             let hint = "the manager may run another version; check its log before joining again, because the join \
@@ -315,10 +316,8 @@ impl Joiner<'_> {
             JoinError::Final(failure(Code::JoinFailed, message, hint))
         };
         let bundle = Bundle::from_ders(response.roots).map_err(|error| unusable(&error.to_string()))?;
-        if !bundle.ders().iter().any(|root| named.contains(root)) {
-            return Err(unusable(
-                "its roots do not include the one that the join token names",
-            ));
+        if bundle.cluster() != verified.bundle.cluster() {
+            return Err(unusable("its roots belong to another cluster"));
         }
         let certificate = bundle.verify_at(&response.certificate, &[], self.clock.now_ms());
         let certificate = certificate.map_err(|error| unusable(&error.to_string()))?;

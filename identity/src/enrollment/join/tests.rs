@@ -20,6 +20,8 @@ use crate::{Authority, Identity};
 #[derive(Clone)]
 struct FakeManager {
     authority: Arc<Authority>,
+    /// The root that signs the new node's certificate. It differs from `authority` after a rotation.
+    issuer: Arc<Authority>,
     role: Role,
     clock_ahead_ms: i64,
     refusal: Option<(tonic::Code, Code)>,
@@ -67,10 +69,10 @@ impl Service for FakeManager {
         let end = now_ms() + HOUR_MS;
         Ok(Response::new(EnrollResponse {
             certificate: self
-                .authority
+                .issuer
                 .issue(&subject(self.role, 9), &key, now_ms(), end)
                 .expect("a leaf"),
-            roots: vec![self.authority.root_der().to_vec()],
+            roots: vec![self.issuer.root_der().to_vec()],
             member_id: if self.role == Role::Manager { 7 } else { 0 },
             name: "n9".into(),
             ..Default::default()
@@ -96,6 +98,7 @@ impl FakeManager {
     fn new(role: Role) -> Self {
         let (authority, requests) = (Arc::new(authority()), Arc::default());
         Self {
+            issuer: Arc::clone(&authority),
             authority,
             role,
             clock_ahead_ms: 0,
@@ -153,6 +156,16 @@ async fn join(addresses: &[&str], join_token: JoinToken) -> (Result<Enrolled, Jo
         steps.push(step);
     }
     (outcome, steps)
+}
+
+#[tokio::test]
+async fn join_succeeds_if_a_rotation_ends_during_the_request() {
+    let mut manager = FakeManager::new(Role::Worker);
+    manager.issuer = Arc::new(authority());
+    let (address, _server) = manager.serve().await;
+    let (outcome, _) = join(&[&address], manager.join_token()).await;
+    let roots = outcome.expect("joined").credentials.bundle;
+    assert_eq!(roots.ders(), [manager.issuer.root_der()]);
 }
 
 #[tokio::test]
