@@ -20,7 +20,7 @@ mod rogue_worker;
 mod unauthenticated;
 mod workers;
 
-use bulkhead_lab::TestClusterConfig;
+use bulkhead_harness::TestClusterConfig;
 
 pub(crate) use catalog::{ATTACKS, AttackCase};
 pub(crate) use denial::Rejection;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bulkhead_lab::client::{Control, ManagerClients, new_id, secret};
+use bulkhead_harness::client::{Control, ManagerClients, new_id, secret};
 use bulkhead_proto::wire::{
     Availability, ChangeResponse, CreateServiceRequest, Kind, Label, ListRequest, RemoveRequest,
     RotateRootRequest, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_lab::{Network, TestClusterConfig};
+use bulkhead_harness::{Network, TestClusterConfig};
 use clap::{Parser, Subcommand};
 
 use crate::live::{DIRECTORY, clean_up};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_lab::client::{Control, ManagerClients};
-use bulkhead_lab::{nodes, status};
+use bulkhead_harness::client::{Control, ManagerClients};
+use bulkhead_harness::{nodes, status};
 use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Node, NodeStatus, Role, Task, TaskState};
 use tokio::time::timeout;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bulkhead_lab::claims_of;
+use bulkhead_harness::claims_of;
 
 /// The resources that must be removed with a cluster.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ mod spawned;
 mod wait;
 
 pub use answer::CommandOutput;
-pub use bulkhead_lab::scan::{Finding, Needles, search_files, search_memory};
+pub use bulkhead_harness::scan::{Finding, Needles, search_files, search_memory};
 pub use follow::OutputFollower;
 pub use isolation::{TestSlot, installed, may_run};
 pub use lab::{TestCluster, bin_dir, get, text};

@@ -1,10 +1,10 @@
 //! Attacks on Raft. Any peer that is admitted there can lead the cluster, or halt it permanently.
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{new_id, poll_until};
 use bulkhead_identity::keys::key_file::KeyFile;
 use bulkhead_identity::x509::csr::public_key;
 use bulkhead_identity::{Key, Subject};
-use bulkhead_lab::client::{new_id, poll_until};
 use bulkhead_proto::wire::{
     AppendEntries, EntryId, JoinToken, Kind, ListItem, ListRequest, LogEntry, MemberStatus, Role as WireRole,
     Transaction, Watermark,

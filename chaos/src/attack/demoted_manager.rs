@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{new_id, poll_until};
+use bulkhead_harness::clock;
 use bulkhead_identity::platform::local;
-use bulkhead_lab::client::{new_id, poll_until};
-use bulkhead_lab::clock;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};

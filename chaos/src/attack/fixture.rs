@@ -6,10 +6,12 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{
+    Control, ManagerClients, create, new_id, poll_until, retry_unavailable, secret,
+};
+use bulkhead_harness::{Machine, TestCluster, TestClusterConfig, nodes, status};
 use bulkhead_identity::Authority;
 use bulkhead_identity::keys::key_file::KeyFile;
-use bulkhead_lab::client::{Control, ManagerClients, create, new_id, poll_until, retry_unavailable, secret};
-use bulkhead_lab::{Machine, TestCluster, TestClusterConfig, nodes, status};
 use bulkhead_proto::wire::{
     ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
     RotateRootRequest, RotationPhase, Task,

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::poll_until;
+use bulkhead_harness::client::poll_until;
 use bulkhead_proto::Code;
 use tokio::process::Command;
 
@@ -65,7 +65,7 @@ pub(super) async fn world_writable_directory(ground: &mut AttackFixture) -> Atta
     )
     .await?;
     let _ = launcher.kill().await; // it may have exited already
-    bulkhead_lab::remove_cgroups(&data);
+    bulkhead_harness::remove_cgroups(&data);
     Ok(match mode() {
         Ok(mode) if mode & 0o002 != 0 => {
             Outcome::Succeeded(format!("the worker's directory was created with mode {mode:o}"))

@@ -6,10 +6,10 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_harness::client::poll_until;
+use bulkhead_harness::nodes;
 use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::{Identity, tls};
-use bulkhead_lab::client::poll_until;
-use bulkhead_lab::nodes;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;

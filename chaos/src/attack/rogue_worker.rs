@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use bulkhead_harness::client::new_id;
 use bulkhead_identity::Key;
 use bulkhead_identity::enrollment::join_token::JoinToken;
-use bulkhead_lab::client::new_id;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;

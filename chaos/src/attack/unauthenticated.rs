@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{new_id, poll_until};
+use bulkhead_harness::{descriptors, status};
 use bulkhead_identity::Key;
 use bulkhead_identity::enrollment::join_token::JoinToken;
-use bulkhead_lab::client::{new_id, poll_until};
-use bulkhead_lab::{descriptors, status};
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use futures::StreamExt as _;
 use tokio::io::AsyncReadExt as _;

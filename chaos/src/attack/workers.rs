@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{new_id, retry_unavailable};
+use bulkhead_harness::nodes;
 use bulkhead_identity::Key;
 use bulkhead_identity::x509::workload::{self, Issuers, Svid, Workload};
-use bulkhead_lab::client::{new_id, retry_unavailable};
-use bulkhead_lab::nodes;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{

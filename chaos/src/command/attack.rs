@@ -1,6 +1,6 @@
 //! `bulkhead-chaos attack`: runs the attacks and prints how each was blocked.
 
-use bulkhead_lab::Network;
+use bulkhead_harness::Network;
 use serde_json::json;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};

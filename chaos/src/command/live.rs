@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::Network;
-use bulkhead_lab::namespace::Switch;
+use bulkhead_harness::Network;
+use bulkhead_harness::namespace::Switch;
 
 use super::{Directories, minutes, nodes, runtime};
 use crate::live::{self, Campaign, ClusterKind, ClusterSize, Plan, Scenario, validate_targets};

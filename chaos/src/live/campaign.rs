@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use bulkhead_lab::capture::Capture;
-use bulkhead_lab::client::ManagerClients;
-use bulkhead_lab::{claims_of, status, system};
+use bulkhead_harness::capture::Capture;
+use bulkhead_harness::client::ManagerClients;
+use bulkhead_harness::{claims_of, status, system};
 use bulkhead_proto::wire::Kind;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};

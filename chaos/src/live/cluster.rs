@@ -7,9 +7,9 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_lab::client::{Control, ManagerClients, Operator};
-use bulkhead_lab::namespace::{Namespace, OWN_ADDRESS};
-use bulkhead_lab::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
+use bulkhead_harness::client::{Control, ManagerClients, Operator};
+use bulkhead_harness::namespace::{Namespace, OWN_ADDRESS};
+use bulkhead_harness::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
 use serde::Serialize;

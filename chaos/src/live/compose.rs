@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::{Operator, poll_until};
-use bulkhead_lab::tool;
+use bulkhead_harness::client::{Operator, poll_until};
+use bulkhead_harness::tool;
 use serde_json::Value;
 
 use super::cluster::{Backend, Cluster, Node};

@@ -8,8 +8,8 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use bulkhead_lab::client::Operator;
-use bulkhead_lab::{nodes, system, tool};
+use bulkhead_harness::client::Operator;
+use bulkhead_harness::{nodes, system, tool};
 use bulkhead_proto::wire::{self, Role};
 use serde_json::Value;
 

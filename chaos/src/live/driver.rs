@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::Control;
-use bulkhead_lab::{PORT, clock, descriptors, send_signal, system};
+use bulkhead_harness::client::Control;
+use bulkhead_harness::{PORT, clock, descriptors, send_signal, system};
 use bulkhead_proto::wire::Availability;
 use nix::sys::signal::Signal;
 use tokio::net::TcpListener;
@@ -427,7 +427,7 @@ impl<'a> Driver<'a> {
         let names = self.cluster.names(0..self.cluster.nodes.len());
         for at in 0..managers {
             let mut control = self.client.managers.control(at)?;
-            let status = match timeout(RPC_TIMEOUT, bulkhead_lab::status(&mut control)).await {
+            let status = match timeout(RPC_TIMEOUT, bulkhead_harness::status(&mut control)).await {
                 Ok(Ok(status)) if !status.stale => status,
                 _ => continue,
             };

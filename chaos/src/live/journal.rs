@@ -8,8 +8,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use bulkhead_lab::namespace::Namespace;
-use bulkhead_lab::{clock, descriptors, remove_cgroups, remove_claims, send_signal, system, tool};
+use bulkhead_harness::namespace::Namespace;
+use bulkhead_harness::{clock, descriptors, remove_cgroups, remove_claims, send_signal, system, tool};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use bulkhead_lab::capture::CaptureSummary;
+use bulkhead_harness::capture::CaptureSummary;
 use serde::Serialize;
 
 use super::cluster::Node;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
-use bulkhead_lab::PORT;
+use bulkhead_harness::PORT;
 
 /// The packet loss rate of the `loss` fault.
 const LOST_PERCENT: u32 = 20;

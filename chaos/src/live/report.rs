@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use bulkhead_lab::capture::CaptureSummary;
+use bulkhead_harness::capture::CaptureSummary;
 use serde::Serialize;
 
 use super::campaign::Campaign;

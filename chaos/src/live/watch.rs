@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_lab::client::ManagerClients;
-use bulkhead_lab::{status, system};
+use bulkhead_harness::client::ManagerClients;
+use bulkhead_harness::{status, system};
 use bulkhead_proto::wire::{ClusterStatus, ListItem, Task};
 use data_encoding::HEXLOWER;
 use tokio::time::sleep;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::retry_unavailable;
-use bulkhead_lab::{nodes, pack_probe};
+use bulkhead_harness::client::retry_unavailable;
+use bulkhead_harness::{nodes, pack_probe};
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
     Constraint, Kind, ListItem, ListRequest, PublishedPort, Resources, Secret, SecretReference, ServiceSpec,

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_harness::client::{Control, ManagerClients, Operator, new_id};
+use bulkhead_harness::{nodes, status};
 use bulkhead_identity::platform::local;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
-use bulkhead_lab::client::{Control, ManagerClients, Operator, new_id};
-use bulkhead_lab::{nodes, status};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;

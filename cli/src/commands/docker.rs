@@ -12,7 +12,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_docker::{
+use bulkhead_docker_api::{
     ApiError, Body, ClusterReader, Query, find_by_selector, handle_get, json_body, kind_for_segment,
     path_segments, serve, url_decode, view,
 };

@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::load::RequestSender;
-use bulkhead_lab::client::{new_id, poll_until};
+use bulkhead_harness::client::{new_id, poll_until};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct PutRequest {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use bulkhead_harness::client::{Control, poll_until};
+use bulkhead_harness::{TestCluster, WAIT_TIMEOUT, status};
 use bulkhead_identity::platform::local;
-use bulkhead_lab::client::{Control, poll_until};
-use bulkhead_lab::{TestCluster, WAIT_TIMEOUT, status};
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{GetLocalStatusRequest, Role};
 use tokio::time::Instant;

@@ -24,13 +24,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_simulated::{SimulatedWorker, join_all};
+use bulkhead_simulated_worker::{SimulatedWorker, join_all};
 use clap::ValueEnum;
 use tokio::time::timeout;
 
 use crate::report::{Report, Row};
 use crate::system::BackgroundLoad;
-use bulkhead_lab::{Network, TestCluster, TestClusterConfig};
+use bulkhead_harness::{Network, TestCluster, TestClusterConfig};
 
 /// The time allowed for a simulated worker to open its session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);

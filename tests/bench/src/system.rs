@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::system::{TICK, stat, status_field, tree};
+use bulkhead_harness::system::{TICK, stat, status_field, tree};
 use serde::Serialize;
 use tokio::time::Instant;
 

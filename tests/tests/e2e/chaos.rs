@@ -93,7 +93,7 @@ fn cleanup_reverts_changes_of_killed_driver() {
             let line = String::from_utf8_lossy(&line).into_owned();
             line.contains("bulkhead-manager") && line.contains(&text)
         };
-        bulkhead_lab::system::processes()
+        bulkhead_harness::system::processes()
             .iter()
             .filter(|pid| is_manager(pid))
             .count()
@@ -105,7 +105,7 @@ fn cleanup_reverts_changes_of_killed_driver() {
     };
     let mut tasks = Vec::new();
     eventually("two tasks are paused", || {
-        tasks = bulkhead_lab::supervisors(directory.path());
+        tasks = bulkhead_harness::supervisors(directory.path());
         match (tasks.len(), tasks.iter().all(is_stopped)) {
             (2, true) => Ok(()),
             _ => Err(format!("{tasks:?}")),
@@ -122,14 +122,14 @@ fn cleanup_reverts_changes_of_killed_driver() {
     eventually("nothing runs", || {
         let tasks = tasks
             .iter()
-            .filter(|pid| bulkhead_lab::system::started(**pid).is_some());
+            .filter(|pid| bulkhead_harness::system::started(**pid).is_some());
         match (managers(), tasks.count()) {
             (0, 0) => Ok(()),
             left => Err(format!("still running: {left:?}")),
         }
     });
     assert_eq!(
-        bulkhead_lab::claims_of(directory.path()),
+        bulkhead_harness::claims_of(directory.path()),
         Vec::<std::path::PathBuf>::new()
     );
     let again = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
@@ -268,7 +268,7 @@ fn interrupted_run_reverts_its_faults() {
         let is = availability();
         is.contains("drain").then_some(()).ok_or(is)
     });
-    bulkhead_lab::send_signal(driver.0.id(), nix::sys::signal::Signal::SIGINT);
+    bulkhead_harness::send_signal(driver.0.id(), nix::sys::signal::Signal::SIGINT);
     let ended = driver.0.wait().expect("it ends");
     assert_eq!(ended.code(), Some(3), "an interrupted run has no verdict");
     assert!(availability().contains("active"), "{}", availability());

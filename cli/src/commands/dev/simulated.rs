@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
-use bulkhead_simulated::{SimulatedWorker, join_all};
+use bulkhead_simulated_worker::{SimulatedWorker, join_all};
 use clap::Args;
 use futures::future::try_join_all;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bulkhead_docker::{
+use bulkhead_docker_api::{
     ApiError, Body, ClusterReader as _, Query, json_body as json_text, kind_for_segment, path_segments,
     url_decode, view,
 };

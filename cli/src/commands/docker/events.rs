@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_docker::{Body, Query, view};
+use bulkhead_docker_api::{Body, Query, view};
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, WatchResponse, event::Change};
 use futures::StreamExt as _;

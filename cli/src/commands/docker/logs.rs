@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_docker::{Body, Query};
+use bulkhead_docker_api::{Body, Query};
 use bulkhead_proto::wire::{LogLine, LogsRequest, LogsResponse, Task};
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! Translates a Docker service spec into a stack file with that one service, so that the same validation
 //! rules and error messages apply.
 
-use bulkhead_docker::{find_by_selector, view};
+use bulkhead_docker_api::{find_by_selector, view};
 use bulkhead_proto::wire::{PublishedPort, ServiceSpec};
 use serde_json::{Map, Value, json};
 

@@ -1,6 +1,6 @@
 //! The keys of a service.
 
-use bulkhead_docker::view::{health_test, ulimit};
+use bulkhead_docker_api::view::{health_test, ulimit};
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::signal;
 use bulkhead_proto::wire::{

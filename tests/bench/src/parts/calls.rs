@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use super::work::{IMAGE, Watch, remove, service};
 use super::{Bench, connections};
 use crate::report::{Row, Unit};
-use bulkhead_lab::client::poll_until;
-use bulkhead_lab::nodes;
+use bulkhead_harness::client::poll_until;
+use bulkhead_harness::nodes;
 
 /// The host port on which the client task accepts measurement requests.
 const PORT: u16 = 18_080;

@@ -1,8 +1,8 @@
 //! Many concurrent idle connections, on nodes whose tasks have many upstreams.
 
 use anyhow::ensure;
-use bulkhead_lab::TestCluster;
-use bulkhead_lab::client::{Control, new_id};
+use bulkhead_harness::TestCluster;
+use bulkhead_harness::client::{Control, new_id};
 use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
 use bulkhead_proto::wire::{Kind, RemoveRequest, Upstream};
 

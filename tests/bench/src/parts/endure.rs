@@ -18,8 +18,8 @@ use super::{Bench, write};
 use crate::load::{Load, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::client::{create, new_id, secret};
-use bulkhead_lab::{TestCluster, status};
+use bulkhead_harness::client::{create, new_id, secret};
+use bulkhead_harness::{TestCluster, status};
 
 /// Enough clients to saturate the cluster.
 const CLIENTS: u32 = 64;

@@ -7,7 +7,7 @@ use super::Bench;
 use super::work::{IMAGE, Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
+use bulkhead_harness::TestCluster;
 
 /// The number of simulated workers. Their sessions and reports are real, but their tasks are not.
 const FLEET: usize = 1_000;

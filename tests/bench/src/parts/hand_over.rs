@@ -14,8 +14,8 @@ use super::Bench;
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
-use bulkhead_lab::client::{Control, create, secret};
+use bulkhead_harness::TestCluster;
+use bulkhead_harness::client::{Control, create, secret};
 
 /// Writes per second, in an open loop.
 const RATE: u64 = 1_000;

@@ -17,7 +17,7 @@ use super::work::{Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::peak_memory;
-use bulkhead_lab::TestCluster;
+use bulkhead_harness::TestCluster;
 
 const LAYERS: usize = 10;
 const FILES: usize = 200;

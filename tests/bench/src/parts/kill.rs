@@ -10,8 +10,8 @@ use super::Bench;
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
-use bulkhead_lab::client::{create, secret};
+use bulkhead_harness::TestCluster;
+use bulkhead_harness::client::{create, secret};
 
 /// The timeout of one attempt. A manager responds much sooner, even when there is no leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::TestCluster;
-use bulkhead_lab::client::Control;
+use bulkhead_harness::TestCluster;
+use bulkhead_harness::client::Control;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Kind, NodeStatus, Role, WatchRequest, WatchResponse, event::Change, object::Object as Any,
 };
-use bulkhead_simulated::SimulatedWorker;
+use bulkhead_simulated_worker::SimulatedWorker;
 use futures::future::try_join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{FetchBlobRequest, Kind, RemoveRequest};
-use bulkhead_simulated::SimulatedWorker;
+use bulkhead_simulated_worker::SimulatedWorker;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
@@ -13,7 +13,7 @@ use tonic::Code;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::client::new_id;
+use bulkhead_harness::client::new_id;
 
 /// Interval between polls of a manager that still serves the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -10,8 +10,8 @@ use tonic::transport::Channel;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
-use bulkhead_simulated::{SimulatedWorker, renew};
+use bulkhead_harness::TestCluster;
+use bulkhead_simulated_worker::{SimulatedWorker, renew};
 
 /// The number of simulated workers. Joining them takes most of the benchmark's time.
 const FLEET: usize = 1_000;

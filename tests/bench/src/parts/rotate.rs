@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
+use bulkhead_harness::TestCluster;
 
 /// Measures the duration of the command, which polls every 0.2 s until the previous root is removed. Uses its
 /// own cluster, because the rotation would invalidate the operator certificate that the other benchmarks use.

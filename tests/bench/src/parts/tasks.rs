@@ -11,7 +11,7 @@ use super::work::{IMAGE, Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{cpu_of, cpu_of_tree};
-use bulkhead_lab::{TestCluster, nodes};
+use bulkhead_harness::{TestCluster, nodes};
 
 const TASKS: u32 = 100;
 

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use super::Bench;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
+use bulkhead_harness::TestCluster;
 
 /// All daemons start concurrently, and join as soon as the first manager issues join tokens.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {

@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
-use bulkhead_lab::client::{Control, new_id, poll_until};
+use bulkhead_harness::client::{Control, new_id, poll_until};
 
 /// Far longer than tasks take to start or stop.
 const TASK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,8 +12,8 @@ use super::work::{IMAGE, Watch, is_running, remove, service, tasks};
 use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::TestCluster;
-use bulkhead_lab::client::poll_until;
+use bulkhead_harness::TestCluster;
+use bulkhead_harness::client::poll_until;
 
 const TASKS: u32 = 12;
 /// A new leader gives workers two extra seconds, so the measurement waits until the leader has been stable
@@ -70,7 +70,7 @@ async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Durati
     sleep(LEADER_SETTLE_TIME).await;
 
     let name = lab.workers[at].name.clone();
-    let nodes = bulkhead_lab::nodes(&mut control).await?;
+    let nodes = bulkhead_harness::nodes(&mut control).await?;
     let node = nodes
         .into_iter()
         .find(|node| node.name == name)
@@ -95,7 +95,7 @@ async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Durati
     Ok((took, started))
 }
 
-async fn running(control: &mut bulkhead_lab::client::Control) -> anyhow::Result<Vec<Task>> {
+async fn running(control: &mut bulkhead_harness::client::Control) -> anyhow::Result<Vec<Task>> {
     let all = tasks(control, "moves").await?;
     Ok(all.into_iter().filter(is_running).collect())
 }

@@ -14,8 +14,8 @@ use crate::load::{Load, RequestSender, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use crate::system::{BackgroundLoad, cpu_of};
-use bulkhead_lab::client::{Control, create, secret};
-use bulkhead_lab::{TestCluster, status};
+use bulkhead_harness::client::{Control, create, secret};
+use bulkhead_harness::{TestCluster, status};
 
 pub(super) const VALUE_BYTES: usize = 1_024;
 pub(super) const CONNECTIONS: usize = 16;

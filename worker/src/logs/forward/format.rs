@@ -1,7 +1,7 @@
 //! The formats of forwarded logs: syslog, JSON lines and OpenTelemetry.
 
 use super::LogSource;
-use bulkhead_docker::view::time;
+use bulkhead_docker_api::view::time;
 use bulkhead_proto::wire::LogLine;
 use serde_json::{Value, json};
 use std::sync::Arc;

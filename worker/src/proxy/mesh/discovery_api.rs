@@ -9,8 +9,8 @@ use super::address;
 use super::local_task::LocalTask;
 use super::routing_table::TaskRoutes;
 use crate::proxy::ipc::WorkerClient;
-use bulkhead_docker::view::{self, Addresses};
-use bulkhead_docker::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
+use bulkhead_docker_api::view::{self, Addresses};
+use bulkhead_docker_api::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::discovery_response::Answer;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
@@ -180,7 +180,7 @@ impl ClusterReader for TaskClusterView<'_> {
 
 /// Serves the discovery API on one connection. Each request uses the current routing table.
 pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
-    bulkhead_docker::serve(client, |request| handle_request(task, &permit, request)).await;
+    bulkhead_docker_api::serve(client, |request| handle_request(task, &permit, request)).await;
 }
 
 async fn handle_request(
