@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_identity::platform::environment::Clock;
+use bulkhead_platform::environment::Clock;
 
 use crate::check::Histories;
 use crate::counts::{Counter, Counts};

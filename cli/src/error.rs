@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 use std::path::Path;
 
-use bulkhead_identity::platform::local::{DialError, SocketError};
+use bulkhead_platform::unix_socket::{DialError, SocketError};
 use bulkhead_proto::HINT_KEY;
 use bulkhead_proto::text::printable;
 pub use bulkhead_proto::{Code, Exit};

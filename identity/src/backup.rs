@@ -26,7 +26,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::keys::recovery_key::{self, PublicKey, RecoveryKey};
-use crate::platform::environment::{Entropy, EntropyError};
+use bulkhead_platform::environment::{Entropy, EntropyError};
 
 const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
 /// The prefix that the magic has in all format versions.
@@ -342,7 +342,7 @@ impl<'k> Opener<'k> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
 
     fn key(n: u8) -> RecoveryKey {
         RecoveryKey::from_wire(&[n; 32]).expect("32 bytes")

@@ -2,7 +2,6 @@
 
 pub mod key_file;
 pub(crate) mod key_text;
-pub mod locked_memory;
 pub(crate) mod private_key;
 pub mod recovery_key;
 pub mod unlock_key;

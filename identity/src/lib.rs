@@ -9,19 +9,16 @@ pub mod enrollment;
 pub mod keys;
 mod peer;
 pub mod peers;
-pub mod platform;
 pub mod root_rotation;
 #[cfg(test)]
 mod testing;
 pub mod tls;
 pub mod x509;
 
-pub use keys::locked_memory::LockedMemory;
 pub use keys::private_key::{Key, KeyError};
 pub use keys::unlock_key::{UnlockKey, UnlockKeyError};
-pub use peer::{ConnectInfo, Connection, Peer};
+pub use peer::{ConnectInfo, Connection, LocalConnection, Peer, listen_local};
 pub use peers::pinned_keys::PinnedKeys;
-pub use platform::dial::{DialError, resolve};
 pub use tls::credentials::{Credentials, CredentialsError, Identity};
 #[cfg(any(test, feature = "authority"))]
 pub use x509::authority::{Authority, IssueError};

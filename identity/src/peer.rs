@@ -2,12 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::path::Path;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
+use bulkhead_platform::hardening::DaemonKind;
+use bulkhead_platform::{net, unix_socket};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use bulkhead_proto::KeyId;
 
@@ -43,52 +44,29 @@ pub struct ConnectInfo {
 }
 
 /// A stream with its peer's identity, as served by tonic.
-#[derive(Debug)]
-pub struct Connection<S> {
-    pub(crate) stream: S,
-    pub(crate) info: ConnectInfo,
-}
+pub type Connection<S> = net::Connection<S, ConnectInfo>;
 
-impl<S> Connected for Connection<S> {
-    type ConnectInfo = ConnectInfo;
+/// A connection from an authorized local process.
+pub type LocalConnection = Connection<net::Stream>;
 
-    fn connect_info(&self) -> ConnectInfo {
-        self.info.clone()
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
+/// Listens on a daemon's Unix socket, and identifies each client as a [`Peer::Local`].
+///
+/// # Errors
+/// As [`unix_socket::listen`].
+pub fn listen_local(
+    path: &Path,
+    own: DaemonKind,
+) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
+    let incoming = unix_socket::listen(path, own)?.map_ok(|connection| Connection {
+        stream: connection.stream,
+        info: ConnectInfo {
+            peer: Peer::Local {
+                uid: connection.info.uid,
+            },
+            keys: [].into(),
+            address: None,
+            opened_ms: 0,
+        },
+    });
+    Ok(incoming.boxed())
 }

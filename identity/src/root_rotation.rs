@@ -7,8 +7,8 @@ use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
 use tonic::transport::Channel;
 
 use crate::enrollment::reenroll::RenewError;
-use crate::platform::environment::{Entropy, random};
 use crate::{Bundle, Certificate, Credentials, CredentialsError, Key};
+use bulkhead_platform::environment::{Entropy, random};
 
 /// The roots that the cluster has announced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

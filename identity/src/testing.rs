@@ -2,9 +2,9 @@
 
 use bulkhead_proto::{ClusterId, NodeId, Role};
 
-use crate::platform::environment::{Clock as _, SystemClock};
 use crate::x509::csr;
 use crate::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+use bulkhead_platform::environment::{Clock as _, SystemClock};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 pub(crate) const HOUR_MS: i64 = 3_600_000;

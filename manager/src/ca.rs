@@ -20,12 +20,12 @@ pub mod trust;
 
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::{SystemEntropy, millis, random};
 use bulkhead_identity::x509::authority::{Authority, IssueError};
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
 use bulkhead_identity::{Certificate, Key, Subject};
+use bulkhead_platform::environment::{SystemEntropy, millis, random};
 use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
 use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::State;

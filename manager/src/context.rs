@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bulkhead_identity::platform::environment::{Clock, Entropy, random};
+use bulkhead_platform::environment::{Clock, Entropy, random};
 use bulkhead_proto::{NodeId, RequestId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;

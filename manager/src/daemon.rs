@@ -28,10 +28,10 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::JoinAttempts;
 use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
-use bulkhead_identity::platform::local::{self as socket, LocalConnection};
-use bulkhead_identity::platform::process;
-use bulkhead_identity::platform::unary::SingleMessageLayer;
+use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
+use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::hardening;
 use bulkhead_proto::Role;
 use bulkhead_raft::transport::RolledBackError;
 use futures::future::BoxFuture;
@@ -108,7 +108,7 @@ pub async fn run_on(
     config: Config,
     stop: CancellationToken,
 ) -> Result<(), DaemonError> {
-    let incoming = socket::listen(&config.socket, process::DaemonKind::Manager).map_err(|error| {
+    let incoming = listen_local(&config.socket, hardening::DaemonKind::Manager).map_err(|error| {
         let what = format!("cannot listen on the local socket {}", config.socket.display());
         match error.kind() {
             io::ErrorKind::AddrInUse => DaemonError::InUse(config.data.clone()),

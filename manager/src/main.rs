@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_identity::keys::key_file::ensure_private_dir;
-use bulkhead_identity::platform::log;
-use bulkhead_identity::platform::process::{self, DaemonKind};
 use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_manager::daemon::{self, Config, UnattendedJoin};
+use bulkhead_platform::hardening::{self, DaemonKind};
+use bulkhead_platform::logging;
 use bulkhead_proto::Role;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::JoinRequest;
@@ -66,7 +66,7 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
-    let dropped_logs = log::start(filter);
+    let dropped_logs = logging::start(filter);
     let runtime = match confine(&arguments.data) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -91,9 +91,9 @@ fn main() -> ExitCode {
 
 /// Drops all privileges, and only then starts the runtime's threads.
 fn confine(data: &Path) -> anyhow::Result<tokio::runtime::Runtime> {
-    process::harden()?;
+    hardening::harden()?;
     ensure_private_dir(data).with_context(|| format!("cannot use the data directory {}", data.display()))?;
-    process::confine(DaemonKind::Manager)?;
+    hardening::confine(DaemonKind::Manager)?;
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::keys::key_file::KeyFile;
-use bulkhead_identity::platform::environment::SystemEntropy;
-use bulkhead_identity::platform::local;
 use bulkhead_manager::daemon::{self, Config, DaemonError};
+use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_platform::unix_socket;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
@@ -50,7 +50,7 @@ fn start(data: &Path) -> RunningManager {
 
 impl RunningManager {
     fn client(&self) -> LocalClient<Channel> {
-        LocalClient::new(local::connect(&self.socket))
+        LocalClient::new(unix_socket::connect(&self.socket))
     }
 
     async fn wait_for_status(&self, wanted: impl Fn(&LocalStatus) -> bool) -> LocalStatus {
@@ -174,7 +174,7 @@ async fn join_token(manager: &RunningManager, role: Role, uses: u32) -> String {
         uses,
         ..Default::default()
     };
-    let mut control = ControlClient::new(local::connect(&manager.socket));
+    let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
     control
         .create_join_token(request)
         .await
@@ -189,8 +189,7 @@ struct RandomId;
 impl RandomId {
     fn next() -> Vec<u8> {
         let mut bytes = [0; 16];
-        bulkhead_identity::platform::environment::Entropy::fill(&SystemEntropy, &mut bytes)
-            .expect("random bytes");
+        bulkhead_platform::environment::Entropy::fill(&SystemEntropy, &mut bytes).expect("random bytes");
         bytes.to_vec()
     }
 }
@@ -252,7 +251,7 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
         );
         manager.wait_for_status(|status| status.ready).await;
     }
-    let mut control = ControlClient::new(local::connect(&managers[2].socket));
+    let mut control = ControlClient::new(unix_socket::connect(&managers[2].socket));
     let status = control
         .get_cluster_status(GetClusterStatusRequest {})
         .await
@@ -296,7 +295,7 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
     assert_eq!(kept, ["manager.sock"]);
     let two = async {
         loop {
-            let mut control = ControlClient::new(local::connect(&managers[2].socket));
+            let mut control = ControlClient::new(unix_socket::connect(&managers[2].socket));
             let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
             if status.is_ok_and(|response| response.get_ref().members.len() == 2) {
                 return;
@@ -410,7 +409,7 @@ fn assert_not_on_disk(directory: &Path, secrets: &[Vec<u8>]) {
 
 /// Rotates the unlock key, waits until everything on disk is re-encrypted, and returns the new key.
 async fn rotate_unlock_key(manager: &RunningManager) -> UnlockKey {
-    let mut control = ControlClient::new(local::connect(&manager.socket));
+    let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
     let request = RotateUnlockKeyRequest {
         request_id: RandomId::next(),
     };
@@ -494,7 +493,7 @@ async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
         .await
         .expect_err("locked");
     assert_eq!(code(&error), Some(Code::Locked));
-    let mut control = ControlClient::new(local::connect(&manager.socket));
+    let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
     control
         .get_cluster_status(GetClusterStatusRequest {})
         .await
@@ -524,7 +523,7 @@ async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
         autolock: Some(false),
         ..Default::default()
     };
-    let mut control = ControlClient::new(local::connect(&manager.socket));
+    let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
     control
         .update_cluster(off)
         .await

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};
 use bulkhead_raft::file_system::{File, FileSystem as _, OpenMode, RealFileSystem};
 use bulkhead_raft::log_store::{LogStore, Options};

@@ -18,12 +18,12 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
-use bulkhead_identity::LockedMemory;
+use bulkhead_platform::locked_memory::LockedMemory;
 use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
 use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
 use zeroize::Zeroizing;
 
-use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_platform::environment::Entropy;
 
 /// Bytes of a frame before its content.
 pub(crate) const HEADER_BYTES: usize = POSITION_BYTES + 24;

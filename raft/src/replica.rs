@@ -34,7 +34,7 @@ use crate::state::{CompactedError, Event, State};
 use crate::state_machine::{SnapshotStore, StateMachine, View};
 use crate::transport::RollbackDetector;
 use crate::{Command, LogId, Member, TypeConfig, lock};
-use bulkhead_identity::platform::environment::random;
+use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub use leadership::Leadership;

@@ -19,7 +19,7 @@ use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError, Options};
 use crate::state::{FatalApplyError, State};
 use crate::state_machine::SnapshotMeta;
 use crate::{Member, Membership, StoredMembership, log_id};
-use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_platform::environment::Entropy;
 
 /// The location and encryption keys of a store.
 #[derive(Debug, Clone)]

@@ -1,8 +1,8 @@
 //! `bulkhead-worker` runs the tasks that the cluster assigns to this node. `bulkhead-launcher` starts it
 //! without privileges.
 
-use bulkhead_identity::platform::environment::{SystemClock, SystemEntropy};
-use bulkhead_identity::platform::process::DaemonKind;
+use bulkhead_platform::environment::{SystemClock, SystemEntropy};
+use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_worker::daemon::config::Config;
 use bulkhead_worker::daemon::startup;
 use bulkhead_worker::daemon::{self, WorkerEnvironment};

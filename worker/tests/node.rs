@@ -7,7 +7,7 @@
 
 mod support;
 
-use bulkhead_identity::platform::local;
+use bulkhead_platform::unix_socket;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
@@ -119,7 +119,7 @@ impl Node {
     }
 
     fn client(&self) -> LocalClient<Channel> {
-        LocalClient::new(local::connect(&self.data().join("worker/worker.sock")))
+        LocalClient::new(unix_socket::connect(&self.data().join("worker/worker.sock")))
     }
 
     /// Returns the worker's status, retrying until it responds. The worker restarts after it joins or leaves.

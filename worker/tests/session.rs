@@ -3,10 +3,10 @@
 
 mod support;
 
-use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::{Certificate, Credentials, Identity, Key};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::Compression;
+use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::reenroll::RenewError;
-use bulkhead_identity::platform::environment::{Clock as _, SystemClock, SystemEntropy};
 use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Bundle, Identity};
+use bulkhead_platform::environment::{Clock as _, SystemClock, SystemEntropy};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_output::Message as Output;

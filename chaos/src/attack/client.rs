@@ -140,9 +140,9 @@ impl ServerCertVerifier for AcceptAnyServer {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::platform::environment::SystemClock;
     use bulkhead_identity::x509::csr::public_key;
     use bulkhead_identity::{Authority, Bundle, Certificate, Identity, Subject, tls};
+    use bulkhead_platform::environment::SystemClock;
     use bulkhead_proto::{ClusterId, NodeId, Role};
     use futures::StreamExt as _;
     use rustls::AlertDescription;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, poll_until};
 use bulkhead_harness::clock;
-use bulkhead_identity::platform::local;
+use bulkhead_platform::unix_socket;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
@@ -49,7 +49,7 @@ async fn remove_while_ahead(ground: &AttackFixture, node: NodeId) -> anyhow::Res
     let mut last_error = String::new();
     for _ in 0..MAX_ATTEMPTS {
         let leader = &ground.lab.managers[ground.lab.leader().await?];
-        let mut control = ControlClient::new(local::connect(&leader.socket()));
+        let mut control = ControlClient::new(unix_socket::connect(&leader.socket()));
         let pid = leader.pid()?;
         clock::set(pid, CLOCK_SKEW_SECONDS)?;
         let removed = control.remove_object(request.clone()).await;

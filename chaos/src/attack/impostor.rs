@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bulkhead_harness::client::poll_until;
 use bulkhead_harness::nodes;
-use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::{Identity, tls};
+use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use bulkhead_harness::client::secret;
 use bulkhead_harness::scan::{Finding, Needles, search_files, search_memory};
-use bulkhead_identity::platform::environment::{Entropy as _, SystemEntropy};
+use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::wire::CreateSecretRequest;
 use data_encoding::HEXLOWER;
 use nix::errno::Errno;

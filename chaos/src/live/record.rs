@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_identity::platform::environment::SystemClock;
+use bulkhead_platform::environment::SystemClock;
 use serde::Serialize;
 use tokio::time::Instant;
 

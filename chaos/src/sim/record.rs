@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_identity::platform::environment::Clock;
+use bulkhead_platform::environment::Clock;
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use serde::Serialize;

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::{Clock, Entropy as _};
-use bulkhead_identity::platform::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
+use bulkhead_platform::environment::{Clock, Entropy as _};
+use bulkhead_platform::simulated::{self, Accept, Io, World as Simulated, WorldGuard};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{Control, ManagerClients, Operator, new_id};
 use bulkhead_harness::{nodes, status};
-use bulkhead_identity::platform::local;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
+use bulkhead_platform::unix_socket;
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
@@ -157,7 +157,7 @@ async fn bootstrap_cluster(context: &RunContext) -> anyhow::Result<(Operator, Op
         autolock: false,
     };
     let initialized = loop {
-        let mut local = LocalClient::new(local::connect(&first.socket()));
+        let mut local = LocalClient::new(unix_socket::connect(&first.socket()));
         match local.init(request.clone()).await {
             // The daemon may not have opened its socket yet.
             Err(status) if status.code() == tonic::Code::Unavailable => {

@@ -8,11 +8,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_identity::platform::environment::Clock;
 use bulkhead_launcher::message::{
     DiffId, Event, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LayerRecord, Reply,
     Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
+use bulkhead_platform::environment::Clock;
 use bulkhead_worker::launcher_client::{LauncherCall, LauncherResponse};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;

@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use bulkhead_identity::platform::local::{self, DialError, SocketError};
 use bulkhead_identity::tls::{self, ExpectedServer};
+use bulkhead_platform::unix_socket::{self, DialError, SocketError};
 
 use crate::client::context::{Context, reorder};
 use crate::client::refresh::{reenroll_with_key, refresh_credentials};
@@ -140,7 +140,7 @@ impl Connection {
     pub(crate) fn to_socket(path: &Path) -> Self {
         let endpoint = Endpoint {
             address: path.display().to_string(),
-            channel: local::connect(path),
+            channel: unix_socket::connect(path),
         };
         Self {
             endpoints: vec![endpoint],

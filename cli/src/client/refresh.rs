@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bulkhead_identity::Bundle;
 use bulkhead_identity::enrollment::reenroll::reenroll;
-use bulkhead_identity::platform::environment::SystemEntropy;
 use bulkhead_identity::root_rotation::{AnnouncedRoots, Renewal, RotationAction, next_action};
 use bulkhead_identity::tls::ExpectedServer;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::ClusterStatus;
 use tokio::time::timeout;
 use tonic::transport::Channel;

@@ -6,7 +6,7 @@ mod role;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, ListItem,

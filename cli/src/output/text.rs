@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::{Entropy, SystemEntropy};
+use bulkhead_platform::environment::{Entropy, SystemEntropy};
 use bulkhead_proto::ids::{ID_BYTES, base32_lower};
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::{Label, Role};

@@ -27,9 +27,9 @@ use tonic::Status;
 use x509_parser::time::ASN1Time;
 
 use crate::enrollment::join_token::JoinToken;
-use crate::platform::dial::{self, DialError};
-use crate::platform::environment::Clock;
 use crate::{Bundle, Credentials, UnlockKey, tls};
+use bulkhead_platform::environment::Clock;
+use bulkhead_platform::net::dial::{self, DialError};
 
 use self::attempts::Attempt;
 pub use self::attempts::JoinAttempts;

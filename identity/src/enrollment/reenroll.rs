@@ -18,12 +18,11 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::platform::environment::{Entropy, EntropyError, millis, random};
 use crate::root_rotation::Renewal;
 use crate::x509::certificate::parse;
-use crate::{
-    BundleError, Certificate, Credentials, CredentialsError, DialError, KeyError, ProfileError, Subject, tls,
-};
+use crate::{BundleError, Certificate, Credentials, CredentialsError, KeyError, ProfileError, Subject, tls};
+use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
+use bulkhead_platform::net::dial::DialError;
 
 /// Time for which a challenge is valid.
 const CHALLENGE_TTL: Duration = Duration::from_secs(60);
@@ -208,8 +207,8 @@ pub async fn reenroll(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::environment::SystemEntropy;
     use crate::testing::{authority, credentials};
+    use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::Role;
 
     #[test]

@@ -21,6 +21,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, Open
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bulkhead_platform::fs::{parent_dir, remove_if_exists};
 use bulkhead_proto::MemberId;
 pub use bulkhead_proto::wire::StandbyRecord;
 use bulkhead_proto::wire::{ManagerAddress, ManagerRecord, NodeRecord};
@@ -29,8 +30,9 @@ use sha2::{Digest as _, Sha256};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use crate::keys::unlock_key::UnlockKey;
-use crate::platform::environment::{EntropyError, SystemEntropy};
-use crate::{Bundle, Certificate, Credentials, Identity, Key, LockedMemory, Subject};
+use crate::{Bundle, Certificate, Credentials, Identity, Key, Subject};
+use bulkhead_platform::environment::{EntropyError, SystemEntropy};
+use bulkhead_platform::locked_memory::LockedMemory;
 
 /// The first bytes of a key file, with the version of its format.
 const MAGIC: &[u8; 8] = b"BHKEYS2\n";
@@ -446,13 +448,6 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 /// Overwrites and then removes a plaintext file.
 pub(crate) fn erase(path: &Path) -> io::Result<()> {
     let written = match open(path, true) {
@@ -468,15 +463,6 @@ fn overwrite(file: &File) -> io::Result<()> {
     let bytes = usize::try_from(file.metadata()?.len()).unwrap_or(MAX_FILE_BYTES);
     file.write_all_at(&vec![0; bytes.min(MAX_FILE_BYTES)], 0)?;
     file.sync_data()
-}
-
-/// Returns the directory that contains `path`, which is `.` for a bare file name.
-pub(crate) fn parent_dir(path: &Path) -> Option<&Path> {
-    let directory = path.parent()?;
-    Some(match directory.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => directory,
-    })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
-use crate::LockedMemory;
+use bulkhead_platform::locked_memory::LockedMemory;
 
 const CHECK_BYTES: usize = 4;
 

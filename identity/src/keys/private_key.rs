@@ -9,7 +9,7 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
-use crate::keys::locked_memory::LockedMemory;
+use bulkhead_platform::locked_memory::LockedMemory;
 
 /// Upper bound on the size of a P-256 key in PKCS#8.
 const MAX_PKCS8_BYTES: usize = 512;
@@ -48,7 +48,7 @@ impl Key {
     /// Fails if the random number generator fails.
     pub fn generate() -> Result<Self, KeyError> {
         #[cfg(feature = "simulated")]
-        if let Some(pkcs8) = crate::platform::simulated::world().and_then(|world| world.key()) {
+        if let Some(pkcs8) = bulkhead_platform::simulated::world().and_then(|world| world.key()) {
             return Self::from_pkcs8(&pkcs8);
         }
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new())

@@ -14,9 +14,9 @@ use rand::rngs::StdRng;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::LockedMemory;
 use crate::keys::key_text;
-use crate::platform::environment::{Entropy, EntropyError};
+use bulkhead_platform::environment::{Entropy, EntropyError};
+use bulkhead_platform::locked_memory::LockedMemory;
 
 pub(crate) type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 pub(crate) type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -137,7 +137,7 @@ pub fn is_valid_public_key(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
 
     fn key(n: u8) -> RecoveryKey {
         RecoveryKey(LockedMemory::new([n; RECOVERY_KEY_BYTES]))

@@ -14,9 +14,9 @@ use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::LockedMemory;
 use crate::keys::key_text;
-use crate::platform::environment::{Entropy, EntropyError, random};
+use bulkhead_platform::environment::{Entropy, EntropyError, random};
+use bulkhead_platform::locked_memory::LockedMemory;
 
 /// Bytes of the key itself.
 pub const UNLOCK_KEY_BYTES: usize = 32;
@@ -164,7 +164,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
 
     fn key(generation: u32) -> UnlockKey {
         UnlockKey::from_bytes(generation, &[7; UNLOCK_KEY_BYTES]).expect("its length")

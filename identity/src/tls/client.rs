@@ -20,11 +20,11 @@ use super::server::as_tls;
 use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_client, presented, verifying_servers};
 use crate::enrollment::join_token::JoinToken;
 use crate::peers::key_rollover::key_lineage;
-use crate::platform::dial::{self, DialError};
-use crate::platform::net::Stream;
 use crate::x509::bundle::{MAX_ROOTS, VerifyError};
 use crate::x509::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
 use crate::{Bundle, Credentials, Identity, PinnedKeys};
+use bulkhead_platform::net::Stream;
+use bulkhead_platform::net::dial::{self, DialError};
 
 /// The identity that the server must prove.
 #[derive(Debug, Clone)]

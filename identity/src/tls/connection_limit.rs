@@ -18,7 +18,7 @@ use bulkhead_proto::limits::{
 };
 
 use crate::Certificate;
-use crate::platform::net::ConnectionHandle;
+use bulkhead_platform::net::ConnectionHandle;
 
 /// File descriptors reserved for the log, images and outbound connections to other managers.
 const RESERVED_DESCRIPTORS: usize = 256;

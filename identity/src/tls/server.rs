@@ -20,11 +20,11 @@ use super::verifier::Verifier;
 use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_server, presented};
 use crate::peer::Connection;
 use crate::peers::key_rollover::key_lineage;
-use crate::platform::environment::Clock;
-use crate::platform::net::{ConnectionHandle, Listener, Stream, TrackedStream};
-use crate::platform::process;
 use crate::x509::bundle::VerifyError;
 use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer};
+use bulkhead_platform::environment::Clock;
+use bulkhead_platform::hardening;
+use bulkhead_platform::net::{ConnectionHandle, Listener, Stream, TrackedStream};
 
 /// A connection whose handshake is done.
 pub type TlsConnection = Connection<TlsStream<Stream>>;
@@ -45,7 +45,7 @@ pub fn incoming(
     clock: Arc<dyn Clock>,
     listed: impl Fn(&Certificate) -> bool + Send + Sync + 'static,
 ) -> Incoming {
-    let budgets = ConnectionLimits::of(process::descriptor_limit());
+    let budgets = ConnectionLimits::of(hardening::descriptor_limit());
     incoming_with_limits(budgets, listener.into(), identity, clock, Box::new(listed))
 }
 

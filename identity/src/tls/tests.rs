@@ -13,7 +13,8 @@ use super::connection_limit::ConnectionLimits;
 use super::*;
 use crate::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use crate::testing::{CLUSTER, HOUR_MS, authority, bundle, credentials, issue, subject};
-use crate::{Authority, Certificate, ConnectInfo, Credentials, DialError, Identity, Key, Peer};
+use crate::{Authority, Certificate, ConnectInfo, Credentials, Identity, Key, Peer};
+use bulkhead_platform::net::dial::DialError;
 
 /// A server that responds to `GetRoot`, and records its peers and every secret that it receives.
 #[derive(Clone, Default)]
@@ -79,7 +80,7 @@ async fn serve(authority: &Authority, credentials: Credentials) -> TestServer {
 #[derive(Debug)]
 struct FrozenClock;
 
-impl crate::platform::environment::Clock for FrozenClock {
+impl bulkhead_platform::environment::Clock for FrozenClock {
     fn wall_millis(&self) -> u64 {
         0
     }
@@ -314,7 +315,7 @@ async fn join_token_selects_trusted_root() {
     let join_token =
         |root: &Authority| JoinToken::new(root.root_der(), JoinTokenSecret::new(Zeroizing::new([9; 16])));
     let fetch = async |join_token: JoinToken| {
-        let stream = crate::platform::dial::connect_tcp(&server.address).await?;
+        let stream = bulkhead_platform::net::dial::connect_tcp(&server.address).await?;
         fetch_roots(&server.address, stream, &join_token).await
     };
     let (found, now) = fetch(join_token(&ours)).await.expect("the root");
@@ -404,7 +405,7 @@ async fn stalled_handshakes_do_not_block_others() {
 async fn idle(
     address: &str,
     config: rustls::ClientConfig,
-) -> tokio_rustls::client::TlsStream<crate::platform::net::Stream> {
+) -> tokio_rustls::client::TlsStream<bulkhead_platform::net::Stream> {
     open(address, Arc::new(config), CLUSTER)
         .await
         .expect("a connection")

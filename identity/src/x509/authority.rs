@@ -10,12 +10,12 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::platform::environment::{SystemEntropy, millis, random};
 use crate::x509::bundle::{CROSS_PATH_LENGTH, Root, RootError, root_name};
 use crate::x509::certificate::{SERIAL_BYTES, manager_name};
 use crate::x509::csr::PublicKey;
 use crate::x509::template::{CertificateKind, CertificateTemplate, TemplateMismatchError};
 use crate::{Key, Subject};
+use bulkhead_platform::environment::{SystemEntropy, millis, random};
 
 /// A root with its key.
 #[derive(Debug)] // rcgen prints no key

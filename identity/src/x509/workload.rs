@@ -21,9 +21,9 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::Key;
-use crate::platform::environment::{Clock as _, SystemClock};
 use crate::tls::{finish_client, finish_server, provider, verifying_servers};
 use crate::x509::certificate::MAX_CERTIFICATE_BYTES;
+use bulkhead_platform::environment::{Clock as _, SystemClock};
 
 /// The ALPN protocol (RFC 7301) of connections between tasks, which use HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";
@@ -271,9 +271,9 @@ mod authority {
 
     use super::*;
     use crate::IssueError;
-    use crate::platform::environment::millis;
     use crate::x509::authority::{authority_params, base_params, generate_serial, sign_leaf};
     use crate::x509::csr::PublicKey;
+    use bulkhead_platform::environment::millis;
 
     /// The PKCS#8 prefix of an Ed25519 key, before its 32 bytes (RFC 8410 §7).
     const PKCS8_PREFIX: [u8; 16] = [

@@ -48,7 +48,7 @@ mod watch;
 
 use std::sync::Arc;
 
-use bulkhead_identity::platform::environment::blocking;
+use bulkhead_platform::environment::blocking;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
 use bulkhead_proto::wire::{self, AuditAction, ChangeResponse, Cluster, Kind, WatchResponse};

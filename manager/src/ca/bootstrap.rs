@@ -1,8 +1,8 @@
 //! Bootstraps a cluster: creates the cluster object and the records of the first manager and operator.
 
-use bulkhead_identity::platform::environment::{Entropy, millis, random};
 use bulkhead_identity::x509::authority::Authority;
 use bulkhead_identity::x509::csr::PublicKey;
+use bulkhead_platform::environment::{Entropy, millis, random};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Availability, Change, Cluster, ClusterSettings, Node, NodeDescription, NodeKey, NodeStatus,

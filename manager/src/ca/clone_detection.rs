@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{CloneSeen, Node, NodeKey, Role as WireRole, SupersededKey};
 use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::{State, replace, unchanged};

@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::{Clock, millis};
-use bulkhead_identity::platform::external_tls::{TrustAnchor, TrustAnchorError, Url, UrlError};
+use bulkhead_identity::Identity;
 use bulkhead_identity::x509::bundle::{Root, RootError};
 use bulkhead_identity::x509::template::{CertificateTemplate, TemplateMismatchError};
-use bulkhead_identity::{DialError, Identity};
+use bulkhead_platform::environment::{Clock, millis};
+use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError, Url, UrlError};
+use bulkhead_platform::net::dial::DialError;
 use bulkhead_proto::wire::{ExternalSigner, SignerStatus};
 use bulkhead_proto::{KeyId, limits};
 use tokio::sync::Semaphore;

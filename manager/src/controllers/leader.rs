@@ -13,7 +13,7 @@ mod work_queue;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::blocking;
+use bulkhead_platform::environment::blocking;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode, Role};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{self, RenewError};
 use bulkhead_identity::peers::manager_directory::TrustedManagers;
-use bulkhead_identity::platform::environment::Entropy;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Credentials, Identity, PinnedKeys};
+use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::ManagerAddress;
 use bulkhead_raft::Members;
@@ -157,7 +157,7 @@ pub(super) async fn request_credentials(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::Role;
 
     use super::*;

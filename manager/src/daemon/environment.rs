@@ -7,11 +7,9 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use anyhow::{Context as _, anyhow};
-use bulkhead_identity::LockedMemory;
 use bulkhead_identity::keys::key_file::{ManagerPart, StandbyRecord};
-use bulkhead_identity::platform::environment::{
-    Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random,
-};
+use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
+use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_proto::wire::NodeDescription;
 use bulkhead_proto::{MemberId, NodeId};
 use bulkhead_raft::encryption::{DataKeys, FrameCipher};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_identity::LocalConnection;
 use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart, StandbyRecord};
-use bulkhead_identity::platform::local::LocalConnection;
-use bulkhead_identity::platform::net::Listener;
-use bulkhead_identity::platform::unary::SingleMessageLayer;
 use bulkhead_identity::tls::{self, ExpectedServer};
 use bulkhead_identity::{Certificate, PinnedKeys};
+use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::net::Listener;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenError;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bulkhead_identity::keys::key_file::{KeyFile, ManagerPart};
 use bulkhead_identity::peers::manager_discovery::{self, Quorum, select_trusted};
-use bulkhead_identity::platform::environment::random;
 use bulkhead_identity::{Identity, PinnedKeys, tls};
+use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::{ReadmitRequest, ReadmitResponse};
 use bulkhead_proto::{Code, Exit, MemberId};
 use bulkhead_raft::Members;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bulkhead_identity::peers::manager_discovery::{DiscoveryError, Quorum, query_managers, select_trusted};
 use bulkhead_identity::peers::pinned_keys::has_any_key;
-use bulkhead_identity::platform::environment::Clock;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
+use bulkhead_platform::environment::Clock;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{ManagerAddress, Role as WireRole};
 use bulkhead_proto::{KeyId, NodeId, Role};

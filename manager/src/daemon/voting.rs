@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::random;
+use bulkhead_platform::environment::random;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{self, Availability};
 use tokio::time::{Instant, sleep, timeout};

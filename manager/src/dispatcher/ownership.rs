@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{LogUp, Node, Role, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use ::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use ::http::{HeaderValue, StatusCode};
-use bulkhead_identity::DialError;
-use bulkhead_identity::platform::external_tls::{TrustAnchor, TrustAnchorError};
+use bulkhead_platform::external_tls::{TrustAnchor, TrustAnchorError};
+use bulkhead_platform::net::dial::DialError;
 use bulkhead_proto::Digest;
 use bulkhead_proto::text::printable;
 use data_encoding::BASE64;

@@ -8,7 +8,7 @@
 //! key, so that key is kept until the manager reports a newer one.
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{Autolock, Cluster, SealedUnlockKey};
 use bulkhead_raft::state::State;
 
@@ -144,7 +144,7 @@ mod tests {
     use bulkhead_proto::wire::{change::Change, object::Object as Any};
     use bulkhead_raft::state::create;
 
-    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::wire::{Node, Role};
 
     use super::*;

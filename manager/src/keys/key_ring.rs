@@ -10,9 +10,9 @@ mod renewal;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bulkhead_identity::LockedMemory;
-use bulkhead_identity::platform::environment::{Entropy, EntropyError, random};
 use bulkhead_identity::x509::workload::Issuer;
+use bulkhead_platform::environment::{Entropy, EntropyError, random};
+use bulkhead_platform::locked_memory::LockedMemory;
 use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
 use bulkhead_proto::{ClusterId, NodeId};
 use bulkhead_raft::state::{Key, Stored as _};

@@ -6,7 +6,7 @@
 
 use bulkhead_identity::backup::{BackupError, Opener, SealError, Sealer};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
-use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
 use bulkhead_raft::state::{self, Decoder, SnapshotError, State};
 use prost::Message as _;
@@ -172,7 +172,7 @@ fn keys(manifest: &[u8]) -> Result<Vec<(u32, EpochKey)>, ReadError> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::wire::{
         Change, Kind, RecoveryKey as Public, Secret, change::Change as Step, object::Object as Any,
     };

@@ -7,7 +7,7 @@
 //! could decrypt them. Log indexes start far above any that the old epoch can have reached, so no version,
 //! fence or member id is reused.
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::selector::Selector;
 use bulkhead_proto::wire::{self, Change, Cluster, Node, Role, Transaction};
 use bulkhead_proto::{NodeId, limits};

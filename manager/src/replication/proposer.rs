@@ -7,7 +7,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::{Clock, Entropy, random};
+use bulkhead_platform::environment::{Clock, Entropy, random};
 use bulkhead_proto::wire::{Change, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction};
 use bulkhead_proto::{Code, NodeId, RequestId, limits};
 use bulkhead_raft::{self as raft, Replica};

@@ -14,7 +14,7 @@ use crate::encoding::from_vote;
 use crate::encryption::{DataKeys, FrameCipher};
 use crate::file_system::{FileSystem as _, SimFileSystem};
 use crate::type_config::{Command, log_id};
-use bulkhead_identity::platform::environment::{Entropy, EntropyError};
+use bulkhead_platform::environment::{Entropy, EntropyError};
 
 mod model;
 mod suite;

@@ -14,7 +14,7 @@ use crate::log_store::OpenError;
 use crate::runtime::BlockingExecutor;
 use crate::store::Store;
 use crate::transport::{Network, RollbackDetector};
-use bulkhead_identity::platform::environment::EntropyError;
+use bulkhead_platform::environment::EntropyError;
 
 /// Raft timeouts, and snapshot and retention thresholds.
 #[derive(Clone, Debug)]

@@ -85,7 +85,7 @@ impl AuditLog {
     /// Returns whether the node's access to the secret was recorded recently enough before `at` to skip a new
     /// record.
     pub(super) fn has_recent_access(&self, secret: Key, node: Key, at: i64) -> bool {
-        let quiet = bulkhead_identity::platform::environment::millis(limits::AUDIT_ACCESS_WINDOW);
+        let quiet = bulkhead_platform::environment::millis(limits::AUDIT_ACCESS_WINDOW);
         // Ignore records from the future: a clock that once ran ahead must not suppress later records.
         self.accesses
             .get(&(secret, node))

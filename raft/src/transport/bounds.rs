@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bulkhead_identity::platform::environment::{Clock as _, SystemClock};
+use bulkhead_platform::environment::{Clock as _, SystemClock};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Code, Status};
 

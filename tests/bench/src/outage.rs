@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bulkhead_harness::client::{Control, poll_until};
 use bulkhead_harness::{TestCluster, WAIT_TIMEOUT, status};
-use bulkhead_identity::platform::local;
+use bulkhead_platform::unix_socket;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{GetLocalStatusRequest, Role};
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ pub(crate) async fn restart_node(lab: &mut TestCluster, role: Role, at: usize) -
     let start = Instant::now();
     machine.start()?;
     poll_until(&format!("{} is ready", machine.name), WAIT_TIMEOUT, async || {
-        let mut local = LocalClient::new(local::connect(&machine.socket()));
+        let mut local = LocalClient::new(unix_socket::connect(&machine.socket()));
         let response = local.get_status(GetLocalStatusRequest {}).await;
         response.is_ok_and(|status| status.get_ref().ready)
     })

@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
-use bulkhead_identity::platform::environment::SystemEntropy;
 use bulkhead_identity::tls::ExpectedServer;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::{CODE_KEY, limits};
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
 use serde_json::Value;

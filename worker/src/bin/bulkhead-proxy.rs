@@ -1,7 +1,7 @@
 //! `bulkhead-proxy` forwards the traffic of a node's tasks and published ports. `bulkhead-launcher` starts it
 //! without access to the node's key.
 
-use bulkhead_identity::platform::process::DaemonKind;
+use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_worker::daemon::startup;
 use bulkhead_worker::proxy::mesh::forward_proxy::ForwardProxy;
 use clap::Parser;

@@ -10,8 +10,8 @@ use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
-use bulkhead_identity::platform::environment::random;
 use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
+use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::Managers;
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,9 +172,9 @@ async fn reenroll_with_any_manager(member: &Member, directory: &ManagerDirectory
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::keys::key_file::KeyFile;
-    use bulkhead_identity::platform::environment::{Clock as _, SystemClock};
     use bulkhead_identity::x509::csr;
     use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+    use bulkhead_platform::environment::{Clock as _, SystemClock};
     use bulkhead_proto::{ClusterId, NodeId, Role};
 
     use super::*;

@@ -2,9 +2,8 @@
 //! and to join or leave a cluster.
 
 use crate::daemon::member::Member;
-use bulkhead_identity::platform::local;
-use bulkhead_identity::platform::process::DaemonKind;
-use bulkhead_identity::platform::unary::SingleMessageLayer;
+use bulkhead_platform::grpc::SingleMessageLayer;
+use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::{Code, limits, wire};
@@ -83,7 +82,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     mpsc::Receiver<Command>,
 )> {
     let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
-    let incoming = local::listen(path, DaemonKind::Worker)?;
+    let incoming = bulkhead_identity::listen_local(path, DaemonKind::Worker)?;
     let service = LocalServer::new(LocalApi {
         phase: standing,
         commands,

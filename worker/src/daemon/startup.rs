@@ -1,9 +1,9 @@
 //! Startup code shared by the worker and the proxy. `bulkhead-launcher` starts both, and they sandbox
 //! themselves before doing anything else.
 
-use bulkhead_identity::platform::log;
-use bulkhead_identity::platform::process::{self, DaemonKind};
 use bulkhead_launcher::connection::Connection;
+use bulkhead_platform::hardening::{self, DaemonKind};
+use bulkhead_platform::logging;
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
 
@@ -18,10 +18,10 @@ pub fn run<F: Future<Output = anyhow::Result<()>>>(
     launcher: Option<Connection>,
     run: impl FnOnce(Connection) -> F,
 ) -> ExitCode {
-    let suppressed = log::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
+    let suppressed = logging::start(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()));
     let confined = || -> anyhow::Result<()> {
-        process::harden()?;
-        process::confine(program)?;
+        hardening::harden()?;
+        hardening::confine(program)?;
         let launcher =
             launcher.ok_or_else(|| anyhow::anyhow!("this binary must be started by bulkhead-launcher"))?;
         let runtime = tokio::runtime::Builder::new_multi_thread()

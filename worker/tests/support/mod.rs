@@ -8,11 +8,11 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use bulkhead_identity::enrollment::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
-use bulkhead_identity::platform::environment::{Clock, Entropy, SystemClock, SystemEntropy};
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{
     Authority, Bundle, Certificate, ConnectInfo, Credentials, Identity, Key, Peer, Subject, tls,
 };
+use bulkhead_platform::environment::{Clock, Entropy, SystemClock, SystemEntropy};
 use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
 use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
 use bulkhead_proto::wire::session_down::Message as Down;

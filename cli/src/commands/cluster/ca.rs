@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bulkhead_identity::platform::external_tls::Url;
 use bulkhead_identity::x509::pem::{self, PemError};
+use bulkhead_platform::external_tls::Url;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     CancelRotationRequest, ExternalSigner, GetRotationRequest, MoveSignerRequest, RotateRootRequest,

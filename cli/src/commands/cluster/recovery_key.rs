@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_identity::keys::recovery_key::{self, RECOVERY_FILE_BYTES, RecoveryKey};
-use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
 use clap::Subcommand;
 use serde_json::json;

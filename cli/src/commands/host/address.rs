@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use bulkhead_identity::resolve;
+use bulkhead_platform::net::dial::resolve;
 use bulkhead_proto::limits::MANAGER_PORT;
 use nix::net::if_::InterfaceFlags;
 

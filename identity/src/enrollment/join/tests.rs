@@ -11,10 +11,10 @@ use zeroize::Zeroizing;
 
 use super::*;
 use crate::enrollment::join_token::JoinTokenSecret;
-use crate::platform::environment::SystemClock;
 use crate::testing::{HOUR_MS, authority, credentials, now_ms, subject};
 use crate::x509::csr;
 use crate::{Authority, Identity};
+use bulkhead_platform::environment::SystemClock;
 
 /// A fake manager that admits nodes and records their requests.
 #[derive(Clone)]
@@ -116,7 +116,7 @@ impl FakeManager {
         let stream = tls::incoming(
             listener,
             identity,
-            Arc::new(crate::platform::environment::SystemClock::start()),
+            Arc::new(bulkhead_platform::environment::SystemClock::start()),
             |_| true,
         );
         let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(self.clone()));
@@ -379,7 +379,7 @@ async fn secret_is_not_sent_to_impostor_with_copied_root() {
     let stream = tls::incoming(
         listener,
         identity,
-        Arc::new(crate::platform::environment::SystemClock::start()),
+        Arc::new(bulkhead_platform::environment::SystemClock::start()),
         |_| true,
     );
     let server = tonic::transport::Server::builder().add_service(EnrollmentServer::new(ours.clone()));

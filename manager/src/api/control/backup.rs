@@ -80,7 +80,7 @@ pub(super) fn create(
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::keys::recovery_key::RecoveryKey as Key;
-    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
 
     use super::super::testing::assert_error;
     use super::*;

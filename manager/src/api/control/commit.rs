@@ -2,7 +2,7 @@
 
 use std::future::ready;
 
-use bulkhead_identity::platform::environment::random;
+use bulkhead_platform::environment::random;
 use bulkhead_proto::RequestId;
 use bulkhead_proto::wire::{
     self, AuditAction, AuditNote, ChangeResponse, Cluster, Kind, RejectionCode, change::Change,

@@ -4,7 +4,7 @@
 use bulkhead_identity::enrollment::join_token::{
     JOIN_TOKEN_SECRET_BYTES, JoinHints, JoinToken as JoinTokenText, JoinTokenSecret,
 };
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinToken, Kind, Node, Role};
 use bulkhead_proto::{ClusterId, limits};
 use bulkhead_raft::state::State;

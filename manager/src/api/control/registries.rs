@@ -119,7 +119,7 @@ pub(super) fn registry_error_status(registry: &str, error: &RemoteError) -> Stat
     let hint = match error {
         RemoteError::Login => format!("run `{login} -u USER`; if the credentials are correct, check the image's name"),
         RemoteError::NotFound => format!("check the name and the tag; a private image needs `{login} -u USER`"),
-        RemoteError::Dial(bulkhead_identity::DialError::Tls { .. }) => {
+        RemoteError::Dial(bulkhead_platform::net::dial::DialError::Tls { .. }) => {
             format!("for a registry with a private CA, run `{login} --ca FILE`; for one without TLS, use --plain-http")
         }
         RemoteError::RateLimited(_) => "wait that long, or log in: registries allow more requests after a login".into(),

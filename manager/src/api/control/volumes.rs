@@ -1,6 +1,6 @@
 //! Creates and removes named volumes. The node that hosts a volume deletes its content.
 
-use bulkhead_identity::platform::environment::Entropy;
+use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::wire::{
     Cluster, CreateVolumeRequest, Node, Role, Secret, Service, ServiceSpec, Task, Volume,
 };

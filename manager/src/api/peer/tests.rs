@@ -1,6 +1,6 @@
 use bulkhead_identity::enrollment::join::{JoinAttempts, JoinOptions, enroll};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
-use bulkhead_identity::platform::environment::SystemEntropy;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::Kind;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{ForwardRequest, ReadIndexRequest, RegisterEnvelopeKeyRequest};

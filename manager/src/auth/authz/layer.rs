@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bulkhead_identity::platform::environment::Clock;
 use bulkhead_identity::{ConnectInfo, Peer};
+use bulkhead_platform::environment::Clock;
 use bulkhead_proto::{Caller, ClusterId, Code, KeyCheck, Method};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
-use bulkhead_identity::platform::environment::{Clock, SystemEntropy};
 use bulkhead_identity::tls::ExpectedServer;
 use bulkhead_identity::{ConnectInfo, Peer};
+use bulkhead_platform::environment::{Clock, SystemEntropy};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{

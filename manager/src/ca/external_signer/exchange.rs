@@ -1,9 +1,9 @@
 //! A single request to an external signer: one connection, one POST, one response.
 
 use bulkhead_identity::Identity;
-use bulkhead_identity::platform::external_tls::{self, TrustAnchor, Url};
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::x509::template::{CertificateKind, CertificateTemplate};
+use bulkhead_platform::external_tls::{self, TrustAnchor, Url};
 use bulkhead_proto::limits;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::ExternalSigner;
@@ -110,7 +110,8 @@ pub(super) async fn exchange(
         .header(CONNECTION, "close")
         .body(Full::new(Bytes::from(body)))
         .map_err(|_| SignerError::Format("the address is invalid"))?;
-    let stream = external_tls::open(identity, &url, &anchor).await?;
+    let own = bulkhead_identity::tls::presented(&identity.current(), bulkhead_identity::tls::ALPN_H2);
+    let stream = external_tls::open(own, &url, &anchor).await?;
     let (response, _connection) = http_client::exchange(stream, request, MAX_HEADER_BYTES).await?;
     let status = response.status();
     let body = read(response).await?;

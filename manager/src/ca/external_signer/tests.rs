@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use bulkhead_identity::platform::environment::SystemClock;
 use bulkhead_identity::x509::csr::{self, PublicKey};
 use bulkhead_identity::x509::template::CertificateKind;
 use bulkhead_identity::{Authority, Bundle, Certificate, Credentials, Key, Subject};
+use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::{ClusterId, NodeId, Role};
 use data_encoding::BASE64;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};

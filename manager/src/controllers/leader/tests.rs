@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bulkhead_identity::platform::environment::{Clock, SystemEntropy, random};
+use bulkhead_platform::environment::{Clock, SystemEntropy, random};
 use bulkhead_proto::wire::{
     Availability, Change, Cluster, Node, ServiceSpec, Task, TaskObserved, TaskState, TaskStatus,
     change::Change as Any,

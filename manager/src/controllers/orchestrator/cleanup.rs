@@ -1,6 +1,6 @@
 //! Garbage collection by the leader: expired join tokens and grants, and stack networks without services.
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Grant, Network, Service};
 use bulkhead_raft::state::State;

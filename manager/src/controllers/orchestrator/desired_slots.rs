@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     Availability, DependencyState, NodeStatus, Role, Service, ServiceSpec, Task, TaskState,

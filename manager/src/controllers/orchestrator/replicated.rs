@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, current_spec, with_task_template};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};

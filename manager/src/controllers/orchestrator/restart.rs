@@ -4,7 +4,7 @@
 //! task, the slot is refilled immediately regardless of the restart condition, and no attempt is counted. The
 //! same holds for a task that its host stopped during a shutdown.
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_proto::{limits, restart};
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     self, DesiredState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,

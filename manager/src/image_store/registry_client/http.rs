@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::platform::external_tls::{self, TrustAnchor};
+use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bulkhead_proto::Digest;
 use bytes::Bytes;
 use futures::TryStreamExt as _;

@@ -197,7 +197,7 @@ fn old_secrets(state: &State, newest: u32) -> impl Iterator<Item = &Secret> {
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::Authority;
-    use bulkhead_identity::platform::environment::SystemEntropy;
+    use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::change::Change as One;
     use bulkhead_proto::wire::{Change, Precondition, Transaction};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::Clock;
+use bulkhead_platform::environment::Clock;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
 use bulkhead_raft::Replica;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::platform::environment::millis;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{Node, Outcome};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{Key, State};

@@ -3,8 +3,8 @@
 use super::format::{self, LogEntry};
 use crate::Duplex;
 use anyhow::{Context as _, ensure};
-use bulkhead_identity::platform::external_tls::{self, TrustAnchor};
 use bulkhead_identity::x509::pem;
+use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};

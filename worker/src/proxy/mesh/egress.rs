@@ -136,7 +136,7 @@ pub(super) async fn connect_udp(
 
 /// Resolves `host` to at least one external address. Fails if any of its addresses is internal.
 async fn resolve_external(host: &str, port: u16, nodes: &BTreeSet<IpAddr>) -> io::Result<Vec<SocketAddr>> {
-    let found = bulkhead_identity::resolve(&format!("{host}:{port}")).await;
+    let found = bulkhead_platform::net::dial::resolve(&format!("{host}:{port}")).await;
     let found = found.map_err(io::Error::other)?;
     let is_internal = |address: &SocketAddr| {
         let ip = address.ip().to_canonical();

@@ -114,7 +114,7 @@ impl ProxyServer {
     }
 
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let addresses = bulkhead_identity::resolve(&self.address).await;
+        let addresses = bulkhead_platform::net::dial::resolve(&self.address).await;
         let mut stream = TcpStream::connect(&addresses.map_err(io::Error::other)?[..]).await?;
         let authorization = self.authorization.as_ref().and_then(|value| value.to_str().ok());
         let authorization =

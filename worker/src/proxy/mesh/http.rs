@@ -7,7 +7,7 @@
 use super::authorize::Authorizer;
 use super::stats::{self, Edge};
 use crate::{Duplex, lock};
-use bulkhead_identity::platform::environment::{SystemEntropy, random};
+use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_proto::policy::{self, Access};
 use bulkhead_proto::text;
 use bytes::Bytes;

@@ -11,7 +11,7 @@ use domain::resolv::StubResolver;
 use domain::resolv::stub::conf::ResolvConf;
 use tokio::time::timeout;
 
-use crate::platform::net::{self, Stream};
+use crate::net::{self, Stream};
 
 /// Longest `host:port`: a DNS name has at most 253 characters (RFC 1035 §2.3.4).
 const MAX_ADDRESS_CHARS: usize = 253 + 6;
@@ -80,7 +80,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    pub(crate) fn tls(address: &str, source: io::Error) -> Self {
+    pub fn tls(address: &str, source: io::Error) -> Self {
         let address = address.to_owned();
         Self::Tls { address, source }
     }
@@ -105,7 +105,7 @@ impl DialError {
 }
 
 /// Validates and splits `host:port`, removing the brackets around an IPv6 address.
-pub(crate) fn split(address: &str) -> Result<(&str, u16), DialError> {
+pub fn split(address: &str) -> Result<(&str, u16), DialError> {
     let invalid = || DialError::Address(address.chars().take(64).collect());
     if address.len() > MAX_ADDRESS_CHARS {
         return Err(invalid());
@@ -149,10 +149,7 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
 }
 
 /// Runs `work`, and fails with `TimedOut` if it takes longer than `limit`.
-pub(crate) async fn with_timeout<T>(
-    limit: Duration,
-    work: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
+pub async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let done = timeout(limit, work).await;
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
@@ -233,7 +230,7 @@ fn read_resolv_conf() -> ResolvConf {
 }
 
 /// Connects to the first address in `found` that accepts.
-pub(crate) async fn connect(address: &str, found: &[SocketAddr]) -> Result<Stream, DialError> {
+pub async fn connect(address: &str, found: &[SocketAddr]) -> Result<Stream, DialError> {
     let mut last = io::Error::from(io::ErrorKind::NotFound);
     for socket in found {
         match with_timeout(CONNECT_TIMEOUT, net::connect(*socket)).await {

@@ -17,7 +17,7 @@ use rustix::thread::{
     remove_capability_from_bounding_set, set_capabilities,
 };
 
-use crate::keys::locked_memory;
+use crate::locked_memory;
 
 /// The kind of daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -255,7 +255,7 @@ mod tests {
                 "--exact",
                 "--test-threads=1",
                 "--nocapture",
-                &format!("platform::process::tests::{test}"),
+                &format!("hardening::tests::{test}"),
             ])
             .output()
             .expect("a child");
@@ -417,21 +417,20 @@ mod tests {
                 .await
                 .expect("a port");
             let address = listener.local_addr().expect("an address").to_string();
-            let found = crate::platform::dial::resolve(&address).await.expect("a literal");
-            let (accepted, connected) = tokio::join!(
-                listener.accept(),
-                crate::platform::dial::connect(&address, &found)
-            );
+            let found = crate::net::dial::resolve(&address).await.expect("a literal");
+            let (accepted, connected) =
+                tokio::join!(listener.accept(), crate::net::dial::connect(&address, &found));
             accepted.expect("accepted");
             connected.expect("connected");
-            crate::platform::dial::resolve("localhost:1")
-                .await
-                .expect("a name");
+            crate::net::dial::resolve("localhost:1").await.expect("a name");
             let _ =
                 tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).expect("a signal");
-            tokio::spawn(async { crate::Key::generate().expect("a key") })
-                .await
-                .expect("a task");
+            tokio::spawn(async {
+                let _locked = locked_memory::LockedMemory::new([0u8; 32]);
+                rcgen::KeyPair::generate().expect("a key")
+            })
+            .await
+            .expect("a task");
         });
     }
 

@@ -110,7 +110,7 @@ mod tests {
     use tonic_prost::ProstCodec;
 
     use super::*;
-    use crate::platform::local;
+    use crate::unix_socket;
 
     struct EchoName;
 
@@ -143,7 +143,7 @@ mod tests {
     async fn extra_or_missing_message_is_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("manager.sock");
-        let incoming = local::listen(&path, crate::platform::process::DaemonKind::Manager).expect("a socket");
+        let incoming = unix_socket::listen(&path, crate::hardening::DaemonKind::Manager).expect("a socket");
         let server = tonic::transport::Server::builder()
             .layer(SingleMessageLayer)
             .add_service(EnrollmentServer::new(EchoName));
@@ -156,7 +156,7 @@ mod tests {
                     ..Default::default()
                 })
                 .collect();
-            let mut client = Grpc::new(local::connect(&path));
+            let mut client = Grpc::new(unix_socket::connect(&path));
             client.ready().await.expect("a server");
             let codec = ProstCodec::<EnrollRequest, EnrollResponse>::default();
             let messages = Request::new(futures::stream::iter(messages));

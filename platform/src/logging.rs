@@ -19,7 +19,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-use crate::platform::environment::{Clock, SystemClock};
+use crate::environment::{Clock, SystemClock};
 
 /// Maximum length of a field. An error with its causes has a few hundred characters.
 const MAX_FIELD_CHARS: usize = 1_024;

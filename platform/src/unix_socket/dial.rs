@@ -15,8 +15,8 @@ use rustix::io::Errno;
 use tokio::net::UnixStream;
 
 use super::{DAEMONS, daemon_for_socket, greet, greeting};
-use crate::platform::net::Stream;
-use crate::platform::process::DaemonKind;
+use crate::hardening::DaemonKind;
+use crate::net::Stream;
 
 /// An error from connecting to a daemon's local socket.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ impl SocketError {
 /// Connects to the daemon that serves exactly this socket.
 pub(super) async fn dial(path: &Path) -> Result<Stream, SocketError> {
     #[cfg(feature = "simulated")]
-    if let Some(world) = crate::platform::simulated::world() {
+    if let Some(world) = crate::simulated::world() {
         return Ok(world.connect_local(path)?);
     }
     let wanted = daemon_for_socket(path).ok_or(SocketError::Unnamed)?;
@@ -126,7 +126,7 @@ pub(super) async fn dial(path: &Path) -> Result<Stream, SocketError> {
 /// the last component.
 fn find(path: &Path) -> Result<(OwnedFd, u32), SocketError> {
     let name = path.file_name().ok_or(SocketError::NotSocket("a directory"))?;
-    let directory = crate::keys::key_file::parent_dir(path).ok_or(SocketError::NotSocket("a directory"))?;
+    let directory = crate::fs::parent_dir(path).ok_or(SocketError::NotSocket("a directory"))?;
     let missing = |error| match error {
         Errno::NOENT => SocketError::Missing,
         other => SocketError::Io(other.into()),

@@ -15,10 +15,10 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub use crate::platform::dial::connect_tcp as reach_plain;
-use crate::platform::dial::{self, DialError};
-use crate::platform::net::Stream;
-use crate::{Identity, tls};
+use crate::net::Stream;
+pub use crate::net::dial::connect_tcp as reach_plain;
+use crate::net::dial::{self, DialError};
+use crate::tls;
 
 /// HTTP/1.1 (RFC 7301).
 const ALPN: &[u8] = b"http/1.1";
@@ -139,16 +139,15 @@ impl TrustAnchor {
     }
 }
 
-/// Connects to the service at `url` with this node's client certificate. The caller sets the timeout.
+/// Connects to the service at `url` with the client certificate `own`. The caller sets the timeout.
 ///
 /// # Errors
 /// Fails if there is no connection, or the server's certificate is not valid for the host under `anchor`.
 pub async fn open(
-    identity: &Identity,
+    own: Arc<CertifiedKey>,
     url: &Url,
     anchor: &TrustAnchor,
 ) -> Result<TlsStream<Stream>, DialError> {
-    let own = tls::presented(&identity.current(), tls::ALPN_H2);
     connect_tls(url.address(), anchor, Some(own)).await
 }
 

@@ -23,10 +23,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::dial::{DialError, SocketError};
-use crate::keys::key_file;
-use crate::peer::{ConnectInfo, Connection, Peer};
-use crate::platform::net::Stream;
-use crate::platform::process::DaemonKind;
+use crate::hardening::DaemonKind;
+use crate::net::{Connection, Stream};
 
 /// Timeout of the greeting, which normally takes microseconds.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,8 +42,15 @@ fn daemon_for_socket(path: &Path) -> Option<DaemonKind> {
     DAEMONS.into_iter().find(is_named)
 }
 
+/// The process at the other end of a Unix socket.
+#[derive(Debug, Clone, Copy)]
+pub struct LocalPeer {
+    /// Its user, as reported by the kernel.
+    pub uid: u32,
+}
+
 /// A connection from an authorized local process.
-pub type LocalConnection = Connection<Stream>;
+pub type LocalConnection = Connection<Stream, LocalPeer>;
 
 /// Listens on a Unix socket with mode 0600, or 0660 in a set-group-ID directory, whose group is meant to have
 /// access (such as the user of a rootless worker).
@@ -57,7 +62,7 @@ pub type LocalConnection = Connection<Stream>;
 /// Returns `AddrInUse` if another process is listening, or any other I/O error, such as a missing directory.
 pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
     #[cfg(feature = "simulated")]
-    if let Some(world) = crate::platform::simulated::world() {
+    if let Some(world) = crate::simulated::world() {
         let mut accepted = world.listen_local(path)?;
         let uid = rustix::process::geteuid().as_raw();
         let accepted = stream::poll_fn(move |cx| accepted.poll_recv(cx));
@@ -83,7 +88,7 @@ pub fn listen(path: &Path, own: DaemonKind) -> io::Result<BoxStream<'static, io:
     }
     // Bind under a temporary name and rename, so that the final path never has a wider mode.
     let fresh = path.with_extension("new");
-    key_file::remove_if_exists(&fresh)?;
+    crate::fs::remove_if_exists(&fresh)?;
     let listener = bind(&fresh)?;
     fs::rename(&fresh, path)?;
     let socket = Socket {
@@ -104,7 +109,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::fs::fchmod(&socket, Mode::from_raw_mode(0o600))?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-    let directory = fs::metadata(key_file::parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?)?;
+    let directory = fs::metadata(crate::fs::parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?)?;
     if directory.mode() & 0o2000 != 0 {
         fs::set_permissions(path, fs::Permissions::from_mode(0o660))?;
     }
@@ -134,12 +139,7 @@ async fn greet(stream: &mut UnixStream, program: DaemonKind) -> io::Result<[u8; 
 
 /// Wraps a stream as a connection from the local user `uid`.
 fn local(stream: Stream, uid: u32) -> LocalConnection {
-    let info = ConnectInfo {
-        keys: [].into(),
-        peer: Peer::Local { uid },
-        address: None,
-        opened_ms: 0,
-    };
+    let info = LocalPeer { uid };
     Connection { stream, info }
 }
 
@@ -236,12 +236,8 @@ mod tests {
             &self,
             request: Request<GetRootRequest>,
         ) -> Result<Response<GetRootResponse>, Status> {
-            match request
-                .extensions()
-                .get::<ConnectInfo>()
-                .map(|info| info.peer.clone())
-            {
-                Some(Peer::Local { uid }) => Ok(Response::new(GetRootResponse {
+            match request.extensions().get::<LocalPeer>().copied() {
+                Some(LocalPeer { uid }) => Ok(Response::new(GetRootResponse {
                     now: uid.into(),
                     ..Default::default()
                 })),

@@ -1,7 +1,12 @@
 //! Network primitives: TCP connections, listeners and local socket streams.
 //!
 //! They normally use the operating system. With the `simulated` feature, a simulation can replace them for
-//! its own thread ([`crate::platform::simulated`]). No production binary enables that feature.
+//! its own thread ([`crate::simulated`]). No production binary enables that feature.
+
+mod connection;
+pub mod dial;
+
+pub use connection::Connection;
 
 use std::fmt;
 use std::io;
@@ -24,9 +29,9 @@ impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 pub type Stream = Box<dyn Io>;
 
 /// Connects over TCP.
-pub(crate) async fn connect(to: SocketAddr) -> io::Result<Stream> {
+pub async fn connect(to: SocketAddr) -> io::Result<Stream> {
     #[cfg(feature = "simulated")]
-    if let Some(connected) = crate::platform::simulated::world().map(|world| world.connect(to)) {
+    if let Some(connected) = crate::simulated::world().map(|world| world.connect(to)) {
         return connected.await;
     }
     without_delay(TcpStream::connect(to).await?)
@@ -55,7 +60,7 @@ impl Accept for TcpListener {
 
 /// A manager's listener.
 #[derive(Debug)]
-pub struct Listener(pub(crate) Box<dyn Accept>);
+pub struct Listener(pub Box<dyn Accept>);
 
 impl Listener {
     /// Listens at `IP:PORT`.
@@ -64,7 +69,7 @@ impl Listener {
     /// Returns the operating system's error.
     pub async fn bind(address: &str) -> io::Result<Self> {
         #[cfg(feature = "simulated")]
-        if let Some(bound) = crate::platform::simulated::world().map(|world| world.bind(address)) {
+        if let Some(bound) = crate::simulated::world().map(|world| world.bind(address)) {
             return bound.await.map(Self);
         }
         TcpListener::bind(address).await.map(Self::from)
@@ -79,7 +84,7 @@ impl From<TcpListener> for Listener {
 
 /// The listener's handle to an accepted connection. It tracks activity and can close the connection.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionHandle {
+pub struct ConnectionHandle {
     active: AtomicBool,
     closed: AtomicBool,
     task: AtomicWaker,
@@ -87,31 +92,31 @@ pub(crate) struct ConnectionHandle {
 
 impl ConnectionHandle {
     /// Closes the connection, so that its next read or write fails.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.task.wake();
     }
 
     /// Returns whether [`ConnectionHandle::close`] was called.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
     /// Returns whether the client sent data since the last call.
-    pub(crate) fn take_activity(&self) -> bool {
+    pub fn take_activity(&self) -> bool {
         self.active.swap(false, Ordering::Relaxed)
     }
 
-    pub(crate) fn record_activity(&self) {
+    pub fn record_activity(&self) {
         self.active.store(true, Ordering::Relaxed);
     }
 }
 
 /// A stream that is controlled by a [`ConnectionHandle`].
 #[derive(Debug)]
-pub(crate) struct TrackedStream {
-    pub(crate) stream: Stream,
-    pub(crate) handle: Arc<ConnectionHandle>,
+pub struct TrackedStream {
+    pub stream: Stream,
+    pub handle: Arc<ConnectionHandle>,
 }
 
 impl TrackedStream {

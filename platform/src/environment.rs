@@ -70,7 +70,7 @@ impl Clock for SystemClock {
     #[expect(clippy::disallowed_methods, reason = "this is the system clock")]
     fn wall_millis(&self) -> u64 {
         #[cfg(feature = "simulated")]
-        if let Some(world) = crate::platform::simulated::world() {
+        if let Some(world) = crate::simulated::world() {
             return world.wall_millis();
         }
         // A clock set before 1970 reads as 1970. Everything then looks unexpired, but the clock skew check
@@ -93,7 +93,7 @@ pub struct SystemEntropy;
 impl Entropy for SystemEntropy {
     fn fill(&self, buffer: &mut [u8]) -> Result<(), EntropyError> {
         #[cfg(feature = "simulated")]
-        if let Some(world) = crate::platform::simulated::world() {
+        if let Some(world) = crate::simulated::world() {
             world.fill(buffer);
             return Ok(());
         }
@@ -110,7 +110,7 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, tokio::task::JoinError> {
     #[cfg(feature = "simulated")]
-    if crate::platform::simulated::world().is_some() {
+    if crate::simulated::world().is_some() {
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-pub use crate::platform::net::{Accept, Io};
+pub use crate::net::{Accept, Io};
 
 /// A simulated operating system.
 pub trait World {
@@ -57,6 +57,6 @@ impl Drop for WorldGuard {
 }
 
 /// Returns this thread's world, if one is installed.
-pub(crate) fn world() -> Option<Rc<dyn World>> {
+pub fn world() -> Option<Rc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }

@@ -1,0 +1,16 @@
+//! Operating system services that every daemon needs: clock, entropy, sockets, DNS, TLS settings, logging and hardening.
+//!
+//! This crate knows nothing about node certificates or roles; `bulkhead-identity` builds those on top of it.
+
+pub mod environment;
+pub mod external_tls;
+pub mod fs;
+pub mod grpc;
+pub mod hardening;
+pub mod locked_memory;
+pub mod logging;
+pub mod net;
+#[cfg(feature = "simulated")]
+pub mod simulated;
+pub mod tls;
+pub mod unix_socket;
