@@ -16,7 +16,7 @@ use crate::launcher_client::{Launcher, LauncherClient};
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
-use bulkhead_launcher::message::{Event, Request, TaskSignal};
+use bulkhead_launcher_protocol::message::{Event, Request, TaskSignal};
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};

@@ -4,7 +4,7 @@
 //! A blob appears under its digest only after its size and hash are verified and its data is synced, so every
 //! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
-use bulkhead_launcher::message::{DISK_FULL, is_disk_full};
+use bulkhead_launcher_protocol::message::{DISK_FULL, is_disk_full};
 use bulkhead_proto::{Digest, limits};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};

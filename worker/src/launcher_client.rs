@@ -7,8 +7,8 @@
 mod reconnect;
 
 use crate::lock;
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{
     DeniedTraffic, Envelope, Event, FromLauncher, HostInfo, LauncherError, LayerRecord, Profile, Reply,
     Request, TaskId, TaskSpec, TaskStatus,
 };

@@ -2,7 +2,7 @@
 //! their status.
 //!
 //! It is network-facing and unprivileged: anything that needs root is a request to `bulkhead-launcher`
-//! ([`bulkhead_launcher::message`]). Decisions are pure functions ([`agent::plan`], [`agent::task_state`]), and the other
+//! ([`bulkhead_launcher_protocol::message`]). Decisions are pure functions ([`agent::plan`], [`agent::task_state`]), and the other
 //! modules carry them out.
 //!
 //! [`proxy`] and [`proxy::mesh`] run in a separate process, `bulkhead-proxy`, which holds the tasks' keys but not

@@ -20,7 +20,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 
 fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
-    let launcher = bulkhead_launcher::take_channel();
+    let launcher = bulkhead_launcher_protocol::take_channel();
     let config = Config::parse();
     startup::run(DaemonKind::Worker, launcher, async |launcher| {
         let (mut terminate, mut interrupt) =

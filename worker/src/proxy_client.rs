@@ -7,7 +7,7 @@
 use crate::daemon::member::Member;
 use crate::proxy::ipc::IpcChannel;
 use crate::session::ManagerConnection;
-use bulkhead_launcher::message::Request;
+use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::discovery_client::DiscoveryClient;

@@ -4,8 +4,8 @@
 mod support;
 
 use bulkhead_identity::{Certificate, Credentials, Identity, Key};
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::message::Compression;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::Compression;
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;

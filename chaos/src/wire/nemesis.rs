@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_launcher::message::ExitCause;
+use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_raft::file_system::Fault as DiskFault;
 
 use super::machines::{Machine, ProcessState};

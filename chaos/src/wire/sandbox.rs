@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     DiffId, Event, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LayerRecord, Reply,
     Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };

@@ -13,7 +13,7 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
-use bulkhead_launcher::message::{Destination, Network};
+use bulkhead_launcher_protocol::message::{Destination, Network};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use support::{Layer, Node, cargo_build, is_root, task};

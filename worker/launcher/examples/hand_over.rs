@@ -1,13 +1,13 @@
 //! A stand-in for the worker. It passes its end of the launcher socket to the test that listens in the
 //! worker's data directory, so that the test can talk to the launcher exactly as the worker does.
 
-use bulkhead_launcher::connection::Connection;
+use bulkhead_launcher_protocol::connection::Connection;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, connect, socket};
 use std::os::fd::AsFd;
 
 fn main() -> std::io::Result<()> {
-    let channel = bulkhead_launcher::take_channel().expect("started by a launcher");
+    let channel = bulkhead_launcher_protocol::take_channel().expect("started by a launcher");
     let arguments: Vec<String> = std::env::args().collect();
     let data = arguments
         .iter()

@@ -4,10 +4,12 @@
 //! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
 //! gets no more access to a host than its allowlist permits.
 
-use crate::message::{AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource};
 use crate::safe_fs::ignore_not_found;
 use crate::spec::{is_clean_path, is_name};
 use anyhow::{Context, bail};
+use bulkhead_launcher_protocol::message::{
+    AllowedPath, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES, Resource,
+};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;

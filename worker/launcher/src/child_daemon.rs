@@ -3,13 +3,13 @@
 //! worker requests it.
 
 use crate::clock;
-use crate::connection::Connection;
 use crate::detached_proxy::DetachedProxy;
-use crate::message::{Envelope, FromLauncher, Request};
 use crate::role::{self, RoleSpawner};
 use crate::sandbox::capabilities;
 use crate::sandbox::process::Process;
 use anyhow::Context;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{Envelope, FromLauncher, Request};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Access, CWD, Mode, OFlags, access, openat};
 use rustix::process::{Signal, pidfd_send_signal};

@@ -6,11 +6,11 @@
 //! If its binary or its settings have changed, the launcher starts a new proxy, which takes over the listening sockets.
 
 use crate::child_daemon::ChildKind;
-use crate::connection::{Connection, listen};
 use crate::safe_fs;
 use crate::sandbox::cgroup::move_process;
 use crate::sandbox::process::Process;
 use crate::tasks::{ProcessId, boot_id};
+use bulkhead_launcher_protocol::connection::{Connection, listen};
 use rustix::net::SocketType;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};

@@ -6,9 +6,7 @@
 //! the command when the worker closes its socket.
 
 use crate::clock;
-use crate::connection::Connection;
 use crate::id_range::IMAGE_RANGE;
-use crate::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
 use crate::role::next_descriptor;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::confine::{self, SandboxedCommand};
@@ -21,11 +19,13 @@ use crate::storage::archive;
 use crate::storage::disk::EncryptedDisk;
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, statat};
 use rustix::process::{Pid, Signal, kill_process_group};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::tcsetwinsize;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -184,20 +184,10 @@ fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [Ow
     };
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let ours = openat(CWD, "/dev/ptmx", flags, Mode::empty())?;
-    tcsetwinsize(&ours, window_size(window))?;
+    tcsetwinsize(&ours, window.into())?;
     let theirs = sys::open_pty_peer(ours.as_fd())?;
     let ends = [theirs.try_clone()?, theirs.try_clone()?, theirs];
     Ok((vec![ours], ends))
-}
-
-/// Converts a terminal size to the kernel's format.
-pub fn window_size(window: WindowSize) -> Winsize {
-    Winsize {
-        ws_row: window.rows,
-        ws_col: window.columns,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    }
 }
 
 /// Reports the command's exit to the worker. If the worker disconnects first, stops the command and its

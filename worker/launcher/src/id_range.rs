@@ -6,9 +6,9 @@
 //! freed range, so that a leftover file or process of an old task shares ids with a new task as late as
 //! possible.
 
-use crate::message::{LauncherError, LauncherErrorCode};
 use crate::safe_fs;
 use crate::sandbox::StepContext;
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs;

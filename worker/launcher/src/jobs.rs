@@ -5,10 +5,10 @@
 
 use crate::child_daemon::Requester;
 use crate::clock;
-use crate::connection::Connection;
-use crate::message::{DiffId, LauncherError, LauncherErrorCode};
 use crate::sandbox::process::Process;
 use crate::unpack::{Job, JobResult};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::io;

@@ -1,17 +1,12 @@
 //! The launcher: the only part of a worker node that runs as root.
 //!
 //! It unpacks layers, builds sandboxes and starts tasks for an unprivileged worker. It implements no network
-//! protocol, has no async runtime, and refers to everything by id ([`message`]). The worker uses [`message`],
-//! [`connection`], [`log_file`] and [`ipv6`]; the other modules belong to the launcher binary.
+//! protocol, has no async runtime, and refers to everything by id ([`bulkhead_launcher_protocol::message`]).
+//! Only the launcher binary and tests link this crate.
 //!
 //! To review the code that runs as root, start with `spec`, which validates requests, and `server`, which
 //! handles them. Follow a task through `supervisor` and `sandbox::mounts` to `sandbox::confine`, where it
 //! drops its privileges. Only `unpack` parses archives from images.
-
-pub mod connection;
-pub mod ipv6;
-pub mod log_file;
-pub mod message;
 
 #[doc(hidden)]
 pub mod cleanup;
@@ -45,5 +40,3 @@ mod storage;
 mod supervisor;
 mod systemd;
 mod tasks;
-
-pub use connection::take_channel;

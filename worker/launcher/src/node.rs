@@ -1,11 +1,11 @@
 //! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
 use crate::allowlist::Allowlist;
-use crate::message::HostInfo;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::{CgroupSet, LIMIT_CONTROLLERS};
 use crate::sandbox::{mounts, network, sys};
 use crate::storage::disk;
+use bulkhead_launcher_protocol::message::HostInfo;
 use std::fs;
 
 /// The first Landlock ABI version that can block access to abstract sockets outside the task.

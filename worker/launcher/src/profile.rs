@@ -3,8 +3,8 @@
 //! The data is read from outside the task at the time of the request, so it shows the effective settings
 //! rather than the intended ones.
 
-use crate::message::{DiffId, Profile};
 use crate::sandbox::cgroup::CgroupSet;
+use bulkhead_launcher_protocol::message::{DiffId, Profile};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;

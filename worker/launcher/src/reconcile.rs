@@ -3,11 +3,11 @@
 //! A task whose supervisor is still running is adopted; a task without one is recorded as exited. Anything
 //! without a record is killed and removed before new tasks start.
 
-use crate::connection::Connection;
-use crate::message::TaskState;
 use crate::server::{Server, Task, lost_exit_record};
 use crate::storage::volumes;
 use crate::tasks::{ProcessId, TaskRecord};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::TaskState;
 use std::io;
 
 /// Returns whether a task is still running: it has no exit record, it is from this boot, and its own
@@ -66,8 +66,8 @@ pub(crate) fn reconcile(server: &mut Server, records: Vec<TaskRecord>) -> io::Re
 mod tests {
     use super::*;
     use crate::id_range::IMAGE_RANGE;
-    use crate::message::TaskId;
     use crate::sandbox::cgroup::CgroupSet;
+    use bulkhead_launcher_protocol::message::TaskId;
 
     #[test]
     fn only_the_same_process_of_the_same_boot_is_adopted() {

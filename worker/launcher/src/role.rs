@@ -5,13 +5,13 @@
 //! socket, over which it sends the request.
 
 use crate::child_daemon::drop_privileges_and_exec;
-use crate::connection::{Connection, take_channel};
-use crate::message::LauncherError;
 use crate::sandbox::StepContext;
 use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::{exec, supervisor, unpack};
 use anyhow::Context;
+use bulkhead_launcher_protocol::connection::{Connection, take_channel};
+use bulkhead_launcher_protocol::message::LauncherError;
 use nix::sys::signal::SigSet;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::thread::CapabilitySet;

@@ -8,12 +8,12 @@
 //! running tasks.
 
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, subordinate_ranges};
-use crate::message::LauncherError;
 use crate::sandbox::mounts::unshare_mounts;
 use crate::sandbox::user::find_entry;
 use crate::sandbox::{child, sys};
 use crate::tasks::{ProcessId, read_record};
 use anyhow::{Context, bail};
+use bulkhead_launcher_protocol::message::LauncherError;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{self, File};
 use std::path::Path;

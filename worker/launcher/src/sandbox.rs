@@ -18,7 +18,7 @@ pub(crate) mod seccomp;
 pub(crate) mod sys;
 pub(crate) mod user;
 
-use crate::message::{LauncherError, LauncherErrorCode};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use std::io;
 
 /// Converts the error of a system call to a launcher error with the message "could not STEP". A step's

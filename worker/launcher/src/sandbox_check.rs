@@ -5,7 +5,6 @@
 //! record, and it takes none of the tasks' id ranges.
 
 use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
-use crate::message::{LauncherError, LauncherErrorCode, Limits, Options, Sandbox, TaskId, TaskSpec};
 use crate::sandbox::StepContext;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::server::Server;
@@ -13,6 +12,9 @@ use crate::storage::layers;
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::TaskRecord;
 use crate::{clock, safe_fs};
+use bulkhead_launcher_protocol::message::{
+    LauncherError, LauncherErrorCode, Limits, Options, Sandbox, TaskId, TaskSpec,
+};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;

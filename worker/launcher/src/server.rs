@@ -6,13 +6,8 @@
 
 use crate::child_daemon::{Child, ChildKind, Requester};
 use crate::clock;
-use crate::connection::Connection;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, JobTarget};
-use crate::message::{
-    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
-    LauncherErrorCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
-};
 use crate::role::RoleSpawner;
 use crate::sandbox::StepContext;
 use crate::sandbox::cgroup::CgroupSet;
@@ -23,6 +18,11 @@ use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
 use crate::unpack::{Job, JobResult};
 use anyhow::Context;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{
+    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, HostInfo, LIST_PAGE_SIZE, LauncherError,
+    LauncherErrorCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
+};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use rustix::event::{PollFd, PollFlags};

@@ -1,11 +1,11 @@
 //! Validates the spec of a task. The launcher checks every field before it acts on any.
 
 use crate::id_range::IDS_PER_TASK;
-use crate::message::{
-    FileOwner, LauncherError, MAX_DESTINATIONS, Network, SecretFile, TaskSpec, WORKLOAD_API_PATH,
-};
 use crate::sandbox::user::User;
 use crate::sandbox::{mounts, options};
+use bulkhead_launcher_protocol::message::{
+    FileOwner, LauncherError, MAX_DESTINATIONS, Network, SecretFile, TaskSpec, WORKLOAD_API_PATH,
+};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
@@ -249,7 +249,7 @@ fn is_within(path: &str, directory: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::{DiffId, Limits, SecretFile, TaskId, Tmpfs};
+    use bulkhead_launcher_protocol::message::{DiffId, Limits, SecretFile, TaskId, Tmpfs};
 
     fn spec() -> TaskSpec {
         TaskSpec {
@@ -261,7 +261,7 @@ mod tests {
             user: String::new(),
             workdir: String::new(),
             hostname: "web-1".into(),
-            sandbox: crate::message::Sandbox::Restricted,
+            sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),

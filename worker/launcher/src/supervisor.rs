@@ -8,9 +8,6 @@
 pub(crate) mod protocol;
 mod watch;
 
-use crate::connection::{Connection, listen};
-use crate::log_file::LogWriter;
-use crate::message::{LauncherError, TaskSpec};
 use crate::role::next_descriptor;
 use crate::sandbox::cgroup::{CgroupSet, counter, move_process};
 use crate::sandbox::confine::run_task;
@@ -22,6 +19,9 @@ use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{StepContext, capabilities, child};
 use crate::storage::disk::EncryptedDisk;
 use crate::tasks::socket_path;
+use bulkhead_launcher_protocol::connection::{Connection, listen};
+use bulkhead_launcher_protocol::log_file::LogWriter;
+use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use protocol::{Assignment, FromSupervisor};

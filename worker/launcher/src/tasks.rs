@@ -5,10 +5,10 @@
 //! supervisor's socket.
 
 use crate::id_range::IdRange;
-use crate::message::{DiffId, ExitRecord, TaskId};
 use crate::safe_fs;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::process::Process;
+use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, TaskId};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Signal;

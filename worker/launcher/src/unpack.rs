@@ -8,9 +8,7 @@
 pub mod extract;
 pub mod tree;
 
-use crate::connection::Connection;
 use crate::id_range::IMAGE_RANGE;
-use crate::message::{DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full};
 use crate::role::next_descriptor;
 use crate::safe_fs::open_directory;
 use crate::sandbox::confine::become_namespace_root;
@@ -19,6 +17,10 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{StepContext, capabilities, child, sys};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{
+    DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayer, is_disk_full,
+};
 use bulkhead_layer::{Hash, Layer, LayerError, Limits};
 use rustix::fs::{CWD, Mode};
 use rustix::io::Errno;

@@ -4,8 +4,8 @@
 
 mod support;
 
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{
     ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, Sandbox, TaskSpec, WindowSize,
 };
 use rustix::event::{PollFd, PollFlags, poll};
@@ -246,7 +246,7 @@ fn invalid_exec_fails_with_error_code() {
         &|spec| spec.task = "unknown".to_owned().try_into().unwrap(),
         LauncherErrorCode::UnknownTask,
     );
-    node.signal(&task.task, bulkhead_launcher::message::TaskSignal::Kill)
+    node.signal(&task.task, bulkhead_launcher_protocol::message::TaskSignal::Kill)
         .unwrap();
     node.wait_exit(&task.task);
     let Err(error) = start_exec(&mut node, &task, &["inspect"], None) else {

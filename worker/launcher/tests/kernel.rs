@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{ExitCause, Sandbox, TaskSpec};
+use bulkhead_launcher_protocol::message::{ExitCause, Sandbox, TaskSpec};
 use std::fs;
 use support::{Layer, Node, is_root, plain};
 

@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{Compression, DiffId, LauncherErrorCode, Reply, Request};
+use bulkhead_launcher_protocol::message::{Compression, DiffId, LauncherErrorCode, Reply, Request};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, diff_id, is_root, plain};
@@ -345,7 +345,7 @@ fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
-    use bulkhead_launcher::message::UnpackLayer;
+    use bulkhead_launcher_protocol::message::UnpackLayer;
     let mut node = Node::start();
     let file = tempfile::tempfile().unwrap();
     let id: DiffId = diff_id(b"");

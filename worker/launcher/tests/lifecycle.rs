@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{Event, ExitCause, Request, TaskSignal, TaskStatus};
+use bulkhead_launcher_protocol::message::{Event, ExitCause, Request, TaskSignal, TaskStatus};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::net::UnixDatagram;

@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{ExitCause, Reply, Request, TaskSignal, TaskState};
+use bulkhead_launcher_protocol::message::{ExitCause, Reply, Request, TaskSignal, TaskState};
 use std::os::unix::fs::MetadataExt;
 use support::{Layer, Node, is_root, launcher_command, plain};
 

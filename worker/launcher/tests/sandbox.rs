@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     Destination, ExitCause, FileOwner, LauncherErrorCode, Network, Reply, Request, Sandbox, SecretFile,
     TaskSpec, Tmpfs, Volume, WORKLOAD_API_PATH,
 };

@@ -9,7 +9,9 @@ mod support;
 
 use std::time::{Duration, Instant};
 
-use bulkhead_launcher::message::{ExitCause, LauncherErrorCode, Reply, Request, TaskSignal, TaskState};
+use bulkhead_launcher_protocol::message::{
+    ExitCause, LauncherErrorCode, Reply, Request, TaskSignal, TaskState,
+};
 use support::{Layer, Node, is_root, plain, task};
 
 #[test]

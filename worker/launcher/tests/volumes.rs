@@ -3,7 +3,7 @@
 
 mod support;
 
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     BindMount, LauncherErrorCode, Reply, Request, Sandbox, TaskSpec, Tmpfs, Volume, VolumeId,
 };
 use std::fs;

@@ -1,7 +1,9 @@
 //! A validated assignment from a manager. These types guarantee ids of the right length, known states and
 //! bounded lists.
 
-use bulkhead_launcher::message::{Compression, DiffId, FileOwner, SecretFile, VolumeId as LaunchVolume};
+use bulkhead_launcher_protocol::message::{
+    Compression, DiffId, FileOwner, SecretFile, VolumeId as LaunchVolume,
+};
 use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};

@@ -4,7 +4,7 @@
 use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
 use crate::agent::secrets::Secrets;
 use crate::proxy::mesh::routing_table::{self, Services};
-use bulkhead_launcher::message::TaskId as LaunchId;
+use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};

@@ -6,9 +6,8 @@ use crate::agent::{Assignment, Image, assignment};
 use crate::launcher_client::{LauncherClient, RuntimeError, register};
 use crate::proxy::mesh::routing_table::Services;
 use anyhow::Context as _;
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::exec::window_size;
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{
     CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
 };
 use bulkhead_proto::wire;
@@ -176,7 +175,7 @@ impl ExecInput {
     /// Resizes the process's terminal, if it has one.
     pub(crate) fn resize(&self, size: &wire::TerminalSize) {
         if let (Some(terminal), true) = (&self.fd, self.terminal) {
-            let _ = tcsetwinsize(terminal.get_ref(), window_size(window(size))); // the process may have exited
+            let _ = tcsetwinsize(terminal.get_ref(), window(size).into()); // the process may have exited
         }
     }
 }

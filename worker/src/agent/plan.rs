@@ -9,7 +9,7 @@ use super::assignment::{Assignment, Layer};
 use super::assignments::Assignments;
 use super::health::{Health, HealthCheckConfig};
 use crate::agent::task_state::{self, Event, Observed, State};
-use bulkhead_launcher::message::{TaskId as LaunchId, TaskState, TaskStatus};
+use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, TaskId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

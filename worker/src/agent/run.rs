@@ -21,7 +21,7 @@ use crate::proxy_client::PortErrors;
 use crate::{error_chain, send_if_changed};
 use anyhow::Context as _;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
 use bulkhead_proto::wire::session_up::Message as Up;

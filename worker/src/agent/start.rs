@@ -4,7 +4,7 @@ use super::assignment::{self, Assignment, Image};
 use crate::launcher_client::launcher_task_id;
 use crate::proxy::mesh::address;
 use crate::proxy::mesh::routing_table::{DISCOVERY_API, Services, TaskRoutes};
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
     WORKLOAD_API_PATH,
 };
@@ -287,7 +287,7 @@ fn host_name(service: &str, slot: u32) -> String {
 mod tests {
     use super::*;
     use crate::agent::assignments::tests::{wire_image, wire_task};
-    use bulkhead_launcher::message::SecretFile;
+    use bulkhead_launcher_protocol::message::SecretFile;
 
     fn spec_of(service: wire::ServiceSpec, config: wire::ImageConfig) -> Result<TaskSpec, String> {
         let mut task = wire_task(1, wire::DesiredState::Running);

@@ -3,7 +3,7 @@
 //! Only the worker that owns a task writes its observed state, and only managers write its desired state.
 //! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
 
-use bulkhead_launcher::message::{ExitCause, ExitRecord};
+use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
 pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed};
 
 /// An event in a task's lifecycle.

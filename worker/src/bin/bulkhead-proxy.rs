@@ -26,7 +26,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
-    let launcher = bulkhead_launcher::take_channel();
+    let launcher = bulkhead_launcher_protocol::take_channel();
     let arguments = Arguments::parse();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
     startup::run(DaemonKind::Proxy, launcher, |launcher| {

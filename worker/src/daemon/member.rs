@@ -13,7 +13,7 @@ use crate::logs::forward;
 use crate::proxy_client;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use anyhow::{Context as _, anyhow};
-use bulkhead_launcher::message::Event;
+use bulkhead_launcher_protocol::message::Event;
 use bulkhead_platform::environment::random;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;

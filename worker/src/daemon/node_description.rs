@@ -1,7 +1,7 @@
 //! The description of this node, which managers display and use for scheduling. No authorization decision
 //! depends on it.
 
-use bulkhead_launcher::message::{AllowedPath, HostInfo, Resource};
+use bulkhead_launcher_protocol::message::{AllowedPath, HostInfo, Resource};
 use bulkhead_proto::wire;
 
 /// The highest feature version that this worker supports.

@@ -1,7 +1,7 @@
 //! Startup code shared by the worker and the proxy. `bulkhead-launcher` starts both, and they sandbox
 //! themselves before doing anything else.
 
-use bulkhead_launcher::connection::Connection;
+use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_platform::hardening::{self, DaemonKind};
 use bulkhead_platform::logging;
 use std::process::ExitCode;

@@ -4,7 +4,7 @@
 //! exits without a response. That is safe because the proxy's requests are idempotent and carry no descriptors.
 
 use super::{Launcher, LauncherCall, LauncherClient, MAX_IN_FLIGHT, RuntimeError, register};
-use bulkhead_launcher::connection::Connection;
+use bulkhead_launcher_protocol::connection::Connection;
 use futures::StreamExt as _;
 use std::io;
 use std::sync::Arc;

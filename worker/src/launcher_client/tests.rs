@@ -1,5 +1,5 @@
 use super::*;
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::message::{
     ExitCause, ExitRecord, LauncherErrorCode, Limits, SecretFile, TaskSignal, TaskState,
 };
 use std::io::Read;
@@ -56,7 +56,7 @@ fn spec(argument: &str) -> TaskSpec {
         user: String::new(),
         workdir: String::new(),
         hostname: "web".into(),
-        sandbox: bulkhead_launcher::message::Sandbox::Restricted,
+        sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
         writable: false,
         volumes: Vec::new(),
         bind_mounts: Vec::new(),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::launcher_client::tests::{FakeLauncher, connected};
-use bulkhead_launcher::log_file::{LogWriter, MAX_RECORD_BYTES};
-use bulkhead_launcher::message::{Reply, Request};
+use bulkhead_launcher_protocol::log_file::{LogWriter, MAX_RECORD_BYTES};
+use bulkhead_launcher_protocol::message::{Reply, Request};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 

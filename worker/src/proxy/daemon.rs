@@ -11,7 +11,7 @@ use crate::proxy::mesh::forward_proxy::ForwardProxy;
 use crate::proxy::mesh::{self, Mesh, handover};
 use crate::proxy_client::PortErrors;
 use anyhow::{Context as _, bail};
-use bulkhead_launcher::connection::Connection;
+use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;

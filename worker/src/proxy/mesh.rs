@@ -30,7 +30,7 @@ use crate::proxy::balancer::Balancer;
 use crate::proxy::ipc::WorkerClient;
 use crate::{error_chain, lock, send_if_changed};
 use bulkhead_identity::x509::workload;
-use bulkhead_launcher::message::{Destination, LauncherErrorCode, Request};
+use bulkhead_launcher_protocol::message::{Destination, LauncherErrorCode, Request};
 use bulkhead_proto::wire::{ProxyConfig, TrafficStats};
 use bulkhead_proto::{ClusterId, NodeId, TaskId};
 use discovery_api::DiscoveryCache;

@@ -3,7 +3,7 @@ use crate::launcher_client::Launcher;
 use crate::proxy::ipc::WorkerClient;
 use crate::proxy::mesh::forward_proxy::ForwardProxy;
 use crate::proxy::mesh::routing_table::{RoutingTable, TaskRoutes};
-use bulkhead_launcher::message::{Reply, Request};
+use bulkhead_launcher_protocol::message::{Reply, Request};
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};

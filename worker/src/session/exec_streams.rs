@@ -4,7 +4,7 @@
 use crate::agent::exec::{self, ExecInput, ExecProcess, exec_output};
 use crate::launcher_client::LauncherClient;
 use anyhow::ensure;
-use bulkhead_launcher::message::ExitCause;
+use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_input::Message as Down;

@@ -11,8 +11,8 @@ pub(crate) use discover::{Hierarchy, LIMIT_CONTROLLERS, discover};
 
 use super::StepContext;
 use super::process::Process;
-use crate::message::{LauncherError, Limits};
 use crate::safe_fs::ignore_not_found;
+use bulkhead_launcher_protocol::message::{LauncherError, Limits};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@ use super::StepContext;
 use super::process::Process;
 use super::sys;
 use crate::clock;
-use crate::message::{LauncherError, LauncherErrorCode};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode};
 use rustix::process::Signal;
 use std::convert::Infallible;
 use std::io::{self, PipeReader, Read, Write};

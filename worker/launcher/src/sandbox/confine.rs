@@ -10,7 +10,9 @@ use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, User};
 use super::{StepContext, capabilities, exec_error, options, sys};
-use crate::message::{CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec};
+use bulkhead_launcher_protocol::message::{
+    CopyOperation, LauncherError, LauncherErrorCode, Sandbox, TaskSpec,
+};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::SigSet;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};

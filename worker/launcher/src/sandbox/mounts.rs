@@ -10,13 +10,13 @@
 use super::StepContext;
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
-use crate::message::{
-    AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
-    WORKLOAD_API_PATH,
-};
 use crate::safe_fs::{change_owner, create_file, open_directory};
 use crate::storage::disk::{CONTENT_DIR, EncryptedDisk};
 use crate::supervisor::protocol::Assignment;
+use bulkhead_launcher_protocol::message::{
+    AllowedPath, BindMount, FileOwner, LauncherError, LauncherErrorCode, Sandbox, TaskSpec, Tmpfs,
+    WORKLOAD_API_PATH,
+};
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{

@@ -6,7 +6,7 @@
 use super::process::Process;
 use super::{StepContext, child, sys};
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
-use crate::message::{LauncherError, TaskSpec};
+use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;

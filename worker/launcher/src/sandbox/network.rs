@@ -7,8 +7,8 @@
 
 use super::StepContext;
 use super::sys::{self, MappedBpfArray};
-use crate::ipv6;
-use crate::message::{DeniedTraffic, Destination, LauncherError, Network};
+use bulkhead_launcher_protocol::ipv6;
+use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination, LauncherError, Network};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::net::{
@@ -360,7 +360,7 @@ fn emit_count_denied(asm: &mut Assembler, bits: BorrowedFd<'_>) {
 }
 
 /// Assembles the `sk_lookup` program, whose context is the kernel's `struct bpf_sk_lookup`. Traffic to
-/// 127.0.0.0/8, `::1` and the task's own address passes unchanged, and a mesh IPv6 address ([`crate::ipv6`]) is
+/// 127.0.0.0/8, `::1` and the task's own address passes unchanged, and a mesh IPv6 address ([`bulkhead_launcher_protocol::ipv6`]) is
 /// treated like its IPv4 address. Other traffic goes to the proxy's socket if the bit for its address and
 /// port, or for a wildcard of either or both, is set. Otherwise it is refused as if nothing were listening.
 fn assemble_program(own: Ipv4Addr, sockets: BorrowedFd<'_>, bits: BorrowedFd<'_>) -> Vec<u64> {

@@ -2,8 +2,8 @@
 //! not listed here is rejected.
 
 use super::capabilities::BASELINE;
-use crate::message::{LauncherError, Options};
 use crate::spec::is_name;
+use bulkhead_launcher_protocol::message::{LauncherError, Options};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
@@ -144,7 +144,7 @@ pub(crate) fn set_limit(resource: Resource, soft: u64, hard: u64) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::Ulimit;
+    use bulkhead_launcher_protocol::message::Ulimit;
 
     #[test]
     fn only_allowed_sysctls_capabilities_and_ulimits_are_accepted() {

@@ -1,7 +1,7 @@
 //! A process that is referenced by a pidfd, which unlike a pid cannot be reused by another process.
 
 use crate::clock;
-use crate::message::ExitCause;
+use bulkhead_launcher_protocol::message::ExitCause;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };

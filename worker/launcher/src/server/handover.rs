@@ -3,8 +3,8 @@
 use super::Server;
 use crate::child_daemon::{ChildKind, Requester};
 use crate::clock;
-use crate::connection::Connection;
-use crate::message::{LauncherError, Reply};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::{LauncherError, Reply};
 use rustix::process::Signal;
 use std::time::Duration;
 

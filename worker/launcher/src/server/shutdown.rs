@@ -6,7 +6,7 @@
 use super::Server;
 use crate::child_daemon::ChildKind;
 use crate::clock;
-use crate::message::{Event, FromLauncher, TaskState};
+use bulkhead_launcher_protocol::message::{Event, FromLauncher, TaskState};
 use rustix::process::Signal;
 use std::time::Duration;
 

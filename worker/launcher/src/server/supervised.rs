@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::exec::ExecRequest;
-use crate::message::CopyOperation;
+use bulkhead_launcher_protocol::message::CopyOperation;
 
 impl Server {
     fn task_ids_where(&self, predicate: impl Fn(&Task) -> bool) -> Vec<TaskId> {

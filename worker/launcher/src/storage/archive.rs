@@ -1,8 +1,8 @@
 //! Copies the files of a task or volume as a tar archive. This runs inside the sandbox with the task's rights, so an archive can reach only what
 //! the sandbox can. Files may change while they are read.
 
-use crate::message::CopyOperation;
 use crate::safe_fs::ignore_not_found;
+use bulkhead_launcher_protocol::message::CopyOperation;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

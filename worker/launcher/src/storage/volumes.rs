@@ -6,11 +6,11 @@
 //! The name of an anonymous volume is its task's id followed by a dot, which no volume id contains. Root
 //! never walks files that tasks have written: a confined process removes them.
 
-use crate::message::{TaskId, TaskSpec};
 use crate::safe_fs;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::disk;
 use crate::storage::layers::create_image_owned_dirs;
+use bulkhead_launcher_protocol::message::{TaskId, TaskSpec};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;

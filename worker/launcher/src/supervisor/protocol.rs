@@ -1,9 +1,9 @@
 //! The messages between the launcher and a task's supervisor. After the assignment, the launcher forwards the requests of worker and proxy about
 //! the task unchanged.
 
-use crate::message::{AllowedPath, ExitRecord, LauncherError, Reply, TaskSpec};
 use crate::sandbox::mounts::WritableLayer;
 use crate::tasks::TaskRecord;
+use bulkhead_launcher_protocol::message::{AllowedPath, ExitRecord, LauncherError, Reply, TaskSpec};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

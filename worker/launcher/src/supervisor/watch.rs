@@ -4,14 +4,14 @@
 use super::protocol::FromSupervisor;
 use super::{Supervisor, read_counter};
 use crate::clock;
-use crate::connection::Connection;
-use crate::log_file::Stream;
-use crate::message::{
+use crate::sandbox::network::TaskNetwork;
+use crate::sandbox::{StepContext, sys};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::log_file::Stream;
+use bulkhead_launcher_protocol::message::{
     ExitCause, ExitRecord, LauncherError, LauncherErrorCode, Limits, MAX_DESTINATIONS, MAX_SOCKETS, Reply,
     Request, TaskSignal,
 };
-use crate::sandbox::network::TaskNetwork;
-use crate::sandbox::{StepContext, sys};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_with};

@@ -8,9 +8,9 @@
 
 pub mod plain;
 
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::log_file::{Decoder, Stream};
-use bulkhead_launcher::message::{
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::log_file::{Decoder, Stream};
+use bulkhead_launcher_protocol::message::{
     Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, HostInfo, LauncherError, LayerRecord,
     Limits, Reply, Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
 };
@@ -339,7 +339,7 @@ impl Node {
             user: String::new(),
             workdir: String::new(),
             hostname: "probe-host".to_owned(),
-            sandbox: bulkhead_launcher::message::Sandbox::Restricted,
+            sandbox: bulkhead_launcher_protocol::message::Sandbox::Restricted,
             writable: false,
             tmpfs: Vec::new(),
             volumes: Vec::new(),

@@ -5,7 +5,7 @@ use crate::agent::exec;
 use crate::agent::{Assignment, Image};
 use crate::launcher_client::LauncherClient;
 use crate::proxy::mesh::inbound::{ClientKind, connect};
-use bulkhead_launcher::message::{ExecSpec, ExitCause, Request};
+use bulkhead_launcher_protocol::message::{ExecSpec, ExitCause, Request};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::HttpCheck;
 use bulkhead_proto::wire::exec_output::Message as Up;

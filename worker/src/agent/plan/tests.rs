@@ -1,6 +1,6 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_task};
-use bulkhead_launcher::message::{ExitCause, ExitRecord};
+use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
 use bulkhead_proto::wire::DesiredState as Wanted;
 use proptest::prelude::*;
 

@@ -5,7 +5,7 @@ use super::format::LogEntry;
 use super::{BATCH_BYTES, LogSource};
 use crate::launcher_client::{LauncherClient, RuntimeError};
 use crate::logs::{LogError, LogReader, ReadState};
-use bulkhead_launcher::message::LauncherErrorCode;
+use bulkhead_launcher_protocol::message::LauncherErrorCode;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::LogLine;
 use std::collections::BTreeMap;
@@ -152,8 +152,8 @@ impl TailedLog {
 mod tests {
     use super::*;
     use crate::launcher_client::tests::{FakeLauncher, connected};
-    use bulkhead_launcher::log_file::{LogWriter, Stream};
-    use bulkhead_launcher::message::{LauncherError, Reply, Request};
+    use bulkhead_launcher_protocol::log_file::{LogWriter, Stream};
+    use bulkhead_launcher_protocol::message::{LauncherError, Reply, Request};
     use std::fs::File;
     use std::os::fd::OwnedFd;
     use std::path::Path;

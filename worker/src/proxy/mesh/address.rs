@@ -1,7 +1,7 @@
 //! Virtual addresses of tasks and services, all in 10.64.0.0/12. They are only meaningful inside a task's
 //! network namespace. Each address is derived from a hash of its owner, so no allocator is needed.
 
-use bulkhead_launcher::ipv6;
+use bulkhead_launcher_protocol::ipv6;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
 use sha2::{Digest as _, Sha256};

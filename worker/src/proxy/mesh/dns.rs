@@ -6,7 +6,7 @@
 
 use std::net::Ipv4Addr;
 
-use bulkhead_launcher::ipv6;
+use bulkhead_launcher_protocol::ipv6;
 use domain::base::iana::Rcode;
 use domain::base::{Message, MessageBuilder, Rtype, StaticCompressor};
 use domain::rdata::{A, Aaaa};

@@ -10,8 +10,8 @@
 use super::{Mesh, required_identities};
 use crate::launcher_client::{LauncherClient, RuntimeError, register};
 use crate::{error_chain, lock};
-use bulkhead_launcher::connection::Connection;
-use bulkhead_launcher::message::Request;
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::NodeId;
 use rustix::net::{SocketType, getsockname, sockopt};
 use std::collections::BTreeMap;

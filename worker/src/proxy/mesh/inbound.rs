@@ -3,7 +3,7 @@
 
 use super::address;
 use crate::Duplex;
-use bulkhead_launcher::ipv6;
+use bulkhead_launcher_protocol::ipv6;
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};

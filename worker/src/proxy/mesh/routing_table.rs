@@ -4,7 +4,7 @@
 use super::address;
 use crate::proxy::balancer::Backend;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
-use bulkhead_launcher::message::{Destination, MAX_DESTINATIONS};
+use bulkhead_launcher_protocol::message::{Destination, MAX_DESTINATIONS};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::{Egress, Host};
 use bulkhead_proto::mutants::{Bug, is_injected};

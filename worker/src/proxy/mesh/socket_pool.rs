@@ -3,7 +3,7 @@
 
 use crate::launcher_client::{LauncherClient, launcher_task_id};
 use crate::lock;
-use bulkhead_launcher::message::MAX_SOCKETS;
+use bulkhead_launcher_protocol::message::MAX_SOCKETS;
 use bulkhead_proto::TaskId;
 use std::collections::BTreeMap;
 use std::io;

@@ -3,7 +3,7 @@
 
 use super::routing_table::TaskRoutes;
 use crate::lock;
-use bulkhead_launcher::message::{DeniedTraffic, Destination};
+use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
 use bulkhead_proto::wire::TrafficStats;
 use bulkhead_proto::{TaskId, limits, policy};
 use std::collections::BTreeMap;

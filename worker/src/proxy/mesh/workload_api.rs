@@ -166,7 +166,7 @@ mod tests {
     use crate::proxy::mesh::routing_table::{RoutingTable, TaskRoutes};
     use bulkhead_identity::x509::csr::PublicKey;
     use bulkhead_identity::x509::workload::{self, Issuer, Issuers, Workload};
-    use bulkhead_launcher::connection::Connection;
+    use bulkhead_launcher_protocol::connection::Connection;
     use bulkhead_platform::environment::{Clock as _, SystemClock};
     use bulkhead_proto::spiffe::spiffe_workload_api_client::SpiffeWorkloadApiClient;
     use bulkhead_proto::wire::from_proxy::Message as FromProxy;

@@ -1,7 +1,7 @@
 //! Translates a task's limits into the files and values of cgroups v1 and v2. It does no I/O.
 
 use super::Version;
-use crate::message::Limits;
+use bulkhead_launcher_protocol::message::Limits;
 
 /// The CFS bandwidth period, which is the kernel's default. A shorter period smooths latency but costs more
 /// context switches.

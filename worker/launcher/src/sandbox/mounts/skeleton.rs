@@ -1,7 +1,7 @@
 //! The parts of a task's file tree that do not come from its image: the stage, the topmost layer, and `/dev`.
 
 use super::*;
-use crate::connection::listen;
+use bulkhead_launcher_protocol::connection::listen;
 use rustix::fs::mknodat;
 use rustix::net::SocketType;
 

@@ -4,6 +4,7 @@
 //! async runtime in the worker) and retry after `WouldBlock`.
 
 use crate::message::{MAX_DESCRIPTORS, MAX_MESSAGE_BYTES};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, bind, recvmsg, sendmsg,
@@ -21,7 +22,7 @@ const LISTEN_BACKLOG: i32 = 1_024;
 
 /// Listens on a Unix socket with this mode. The path is limited to 107 bytes; refer to longer ones through a
 /// directory descriptor.
-pub(crate) fn listen(path: &Path, kind: SocketType, mode: u32) -> io::Result<OwnedFd> {
+pub fn listen(path: &Path, kind: SocketType, mode: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;
     // The kernel creates the socket file with the mode of the socket.
@@ -64,7 +65,7 @@ impl Connection {
     }
 
     /// Connects to a listening socket.
-    pub(crate) fn connect(path: &Path) -> io::Result<Connection> {
+    pub fn connect(path: &Path) -> io::Result<Connection> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
@@ -106,8 +107,8 @@ impl Connection {
     }
 
     /// Waits for a message.
-    pub(crate) fn wait<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-        crate::clock::wait_readable(self, None)?;
+    pub fn wait<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+        rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(self, PollFlags::IN)], None))?;
         self.receive()
     }
 

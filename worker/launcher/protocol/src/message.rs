@@ -319,7 +319,7 @@ impl LauncherError {
         LauncherError::new(LauncherErrorCode::Invalid, message)
     }
 
-    pub(crate) fn busy(message: impl Into<String>) -> Self {
+    pub fn busy(message: impl Into<String>) -> Self {
         LauncherError::new(LauncherErrorCode::Busy, message)
     }
 }
@@ -537,7 +537,7 @@ impl TaskSpec {
     }
 
     /// Returns the mount points of the task's tmpfs mounts, volumes and bind mounts.
-    pub(crate) fn mount_points(&self) -> impl Iterator<Item = &str> {
+    pub fn mount_points(&self) -> impl Iterator<Item = &str> {
         let in_memory = self.tmpfs.iter().map(|mount| mount.path.as_str());
         let on_disk = self.volumes.iter().map(|mount| mount.path.as_str());
         let of_host = self.bind_mounts().map(|mount| mount.path.as_str());
@@ -545,7 +545,7 @@ impl TaskSpec {
     }
 
     /// Returns the bind mounts, excluding devices.
-    pub(crate) fn bind_mounts(&self) -> impl Iterator<Item = &BindMount> {
+    pub fn bind_mounts(&self) -> impl Iterator<Item = &BindMount> {
         self.bind_mounts.iter().filter(|mount| !mount.is_device())
     }
 }
@@ -578,7 +578,7 @@ pub struct BindMount {
 
 impl BindMount {
     /// Returns whether the source is a device or a directory of devices.
-    pub(crate) fn is_device(&self) -> bool {
+    pub fn is_device(&self) -> bool {
         self.source.starts_with("/dev/")
     }
 }
@@ -788,6 +788,17 @@ pub struct Profile {
     pub limits: Vec<(String, String)>,
     /// The layers of the root file system, base first.
     pub layers: Vec<DiffId>,
+}
+
+impl From<WindowSize> for rustix::termios::Winsize {
+    fn from(window: WindowSize) -> Self {
+        Self {
+            ws_row: window.rows,
+            ws_col: window.columns,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        }
+    }
 }
 
 #[cfg(test)]

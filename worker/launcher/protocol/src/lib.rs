@@ -1,0 +1,10 @@
+//! The protocol between the launcher and its unprivileged clients, the worker and the proxy.
+//!
+//! It is a separate crate so that the clients link none of the code that runs as root. It has no async runtime.
+
+pub mod connection;
+pub mod ipv6;
+pub mod log_file;
+pub mod message;
+
+pub use connection::take_channel;
