@@ -3,6 +3,7 @@
 //! This crate knows nothing about node certificates or roles; `bulkhead-identity` builds those on top of it.
 
 pub mod environment;
+pub mod error;
 pub mod external_tls;
 pub mod fs;
 pub mod grpc;
@@ -12,5 +13,6 @@ pub mod logging;
 pub mod net;
 #[cfg(feature = "simulated")]
 pub mod simulated;
+pub mod sync;
 pub mod tls;
 pub mod unix_socket;

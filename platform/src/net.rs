@@ -25,6 +25,9 @@ use tokio::net::{TcpListener, TcpStream};
 pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 
+/// A bidirectional byte stream that can be moved to a task. Unlike [`Io`], it need not implement `Debug`.
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Duplex for T {}
 /// A connection. One task reads and writes it, as handshakes and HTTP/2 do.
 pub type Stream = Box<dyn Io>;
 

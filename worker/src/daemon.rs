@@ -7,15 +7,14 @@ pub(crate) mod key_store;
 pub(crate) mod local_api;
 pub(crate) mod member;
 pub(crate) mod node_description;
-pub mod startup;
 
 use crate::daemon::config::Config;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
-use crate::launcher_client::{Launcher, LauncherClient};
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::enrollment::join::{self, JoinAttempts, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
+use bulkhead_launcher_client::{Launcher, LauncherClient};
 use bulkhead_launcher_protocol::message::{Event, Request, TaskSignal};
 use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_proto::status_error::error_status;

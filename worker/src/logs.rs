@@ -3,7 +3,7 @@
 
 pub mod forward;
 
-use crate::launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
+use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
 use bulkhead_launcher_protocol::log_file::{CorruptLogError, Decoder, HEADER_BYTES, Stream, file_number};
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};

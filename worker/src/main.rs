@@ -1,12 +1,12 @@
 //! `bulkhead-worker` runs the tasks that the cluster assigns to this node. `bulkhead-launcher` starts it
 //! without privileges.
 
+use bulkhead_launcher_client::Launcher;
+use bulkhead_launcher_client::startup;
 use bulkhead_platform::environment::{SystemClock, SystemEntropy};
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_worker::daemon::config::Config;
-use bulkhead_worker::daemon::startup;
 use bulkhead_worker::daemon::{self, WorkerEnvironment};
-use bulkhead_worker::launcher_client::Launcher;
 use clap::Parser;
 use std::process::ExitCode;
 use std::sync::Arc;

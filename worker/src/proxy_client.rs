@@ -5,7 +5,6 @@
 //! is running, the proxy keeps its last configuration.
 
 use crate::daemon::member::Member;
-use crate::proxy::ipc::IpcChannel;
 use crate::session::ManagerConnection;
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
@@ -18,7 +17,8 @@ use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
     DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy, TrafficStats,
 };
-use std::collections::{BTreeMap, VecDeque};
+use bulkhead_proxy::ipc::{IpcChannel, PortErrors};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +33,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent requests from the proxy, which times out its own requests.
 const MAX_PENDING_REQUESTS: usize = 64;
-
-/// The host ports that could not be bound, with the reasons.
-pub(crate) type PortErrors = BTreeMap<HostPort, String>;
 
 /// The reply channel of a request for this node's traffic statistics.
 pub(crate) type StatsReply = oneshot::Sender<Vec<TrafficStats>>;

@@ -4,6 +4,7 @@
 mod support;
 
 use bulkhead_identity::{Certificate, Credentials, Identity, Key};
+use bulkhead_launcher_client::Launcher;
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::Compression;
 use bulkhead_platform::environment::SystemClock;
@@ -14,7 +15,6 @@ use bulkhead_worker::agent::{
     AgentInput, AgentOutput, AgentSummary, Assignments, BlobFetcher, ClusterPosition, Layer,
 };
 use bulkhead_worker::image::BlobStore;
-use bulkhead_worker::launcher_client::Launcher;
 use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_launcher_client::Launcher;
 use bulkhead_manager::api::status_error::format_error_chain;
 use bulkhead_manager::daemon::{self as manager, Config as ManagerConfig, ReplicaObserver, UnattendedJoin};
 use bulkhead_proto::limits;
@@ -15,7 +16,6 @@ use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
 use bulkhead_raft::runtime::{BlockingExecutor, Gate};
 use bulkhead_worker::daemon as worker;
 use bulkhead_worker::daemon::config::Config as WorkerConfig;
-use bulkhead_worker::launcher_client::Launcher;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

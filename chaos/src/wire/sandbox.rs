@@ -8,12 +8,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bulkhead_launcher_client::{LauncherCall, LauncherResponse};
 use bulkhead_launcher_protocol::message::{
     DiffId, Event, ExitCause, ExitRecord, HostInfo, LauncherError, LauncherErrorCode, LayerRecord, Reply,
     Request, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
 use bulkhead_platform::environment::Clock;
-use bulkhead_worker::launcher_client::{LauncherCall, LauncherResponse};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::{Receiver, Sender};

@@ -3,9 +3,9 @@
 
 use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
 use crate::agent::secrets::Secrets;
-use crate::proxy::mesh::routing_table::{self, Services};
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proxy::mesh::routing_table::{self, Services};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,9 +3,8 @@
 
 use crate::agent::start::{or_default, task_spec};
 use crate::agent::{Assignment, Image, assignment};
-use crate::launcher_client::{LauncherClient, RuntimeError, register};
-use crate::proxy::mesh::routing_table::Services;
 use anyhow::Context as _;
+use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::{
     CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
@@ -13,6 +12,7 @@ use bulkhead_launcher_protocol::message::{
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_output::Message as Up;
+use bulkhead_proxy::mesh::routing_table::Services;
 use rustix::termios::tcsetwinsize;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;

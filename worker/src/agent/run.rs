@@ -15,18 +15,19 @@ use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
 use crate::image::{BlobStore, Ingest, UnusedBlobs};
-use crate::launcher_client::LauncherClient;
 use crate::logs::forward::LogSource;
-use crate::proxy_client::PortErrors;
-use crate::{error_chain, send_if_changed};
 use anyhow::Context as _;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
     Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
+use bulkhead_platform::error::error_chain;
+use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, DesiredState, VolumesRemoved};
 use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proxy::ipc::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use operations::{ActionError, ActionOutcome, fetch_blob, send_request, start_task, unpack};

@@ -1,15 +1,15 @@
 //! Translates an assignment and its image into the launcher's task spec.
 
 use super::assignment::{self, Assignment, Image};
-use crate::launcher_client::launcher_task_id;
-use crate::proxy::mesh::address;
-use crate::proxy::mesh::routing_table::{DISCOVERY_API, Services, TaskRoutes};
+use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
     BindMount, Limits, MAX_DESTINATIONS, Network, Options, Sandbox, TaskSpec, Tmpfs, Ulimit, Volume,
     WORKLOAD_API_PATH,
 };
 use bulkhead_proto::template::{self, Placeholder};
 use bulkhead_proto::{limits, wire};
+use bulkhead_proxy::mesh::address;
+use bulkhead_proxy::mesh::routing_table::{DISCOVERY_API, Services, TaskRoutes};
 use std::path::Path;
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.

@@ -4,7 +4,6 @@
 
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::member::Member;
-use crate::error_chain;
 use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{RenewError, reenroll};
@@ -12,6 +11,7 @@ use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::peers::manager_directory::{ManagerDirectory, TrustedManagers};
 use bulkhead_identity::root_rotation::{self, AnnouncedRoots, Renewal, RotationAction};
 use bulkhead_platform::environment::random;
+use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Managers;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,12 +2,12 @@
 //! addresses and the trusted roots.
 
 use crate::daemon::cert_renewal::next_rotation_step;
-use crate::lock;
 use anyhow::{Context as _, anyhow, ensure};
 use bulkhead_identity::enrollment::join::Enrolled;
 use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
 use bulkhead_identity::root_rotation::RotationAction;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
 use std::path::{Path, PathBuf};

@@ -107,7 +107,7 @@ async fn deliver(sender: &mut SinkClient, node: &str, batch: &[LogEntry]) {
         let Err(error) = sender.send(node, batch).await else {
             return;
         };
-        tracing::warn!(error = %crate::error_chain(&*error), "could not forward logs; will retry");
+        tracing::warn!(error = %bulkhead_platform::error::error_chain(&*error), "could not forward logs; will retry");
         sleep(wait).await;
         wait = (wait * 2).min(RETRY_BACKOFF.1);
     }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::launcher_client::tests::{FakeLauncher, connected};
+use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::log_file::{LogWriter, MAX_RECORD_BYTES};
 use bulkhead_launcher_protocol::message::{Reply, Request};
 use std::os::fd::OwnedFd;

@@ -1,7 +1,7 @@
 //! Limits the bytes that all log streams of a node send together, so that logs cannot delay heartbeats and
 //! assignments.
 
-use crate::lock;
+use bulkhead_platform::sync::lock;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -2,8 +2,8 @@
 //! command, and kills the process when its stream closes.
 
 use crate::agent::exec::{self, ExecInput, ExecProcess, exec_output};
-use crate::launcher_client::LauncherClient;
 use anyhow::ensure;
+use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;

@@ -2,9 +2,9 @@
 //! manager closes that stream.
 
 use super::budget::LogRateLimiter;
-use crate::launcher_client::LauncherClient;
 use crate::logs;
 use crate::proxy_client::StatsReply;
+use bulkhead_launcher_client::LauncherClient;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{TaskId, limits, wire};
 use std::sync::Arc;

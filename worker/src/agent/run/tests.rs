@@ -1,6 +1,6 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
-use crate::launcher_client::tests::{FakeLauncher, connected};
+use bulkhead_launcher_client::testing::{FakeLauncher, connected};
 use bulkhead_launcher_protocol::message::{
     DiffId, ExitCause, ExitRecord, LauncherError, LauncherErrorCode, LayerRecord, Profile, Reply, Request,
     TaskStatus,

@@ -1,10 +1,10 @@
 //! The sink for forwarded logs: its address, and the client that sends lines to it.
 
 use super::format::{self, LogEntry};
-use crate::Duplex;
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::x509::pem;
 use bulkhead_platform::external_tls::{self, TrustAnchor};
+use bulkhead_platform::net::Duplex;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};

@@ -3,8 +3,8 @@
 use super::checkpoint::Checkpoints;
 use super::format::LogEntry;
 use super::{BATCH_BYTES, LogSource};
-use crate::launcher_client::{LauncherClient, RuntimeError};
 use crate::logs::{LogError, LogReader, ReadState};
+use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::LauncherErrorCode;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::LogLine;
@@ -141,7 +141,7 @@ impl TailedLog {
             self.has_ended = true;
             return;
         }
-        tracing::warn!(task.id = %self.source.task, error = %crate::error_chain(error), "could not read a log; will retry");
+        tracing::warn!(task.id = %self.source.task, error = %bulkhead_platform::error::error_chain(error), "could not read a log; will retry");
         self.reader = LogReader::default();
         self.since_ms = self.since_ms.max(self.until_ms);
         self.retry_at = Some(Instant::now() + RETRY_DELAY);
@@ -151,7 +151,7 @@ impl TailedLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::launcher_client::tests::{FakeLauncher, connected};
+    use bulkhead_launcher_client::testing::{FakeLauncher, connected};
     use bulkhead_launcher_protocol::log_file::{LogWriter, Stream};
     use bulkhead_launcher_protocol::message::{LauncherError, Reply, Request};
     use std::fs::File;

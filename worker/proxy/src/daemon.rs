@@ -1,0 +1,281 @@
+//! The proxy's main loop. It applies the worker's configuration, and keeps forwarding traffic while no worker
+//! is running.
+//!
+//! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
+//! termination. It has no node key, no other secrets and no session with a manager.
+
+use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
+use crate::ipc::PortErrors;
+use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
+use crate::mesh::forward_proxy::ForwardProxy;
+use crate::mesh::{self, Mesh, handover};
+use anyhow::{Context as _, bail};
+use bulkhead_launcher_client::{Launcher, LauncherClient};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::wire::from_proxy::Message as From;
+use bulkhead_proto::wire::to_proxy::Message as To;
+use bulkhead_proto::wire::{
+    FromProxy, Membership, ProxyConfig, StatsResponse, ToProxy, UnopenedPort, UnopenedPorts,
+};
+use bulkhead_proto::{ClusterId, NodeId};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// Interval between attempts to open ports that failed to bind.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The fatal error for a message that the proxy does not understand.
+const UNEXPECTED_MESSAGE: &str =
+    "the worker sent an unexpected message; worker and proxy must be of the same version";
+
+type WorkerChannel = IpcChannel<FromProxy, ToProxy>;
+
+/// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another
+/// cluster. If `launcher` is a listening socket, the proxy waits for the next launcher instead of exiting.
+///
+/// # Errors
+/// Fails if the launcher or the worker sends an unexpected message.
+pub async fn run(launcher: Connection, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
+    // Events are for the worker, so the proxy ignores them.
+    let launcher = if launcher.is_listener() {
+        Launcher::reconnecting(launcher)?
+    } else {
+        Launcher::connected(launcher)?
+    };
+    tokio::select! {
+        result = launcher.driver => Ok(result?),
+        result = run_proxy(launcher.runtime, forward_proxy) => result,
+    }
+}
+
+async fn run_proxy(runtime: LauncherClient, forward_proxy: ForwardProxy) -> anyhow::Result<()> {
+    let mut link = IpcChannel::<FromProxy, ToProxy>::new(runtime.connect_peer().await?)?;
+    let Some(To::Member(member)) = link.recv().await?.message else {
+        bail!(UNEXPECTED_MESSAGE);
+    };
+    let cluster = ClusterId::try_from(&member.cluster_id[..])?;
+    let node = NodeId::try_from(&member.node_id[..])?;
+    let mesh_address = SocketAddr::new(member.publish_address.parse()?, member.mesh_port.try_into()?);
+    let (worker, requests) = WorkerClient::new();
+    let mesh = Mesh::new(runtime.clone(), cluster, worker, forward_proxy);
+    mesh.key_ring.send_replace(member.key_ring);
+    let (configured, started) = (CancellationToken::new(), CancellationToken::new());
+    let mut state = ProxyState {
+        configured: configured.clone(),
+        started: started.clone(),
+        is_publishing: false,
+        member,
+        ports: IngressProxy::new(mesh_address.ip(), mesh.clone()),
+        requests,
+        last_request_id: 0,
+        pending: BTreeMap::new(),
+        config: ProxyConfig::default(),
+        port_errors: PortErrors::new(),
+    };
+    let mut serving = Box::pin(async {
+        configured.cancelled().await;
+        handover::take_over(&mesh, node).await?;
+        started.cancel();
+        let running = mesh::run(mesh.clone(), node, mesh_address);
+        let (never, ()) = tokio::join!(running, mesh.listeners.close_unclaimed());
+        match never {}
+    });
+    let worker_loop = async {
+        loop {
+            state.serve_worker(&mut link).await?;
+            let socket = tokio::select! {
+                socket = runtime.connect_peer() => socket?,
+                never = state.keep_ports_open() => match never {},
+            };
+            link = IpcChannel::new(socket)?;
+        }
+    };
+    let successor = tokio::select! {
+        failed = &mut serving => return failed,
+        ended = worker_loop => return ended,
+        successor = handover::wait_for_successor(&runtime) => successor?,
+    };
+    tracing::info!("a new proxy is taking over; draining connections");
+    mesh.listeners.hand_over(successor).await;
+    drop(state);
+    // `serving` owns the tasks' connections, so it is dropped only after the drain.
+    mesh.listeners.drain().await;
+    Ok(())
+}
+
+/// State of the proxy's main loop, which applies the worker's configuration to the mesh and the published
+/// ports.
+struct ProxyState {
+    /// Cancelled when the worker has sent the first configuration.
+    configured: CancellationToken,
+    /// Cancelled when the proxy has its predecessor's sockets, and may open ports.
+    started: CancellationToken,
+    is_publishing: bool,
+    member: Membership,
+    ports: IngressProxy,
+    requests: mpsc::Receiver<PendingRequest>,
+    /// The number of the last request to the worker, and the reply channels of pending requests by number.
+    last_request_id: u64,
+    pending: BTreeMap<u64, oneshot::Sender<To>>,
+    config: ProxyConfig,
+    port_errors: PortErrors,
+}
+
+impl ProxyState {
+    /// Serves one worker connection until it closes.
+    async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> anyhow::Result<()> {
+        self.pending.clear();
+        self.port_errors.clear(); // a new worker must be sent these errors again
+        loop {
+            let retries = !self.port_errors.is_empty();
+            let sent = tokio::select! {
+                biased;
+                received = worker.recv() => match received {
+                    Ok(message) => self.handle_message(message, worker).await?,
+                    Err(error) => Err(error),
+                },
+                Some((request, reply)) = self.requests.recv() => {
+                    self.last_request_id += 1;
+                    self.pending.retain(|_, sender| !sender.is_closed()); // drop canceled requests
+                    self.pending.insert(self.last_request_id, reply);
+                    let (number, message) = (self.last_request_id, Some(request));
+                    worker.send(&FromProxy { number, message }).await
+                }
+                () = self.started.cancelled(), if !self.is_publishing => {
+                    self.is_publishing = true;
+                    self.publish(worker).await
+                }
+                () = sleep(RETRY_INTERVAL), if retries => self.publish(worker).await,
+            };
+            if let Err(error) = sent {
+                tracing::info!(%error, "the worker has disconnected; continuing with the last configuration");
+                return Ok(());
+            }
+        }
+    }
+
+    /// Handles one message. The inner error means that the worker has disconnected.
+    async fn handle_message(
+        &mut self,
+        message: ToProxy,
+        worker: &mut WorkerChannel,
+    ) -> anyhow::Result<io::Result<()>> {
+        let calls = &self.ports.mesh;
+        match message.message.context(UNEXPECTED_MESSAGE)? {
+            To::Member(member) => {
+                // A worker that has just started does not know the key ring yet.
+                if member.key_ring > 0 {
+                    bulkhead_platform::sync::send_if_changed(&calls.key_ring, member.key_ring);
+                }
+                let key_ring = self.member.key_ring;
+                if (Membership { key_ring, ..member }) != self.member {
+                    bail!("the node's identity or address has changed; restarting the proxy");
+                }
+            }
+            To::Carried(config) => {
+                calls.update(&config);
+                self.config = config;
+                self.configured.cancel();
+                return Ok(self.publish(worker).await);
+            }
+            To::Count(_) => {
+                let calls = calls.traffic_stats().await;
+                return Ok(notify_worker(worker, From::Counted(StatsResponse { stats: calls })).await);
+            }
+            response @ (To::Certified(_) | To::Seen(_) | To::Failure(_)) => {
+                if let Some(reply) = self.pending.remove(&message.number) {
+                    let _ = reply.send(response); // the request may have been canceled
+                }
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Opens the ports of the last configuration while no worker runs. A takeover can complete during that time.
+    async fn keep_ports_open(&mut self) -> Infallible {
+        self.started.cancelled().await;
+        self.is_publishing = true;
+        while !self.update_ports().await.is_empty() {
+            sleep(RETRY_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Opens and closes ports as configured, and returns those that could not be opened.
+    async fn update_ports(&mut self) -> PortErrors {
+        let mut wanted = backends_by_port(&self.config);
+        let reserved = take_reserved(&mut wanted, self.member.mesh_port);
+        let mut unopened = self.ports.publish(&wanted).await;
+        unopened.extend(reserved);
+        unopened
+    }
+
+    /// Opens and closes ports, and reports bind errors to the worker.
+    async fn publish(&mut self, worker: &mut WorkerChannel) -> io::Result<()> {
+        if !self.is_publishing {
+            return Ok(());
+        }
+        let unopened = self.update_ports().await;
+        if unopened == self.port_errors {
+            return Ok(());
+        }
+        self.port_errors = unopened;
+        let ports = self.port_errors.iter().map(|(port, reason)| UnopenedPort {
+            port: port.number(),
+            reason: reason.clone(),
+        });
+        let ports = ports.collect();
+        notify_worker(worker, From::Unopened(UnopenedPorts { ports })).await
+    }
+}
+
+/// Sends a message that expects no response.
+async fn notify_worker(worker: &mut WorkerChannel, message: From) -> io::Result<()> {
+    let (number, message) = (0, Some(message));
+    worker.send(&FromProxy { number, message }).await
+}
+
+/// Removes the mesh port from `wanted`, and returns an error for it if it was present. Otherwise whichever
+/// listener bound first would block the other.
+fn take_reserved<T>(wanted: &mut BTreeMap<BindAddress, T>, mesh_port: u32) -> Option<(HostPort, String)> {
+    let port = HostPort::new(u16::try_from(mesh_port).ok()?, false);
+    let reason = "this node uses it for mesh connections from other nodes; publish another port, or start the worker \
+     with another --mesh-port";
+    let before = wanted.len();
+    wanted.retain(|bind, _| bind.port != port);
+    (wanted.len() < before).then(|| (port, format!("host port {port} cannot be opened: {reason}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mesh_port_is_not_published() {
+        let bind = |port, udp| BindAddress {
+            port: HostPort::new(port, udp),
+            ip: None,
+        };
+        let mut wanted = BTreeMap::from([
+            (bind(80, false), ()),
+            (bind(7_444, false), ()),
+            (bind(7_444, true), ()),
+        ]);
+        let (port, reason) = take_reserved(&mut wanted, 7_444).expect("it is wanted");
+        assert!(port.port() == 7_444 && reason.contains("--mesh-port"), "{reason}");
+        assert_eq!(
+            wanted.into_keys().collect::<Vec<_>>(),
+            [bind(80, false), bind(7_444, true)]
+        );
+        assert_eq!(
+            take_reserved(&mut BTreeMap::from([(bind(80, false), ())]), 7_444),
+            None
+        );
+    }
+}

@@ -1,0 +1,230 @@
+//! The ingress proxy: listens on the published ports of the host, and forwards each connection to a replica
+//! on this or another node.
+//!
+//! A host port belongs to one service on this node. The socket that connects to a replica is created in that
+//! task's network namespace, so the proxy never enters one.
+
+use crate::balancer::{Backend, Balancer};
+use crate::ipc::PortErrors;
+use crate::mesh::handover::Registration;
+use crate::mesh::inbound::ExternalClient;
+use crate::mesh::route::Origin;
+use crate::mesh::{Mesh, accept_loop, datagrams, routing_table};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Maximum number of concurrent connections per port. Further ones wait in the listen backlog and use no
+/// proxy memory.
+const MAX_CONNECTIONS: usize = 1024;
+
+/// The address on this host to which a published port is bound.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BindAddress {
+    /// The port and protocol.
+    pub port: HostPort,
+    /// The IP address, if the service specifies one.
+    pub ip: Option<IpAddr>,
+}
+
+/// Returns a user-facing explanation of a bind error.
+fn describe_bind_error(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "another process on this node is using it; stop that process or publish another port".into()
+        }
+        io::ErrorKind::PermissionDenied => "ports below 1024 need the capability NET_BIND_SERVICE".into(),
+        io::ErrorKind::AddrNotAvailable => "this node does not have that address".into(),
+        _ => error.to_string(),
+    }
+}
+
+/// The published ports of this node.
+pub(crate) struct IngressProxy {
+    address: IpAddr,
+    pub(crate) mesh: Arc<Mesh>,
+    ports: BTreeMap<BindAddress, OpenPort>,
+}
+
+#[derive(Debug)]
+struct OpenPort {
+    balancer: Arc<Mutex<Balancer>>,
+    /// Closes the listener when dropped. Open connections continue, because the last replica may still be
+    /// finishing requests.
+    _open: DropGuard,
+    _registration: Registration,
+}
+
+impl IngressProxy {
+    /// Creates a proxy that listens on `address`.
+    pub(crate) fn new(address: IpAddr, calls: Arc<Mesh>) -> Self {
+        IngressProxy {
+            address,
+            mesh: calls,
+            ports: BTreeMap::new(),
+        }
+    }
+
+    /// Opens, updates and closes ports to match `wanted`. Returns the ports that could not be opened, for the
+    /// status of the tasks that publish them. The next call retries those.
+    pub(crate) async fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
+        self.ports.retain(|bind, _| wanted.contains_key(bind));
+        let mut failed = PortErrors::new();
+        for (&bind, backends) in wanted {
+            let open = match self.ports.remove(&bind) {
+                Some(open) => {
+                    lock(&open.balancer).set(backends);
+                    Ok(open)
+                }
+                None => self.open(bind, backends).await,
+            };
+            match open {
+                Ok(open) => drop(self.ports.insert(bind, open)),
+                Err(error) => {
+                    let (port, reason) = (bind.port, describe_bind_error(&error));
+                    failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
+                }
+            }
+        }
+        failed
+    }
+
+    async fn open(
+        &self,
+        BindAddress { port, ip: at }: BindAddress,
+        backends: &[Backend],
+    ) -> io::Result<OpenPort> {
+        let address = match at {
+            // In a single-machine cluster, each node has its own loopback address.
+            Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
+            Some(at) => at,
+            None => self.address,
+        };
+        let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
+        // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
+        lock(&balancer).set(backends);
+        let (served, calls, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
+        let at = SocketAddr::new(address, port.port());
+        let registration = if port.is_udp() {
+            let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
+            let serving = datagrams::serve_published_port(socket, at, served, calls);
+            tokio::spawn(async move { closed.run_until_cancelled(serving).await });
+            registration
+        } else {
+            let (listener, registration) = self.mesh.listeners.bind_tcp(at).await?;
+            tokio::spawn(serve(listener, at, served, calls, closed));
+            registration
+        };
+        Ok(OpenPort {
+            balancer,
+            _open: open.drop_guard(),
+            _registration: registration,
+        })
+    }
+}
+
+/// Returns the backends of each port on this host: local tasks, and tasks on other nodes whose service is
+/// published on every worker. A stopping task gets new connections only if there is no other backend.
+pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Vec<Backend>> {
+    /// The service that owns the port, and its backends, each with whether it is stopping.
+    type Port<'a> = (&'a str, Vec<(bool, Backend)>);
+    let mut ports: BTreeMap<BindAddress, Port<'_>> = BTreeMap::new();
+    for local_task in config.tasks.iter().filter(|local| local.ready) {
+        let Ok(task) = TaskId::try_from(&local_task.task_id[..]) else {
+            continue;
+        };
+        for (host, port) in local_task.spec.iter().flat_map(|spec| port_mappings(&spec.ports)) {
+            let (_, backends) = ports.entry(host).or_insert((&local_task.service, Vec::new()));
+            backends.push((
+                local_task.stopping,
+                Backend {
+                    task,
+                    port,
+                    node_address: None,
+                },
+            ));
+        }
+    }
+    let is_local = |task: &TaskId| config.tasks.iter().any(|local| local.task_id == task.as_bytes());
+    for service in config.published.iter().flat_map(|published| &published.services) {
+        let remote = routing_table::parse_endpoints(&service.tasks).filter(|(task, _)| !is_local(task));
+        let remote: Vec<_> = remote.map(|(task, at)| (task, Some(at))).collect();
+        for (host, port) in port_mappings(&service.ports) {
+            let (owner, backends) = ports.entry(host).or_insert((&service.name, Vec::new()));
+            // The managers allocate a port to one service. If two services have it at the same time, the
+            // local tasks win.
+            if *owner == service.name {
+                backends.extend(remote.iter().map(|&(task, at)| {
+                    (
+                        false,
+                        Backend {
+                            task,
+                            port,
+                            node_address: at,
+                        },
+                    )
+                }));
+            }
+        }
+    }
+    let chosen = |all: Vec<(bool, Backend)>| {
+        let all_stop = all.iter().all(|(stops, _)| *stops);
+        let chosen = all.into_iter().filter(|(stops, _)| all_stop || !stops);
+        chosen.map(|(_, backend)| backend).collect::<Vec<_>>()
+    };
+    let ports = ports.into_iter().map(|(port, (_, all))| (port, chosen(all)));
+    ports.filter(|(_, backends)| !backends.is_empty()).collect()
+}
+
+/// Returns each host bind address with its target port, skipping invalid port numbers.
+fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, u16)> {
+    let pair = |port: &PublishedPort| {
+        let bind = BindAddress {
+            port: HostPort::new(port.host.try_into().ok()?, port.udp),
+            ip: port.listen_address(),
+        };
+        Some((bind, port.target.try_into().ok()?))
+    };
+    ports.iter().filter_map(pair)
+}
+
+async fn serve(
+    listener: TcpListener,
+    at: SocketAddr,
+    balancer: Arc<Mutex<Balancer>>,
+    mesh: Arc<Mesh>,
+    closed: CancellationToken,
+) {
+    let mut connections = JoinSet::new();
+    let serve = |client, from: SocketAddr, permit| {
+        let (balancer, mesh) = (balancer.clone(), mesh.clone());
+        async move {
+            let from = Origin::External(ExternalClient::new(from.ip(), at));
+            let _ = mesh.proxy_tcp(client, from, &balancer).await; // on failure the client's connection was reset
+            drop(permit);
+        }
+    };
+    // Dropping the listener closes the port.
+    let what = "a connection to a published port";
+    let accepting = accept_loop(
+        &mesh.listeners,
+        listener,
+        what,
+        MAX_CONNECTIONS,
+        &mut connections,
+        serve,
+    );
+    closed.run_until_cancelled(accepting).await;
+    while connections.join_next().await.is_some() {}
+}
+
+#[cfg(test)]
+mod tests;

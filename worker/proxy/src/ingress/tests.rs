@@ -1,0 +1,309 @@
+use super::*;
+use crate::ipc::WorkerClient;
+use crate::mesh::forward_proxy::ForwardProxy;
+use crate::mesh::routing_table::{RoutingTable, TaskRoutes};
+use bulkhead_launcher_client::Launcher;
+use bulkhead_launcher_protocol::message::{Reply, Request};
+use bulkhead_proto::ClusterId;
+use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use std::net::Ipv4Addr;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::UdpSocket;
+use tokio::sync::Notify;
+
+const ANY: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Returns the ingress proxy of a node that runs tasks 1 and 2, both in this host's network namespace.
+fn proxy() -> IngressProxy {
+    let launcher = Launcher::in_process(|mut calls, _events| async move {
+        while let Some(call) = calls.recv().await {
+            let Request::Sockets { count, datagrams, .. } = call.request else {
+                panic!("{:?}", call.request)
+            };
+            let kind = if datagrams {
+                SocketType::DGRAM
+            } else {
+                SocketType::STREAM
+            };
+            let socket =
+                |_| socket_with(AddressFamily::INET, kind, SocketFlags::NONBLOCK, None).expect("a socket");
+            let _ = call
+                .respond_to
+                .send(Ok((Reply::Sockets, (0..count).map(socket).collect())));
+        }
+        Ok(())
+    });
+    tokio::spawn(launcher.driver);
+    let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+    let table = Arc::new(RoutingTable {
+        local_tasks: [(task(1), party.clone()), (task(2), party)].into(),
+        ..Default::default()
+    });
+    let cluster = ClusterId::from_bytes([5; 16]);
+    let calls = Mesh::new(
+        launcher.runtime,
+        cluster,
+        WorkerClient::new().0,
+        ForwardProxy::default(),
+    );
+    calls.table.send_replace(table);
+    IngressProxy::new(ANY, calls)
+}
+
+/// Returns the bind address of a TCP port.
+fn tcp(port: u16) -> BindAddress {
+    BindAddress {
+        port: HostPort::new(port, false),
+        ip: None,
+    }
+}
+
+fn task(n: u8) -> TaskId {
+    TaskId::from_bytes([n; 16])
+}
+
+fn backend(n: u8, port: u16) -> Backend {
+    Backend {
+        task: task(n),
+        port,
+        node_address: None,
+    }
+}
+
+fn backends(tasks: &[u8]) -> Vec<Backend> {
+    tasks.iter().map(|n| backend(*n, 80)).collect()
+}
+
+/// Starts a server that reads a request until EOF and responds with its name and the request, so it hangs
+/// unless half-close is forwarded. The `Notify` signals each connection.
+async fn replica(name: &'static str) -> (u16, Arc<Notify>) {
+    let listener = TcpListener::bind((ANY, 0)).await.expect("replica");
+    let port = listener.local_addr().expect("address").port();
+    let reached = Arc::new(Notify::new());
+    let notifier = reached.clone();
+    tokio::spawn(async move {
+        while let Ok((mut connection, _)) = listener.accept().await {
+            notifier.notify_one();
+            tokio::spawn(async move {
+                let mut request = String::new();
+                connection.read_to_string(&mut request).await.expect("request");
+                connection
+                    .write_all(format!("{name}:{request}").as_bytes())
+                    .await
+                    .expect("answer");
+            });
+        }
+    });
+    (port, reached)
+}
+
+/// Returns an unused port.
+async fn free_port() -> u16 {
+    let listener = TcpListener::bind((ANY, 0)).await.expect("listener");
+    listener.local_addr().expect("address").port()
+}
+
+async fn send_request(port: u16, request: &str) -> String {
+    let mut client = TcpStream::connect((ANY, port)).await.expect("connect");
+    client.write_all(request.as_bytes()).await.expect("request");
+    client.shutdown().await.expect("half-close");
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.expect("answer");
+    response
+}
+
+#[tokio::test]
+async fn requests_reach_each_replica_with_half_close() {
+    let (one, two, port) = (replica("one").await.0, replica("two").await.0, free_port().await);
+    let mut proxy = proxy();
+    let wanted = [(tcp(port), vec![backend(1, one), backend(2, two)])].into();
+    assert!(proxy.publish(&wanted).await.is_empty());
+    let mut responses = vec![
+        send_request(port, "hello").await,
+        send_request(port, "hello").await,
+    ];
+    responses.sort();
+    assert_eq!(responses, ["one:hello", "two:hello"]);
+}
+
+#[tokio::test]
+async fn unreachable_replica_is_skipped() {
+    let (closed, two, port) = (free_port().await, replica("two").await.0, free_port().await);
+    let mut proxy = proxy();
+    let wanted = [(tcp(port), vec![backend(1, closed), backend(2, two)])].into();
+    proxy.publish(&wanted).await;
+    for _ in 0..3 {
+        assert_eq!(send_request(port, "x").await, "two:x");
+    }
+}
+
+#[tokio::test]
+async fn connection_is_closed_without_replicas() {
+    let port = free_port().await;
+    let mut proxy = proxy();
+    proxy.publish(&[(tcp(port), vec![])].into()).await;
+    let mut client = TcpStream::connect((ANY, port)).await.expect("connect");
+    let ended = client.read(&mut [0; 1]).await;
+    assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
+}
+
+#[tokio::test]
+async fn port_in_use_is_reported_and_retried() {
+    let other = TcpListener::bind((ANY, 0)).await.expect("another process");
+    let port = other.local_addr().expect("address").port();
+    let mut proxy = proxy();
+    let wanted = [(tcp(port), vec![backend(1, replica("one").await.0)])].into();
+    let failed = proxy.publish(&wanted).await;
+    assert_eq!(
+        failed[&tcp(port).port],
+        format!(
+            "host port {port} cannot be opened: another process on this node is using it; stop that \
+             process or publish another port"
+        )
+    );
+    drop(other);
+    assert!(proxy.publish(&wanted).await.is_empty());
+    assert_eq!(send_request(port, "x").await, "one:x");
+}
+
+#[tokio::test]
+async fn unpublished_port_closes_but_open_connections_continue() {
+    let ((one, reached), port) = (replica("one").await, free_port().await);
+    let mut proxy = proxy();
+    proxy.publish(&[(tcp(port), vec![backend(1, one)])].into()).await;
+    let mut open = TcpStream::connect((ANY, port)).await.expect("connect");
+    open.write_all(b"begun ").await.expect("request");
+    reached.notified().await;
+    proxy.publish(&BTreeMap::new()).await;
+    while TcpStream::connect((ANY, port)).await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+    open.write_all(b"before").await.expect("request");
+    open.shutdown().await.expect("half-close");
+    let mut response = String::new();
+    open.read_to_string(&mut response).await.expect("answer");
+    assert_eq!(response, "one:begun before");
+}
+
+#[tokio::test]
+async fn udp_is_forwarded_in_both_directions() {
+    let replica = UdpSocket::bind((ANY, 0)).await.expect("a port");
+    let replica_port = replica.local_addr().expect("an address").port();
+    tokio::spawn(async move {
+        let mut buffer = [0; 64];
+        while let Ok((length, from)) = replica.recv_from(&mut buffer).await {
+            let reply = [&buffer[..length], b" heard"].concat();
+            replica.send_to(&reply, from).await.expect("an answer");
+        }
+    });
+    let mut proxy = proxy();
+    let port = free_port().await;
+    let place = BindAddress {
+        port: HostPort::new(port, true),
+        ip: Some(ANY),
+    };
+    let failed = proxy
+        .publish(&[(place, vec![backend(1, replica_port)])].into())
+        .await;
+    assert!(failed.is_empty(), "{failed:?}");
+    for word in ["one", "two"] {
+        let client = UdpSocket::bind((ANY, 0)).await.expect("a port");
+        client.connect((ANY, port)).await.expect("an address");
+        for _ in 0..2 {
+            client.send(word.as_bytes()).await.expect("sent");
+            let mut received = [0; 64];
+            let length = client.recv(&mut received).await.expect("an answer");
+            assert_eq!(received[..length], *format!("{word} heard").as_bytes());
+        }
+    }
+}
+
+fn port(host: u32, target: u32) -> PublishedPort {
+    PublishedPort {
+        host,
+        target,
+        ..Default::default()
+    }
+}
+
+fn local_task(n: u8, ports: &[PublishedPort], stops: bool) -> ProxyTask {
+    ProxyTask {
+        task_id: vec![n; 16],
+        service: "web".into(),
+        spec: Some(ServiceSpec {
+            ports: ports.to_vec(),
+            ..Default::default()
+        }),
+        ready: true,
+        stopping: stops,
+        ..Default::default()
+    }
+}
+
+#[test]
+fn replicas_of_a_service_share_its_port() {
+    let carried = ProxyConfig {
+        tasks: vec![
+            local_task(1, &[port(8080, 80)], false),
+            local_task(2, &[port(8080, 80), port(9090, 90)], false),
+            ProxyTask {
+                ready: false,
+                ..local_task(3, &[port(8080, 80)], false)
+            },
+        ],
+        ..Default::default()
+    };
+    let ports = backends_by_port(&carried);
+    assert_eq!(ports[&tcp(8080)], backends(&[1, 2]));
+    assert_eq!(ports[&tcp(9090)][0].port, 90);
+}
+
+#[test]
+fn backends_include_remote_tasks_and_exclude_stopping_ones() {
+    let service = |name: &str, host, tasks: &[u8]| PublishedService {
+        name: name.into(),
+        ports: vec![port(host, 80)],
+        tasks: tasks
+            .iter()
+            .map(|n| TaskEndpoint {
+                task_id: vec![*n; 16],
+                address: "192.0.2.1:7444".into(),
+            })
+            .collect(),
+    };
+    let every = vec![
+        service("web", 8080, &[1, 3]),
+        service("shop", 80, &[4]),
+        service("other", 8080, &[5]),
+    ];
+    let backends_for = |stops, services: &[PublishedService]| {
+        let ports = backends_by_port(&ProxyConfig {
+            tasks: vec![local_task(1, &[port(8080, 80)], stops)],
+            published: Some(Published {
+                services: services.to_vec(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let shown = |backend: &Backend| (backend.task.as_bytes()[0], backend.node_address.is_some());
+        let shown = ports
+            .iter()
+            .map(|(place, all)| (place.port.port(), all.iter().map(shown).collect()));
+        shown.collect::<Vec<(u16, Vec<_>)>>()
+    };
+    assert_eq!(
+        backends_for(false, &every),
+        [(80, vec![(4, true)]), (8080, vec![(1, false), (3, true)])]
+    );
+    assert_eq!(
+        backends_for(true, &every),
+        [(80, vec![(4, true)]), (8080, vec![(3, true)])]
+    );
+    assert_eq!(
+        backends_for(true, &[]),
+        [(8080, vec![(1, false)])],
+        "a stopping task is the last resort"
+    );
+}

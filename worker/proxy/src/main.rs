@@ -1,0 +1,35 @@
+//! `bulkhead-proxy` forwards the traffic of a node's tasks and published ports. `bulkhead-launcher` starts it
+//! without access to the node's key.
+
+use bulkhead_launcher_client::startup;
+use bulkhead_platform::hardening::DaemonKind;
+use bulkhead_proxy::mesh::forward_proxy::ForwardProxy;
+use clap::Parser;
+use std::process::ExitCode;
+
+/// Zeroizes memory when it is freed, because it may have held task keys and plaintext traffic.
+#[global_allocator]
+static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
+    zeroizing_alloc::ZeroAlloc(std::alloc::System);
+
+/// Proxy for the traffic of a node's tasks and published ports; started by bulkhead-launcher
+#[derive(Debug, Parser)]
+#[command(name = "bulkhead-proxy", version)]
+struct Arguments {
+    /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128
+    #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
+    https_proxy: Option<String>,
+    /// Destinations that bypass the HTTP proxy: domains (including subdomains), IPv4 addresses and networks
+    #[arg(long, env = "NO_PROXY", value_name = "LIST")]
+    no_proxy: Option<String>,
+}
+
+fn main() -> ExitCode {
+    // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
+    let launcher = bulkhead_launcher_protocol::take_channel();
+    let arguments = Arguments::parse();
+    let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
+    startup::run(DaemonKind::Proxy, launcher, |launcher| {
+        Box::pin(bulkhead_proxy::daemon::run(launcher, forward_proxy))
+    })
+}

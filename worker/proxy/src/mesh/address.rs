@@ -1,0 +1,113 @@
+//! Virtual addresses of tasks and services, all in 10.64.0.0/12. They are only meaningful inside a task's
+//! network namespace. Each address is derived from a hash of its owner, so no allocator is needed.
+
+use bulkhead_launcher_protocol::ipv6;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+
+/// Address of the DNS server.
+pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
+/// First address of the task range and of the service range.
+const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
+const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
+/// Number of addresses in each range, excluding a few reserved ones at both ends.
+const RANGE_SIZE: u32 = (1 << 19) - 8;
+
+/// Returns a task's address, which upstreams see as the source address. Two tasks may share an address.
+pub fn of_task(task: TaskId) -> Ipv4Addr {
+    Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + hash_offset(task.as_bytes()))
+}
+
+/// Returns the address for a name that a task resolves. A name almost always has the same address everywhere,
+/// and addresses are unique within one task.
+pub fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
+    let first = hash_offset(name.as_bytes());
+    let mut all = (first..RANGE_SIZE)
+        .chain(0..first)
+        .map(|at| Ipv4Addr::from_bits(FIRST_SERVICE_ADDRESS + at));
+    all.find(|at| !is_taken(*at))
+        .expect("a task has far fewer names than there are addresses")
+}
+
+/// Assigns addresses to the names that a task has from the start.
+pub fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
+    let mut taken = BTreeSet::new();
+    let names: BTreeSet<&str> = names.collect();
+    let addresses = names.into_iter().map(|name| {
+        let at = of_name(name, |at| taken.contains(&at));
+        taken.insert(at);
+        (name.to_owned(), at)
+    });
+    addresses.collect()
+}
+
+/// Returns the source address that a task sees for an external client, or `None` if it must be hidden. Task,
+/// service and localhost addresses are hidden because applications trust them: a database may not require a
+/// password from them.
+pub fn of_client(client: IpAddr) -> Option<IpAddr> {
+    let client = client.to_canonical();
+    let is_shown = match client {
+        IpAddr::V4(client) => client != Ipv4Addr::LOCALHOST && !TASKS_AND_SERVICES.matches_address(client),
+        // A link-local address is meaningless on another link.
+        IpAddr::V6(address) => {
+            !address.is_loopback() && !address.is_unicast_link_local() && ipv6::to_ipv4(client).is_none()
+        }
+    };
+    // A socket bound to the unspecified address would connect from localhost.
+    (is_shown && !client.is_unspecified()).then_some(client)
+}
+
+/// Returns the IPv4 destination of a task's connection. An IPv6 address is mapped to its IPv4 counterpart.
+pub fn ipv4_destination(destination: SocketAddr) -> Option<SocketAddrV4> {
+    Some(SocketAddrV4::new(
+        ipv6::to_ipv4(destination.ip())?,
+        destination.port(),
+    ))
+}
+
+fn hash_offset(key: &[u8]) -> u32 {
+    let digest = Sha256::digest(key);
+    u32::from_be_bytes(
+        *digest
+            .first_chunk()
+            .expect("a SHA-256 digest has at least 4 bytes"),
+    ) % RANGE_SIZE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_addresses_are_unique_and_stable() {
+        let names: Vec<String> = (0..5_000).map(|n| format!("s{n}")).collect();
+        let all = of_names(names.iter().map(String::as_str));
+        let different: BTreeSet<_> = all.values().collect();
+        assert_eq!(different.len(), names.len());
+        assert_eq!(of_names(["s1"].into_iter())["s1"], all["s1"]);
+        let shown =
+            |text: &str| of_client(text.parse().expect("an address")).map(|address| address.to_string());
+        assert_eq!(shown("::ffff:203.0.113.5").as_deref(), Some("203.0.113.5"));
+        assert_eq!(shown("2001:db8::1").as_deref(), Some("2001:db8::1"));
+        for hidden in [
+            "10.79.1.1",
+            "::1",
+            "::",
+            "fe80::1",
+            "fd62:756c:6b68::a48:9",
+            "127.0.0.1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+        ] {
+            assert_eq!(shown(hidden), None, "{hidden}");
+        }
+        let own = of_task(TaskId::from_bytes([1; 16])).octets();
+        assert!(
+            (own[0], own[1] & 0xf8) == (10, 64)
+                && all.values().all(|address| address.octets()[1] & 0xf8 == 72)
+        );
+    }
+}

@@ -1,0 +1,334 @@
+//! UDP forwarding from and to tasks. The first datagram between two addresses starts a *flow*, which expires
+//! when both sides have been idle for a while. All datagrams of a flow go to the same replica.
+
+use super::Mesh;
+use super::inbound::ExternalClient;
+use super::route::Origin;
+use super::tunnel::TunnelStream;
+use crate::balancer::Balancer;
+use bytes::Bytes;
+use futures::{FutureExt as _, SinkExt, StreamExt};
+use nix::libc;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg};
+use rustix::net::{SendFlags, sendto};
+use std::collections::BTreeMap;
+use std::io::{self, IoSliceMut};
+use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::ops::Bound;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::unix::AsyncFd;
+use tokio::net::UdpSocket;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::task::coop::consume_budget;
+use tokio::time::sleep;
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+/// Idle timeout of a flow (RFC 4787, REQ-5: at least two minutes). A flow with a single request expires
+/// sooner, because DNS resolvers send each query from a new port.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const SINGLE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent flows per task or published port. A new flow beyond that evicts an existing
+/// one.
+const MAX_FLOWS: usize = 1_024;
+/// Maximum number of queued datagrams per flow, and of queued bytes across all flows. Excess datagrams are
+/// dropped.
+const MAX_QUEUED_DATAGRAMS: usize = 64;
+const MAX_QUEUED_BYTES: usize = 8 << 20;
+/// Maximum UDP payload in bytes (over IPv6).
+const MAX_DATAGRAM_SIZE: usize = 65_527;
+/// IP protocol number of UDP.
+const UDP: u8 = 17;
+
+/// One side of a UDP flow.
+pub(crate) trait DatagramEndpoint: Send {
+    /// Receives the next datagram. Cancel-safe.
+    fn recv_datagram(&mut self) -> impl Future<Output = io::Result<Bytes>> + Send;
+    /// Sends a datagram.
+    fn send_datagram(&mut self, datagram: Bytes) -> impl Future<Output = io::Result<()>> + Send;
+}
+
+impl DatagramEndpoint for UdpSocket {
+    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
+        loop {
+            self.readable().await?;
+            match read_datagram(|buffer| Ok((self.try_recv(buffer)?, ()))) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                received => return received.map(|(datagram, ())| datagram),
+            }
+        }
+    }
+
+    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
+        self.send(&datagram).await.map(drop)
+    }
+}
+
+/// Reads one datagram and its metadata into a stack buffer, and copies only the received bytes.
+fn read_datagram<T>(read: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> io::Result<(Bytes, T)> {
+    let mut buffer = [0; MAX_DATAGRAM_SIZE];
+    let (length, metadata) = read(&mut buffer)?;
+    Ok((Bytes::copy_from_slice(&buffer[..length]), metadata))
+}
+
+/// A tunnel stream to another node that carries length-prefixed datagrams.
+pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
+
+/// Wraps a tunnel stream in datagram framing.
+pub(super) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
+    let mut codec = LengthDelimitedCodec::builder();
+    codec.length_field_type::<u16>().new_framed(stream)
+}
+
+impl DatagramEndpoint for DatagramTunnel {
+    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
+        let next = StreamExt::next(self).await;
+        next.ok_or(io::ErrorKind::UnexpectedEof)?.map(Into::into)
+    }
+
+    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
+        SinkExt::send(self, datagram).await
+    }
+}
+
+/// A queued datagram and the permit for its buffer space.
+type QueuedDatagram = (Bytes, OwnedSemaphorePermit);
+
+/// A client that shares its socket with other clients. Its datagrams arrive through a channel.
+pub(super) struct SharedSocketClient<A> {
+    pub(super) incoming: mpsc::Receiver<QueuedDatagram>,
+    pub(super) reply: A,
+}
+
+impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedSocketClient<A> {
+    async fn recv_datagram(&mut self) -> io::Result<Bytes> {
+        let (datagram, _permit) = self.incoming.recv().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(datagram)
+    }
+
+    async fn send_datagram(&mut self, datagram: Bytes) -> io::Result<()> {
+        (self.reply)(&datagram);
+        Ok(())
+    }
+}
+
+/// Relays datagrams until the flow is idle or `revoked` completes.
+pub(super) async fn relay(
+    client: &mut impl DatagramEndpoint,
+    server: &mut impl DatagramEndpoint,
+    revoked: impl Future<Output = ()>,
+) -> io::Result<()> {
+    tokio::pin!(revoked);
+    let mut client_datagrams = 0_u32;
+    loop {
+        // Yield regularly, so that a busy flow does not starve the others.
+        consume_budget().await;
+        let idle_timeout = if client_datagrams > 1 {
+            IDLE_TIMEOUT
+        } else {
+            SINGLE_REQUEST_TIMEOUT
+        };
+        // Unbiased, so that a side that sends continuously does not starve the other.
+        tokio::select! {
+            () = &mut revoked => return Err(io::ErrorKind::PermissionDenied.into()),
+            datagram = client.recv_datagram() => {
+                client_datagrams = client_datagrams.saturating_add(1);
+                server.send_datagram(datagram?).await?;
+            }
+            datagram = server.recv_datagram() => client.send_datagram(datagram?).await?,
+            () = sleep(idle_timeout) => return Ok(()),
+        }
+    }
+}
+
+/// The UDP flows of one socket, keyed by their addresses.
+pub(super) struct FlowTable<K> {
+    open: BTreeMap<K, mpsc::Sender<QueuedDatagram>>,
+    running: JoinSet<K>,
+    buffer_budget: Arc<Semaphore>,
+}
+
+impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
+    pub(super) fn new() -> Self {
+        Self {
+            open: BTreeMap::new(),
+            running: JoinSet::new(),
+            buffer_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+        }
+    }
+
+    /// Delivers a datagram to its flow, starting the flow if there is none.
+    pub(super) fn dispatch<F>(
+        &mut self,
+        key: K,
+        datagram: Bytes,
+        begin: impl FnOnce(mpsc::Receiver<QueuedDatagram>) -> F,
+    ) where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        while let Some(Ok(ended)) = self.running.try_join_next() {
+            // A new flow may already have replaced it.
+            if self.open.get(&ended).is_some_and(mpsc::Sender::is_closed) {
+                self.open.remove(&ended);
+            }
+        }
+        let bytes = u32::try_from(datagram.len().max(1)).expect("a datagram is short");
+        let Ok(permit) = self.buffer_budget.clone().try_acquire_many_owned(bytes) else {
+            return;
+        };
+        let waiting = match self.open.get(&key).map(|sender| sender.try_reserve()) {
+            Some(Ok(slot)) => return slot.send((datagram, permit)),
+            Some(Err(mpsc::error::TrySendError::Full(()))) => return,
+            Some(Err(mpsc::error::TrySendError::Closed(()))) | None => (datagram, permit),
+        };
+        if self.open.len() >= MAX_FLOWS && !self.open.contains_key(&key) {
+            // Evict the next flow in key order, which is arbitrary: a client that opens many flows must not
+            // lock others out.
+            let after = (Bound::Excluded(key), Bound::Unbounded);
+            let other = self.open.range(after).next().or_else(|| self.open.iter().next());
+            let other = other.map(|(key, _)| *key);
+            other.and_then(|other| self.open.remove(&other));
+        }
+        let (to, incoming) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+        let _ = to.try_send(waiting); // the channel is empty
+        self.open.insert(key, to);
+        let exchange = begin(incoming).boxed();
+        self.running.spawn(async move {
+            if let Err(error) = exchange.await {
+                tracing::debug!(%error, "UDP flow closed");
+            }
+            key
+        });
+    }
+}
+
+/// Serves a published UDP port that is bound to `at`, until the socket fails.
+pub(crate) async fn serve_published_port(
+    socket: UdpSocket,
+    at: SocketAddr,
+    balancer: Arc<Mutex<Balancer>>,
+    mesh: Arc<Mesh>,
+) {
+    let (socket, mut exchanges) = (Arc::new(socket), FlowTable::new());
+    loop {
+        consume_budget().await;
+        if socket.readable().await.is_err() {
+            return;
+        }
+        // An error here refers to an earlier reply that could not be delivered.
+        let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
+            continue;
+        };
+        exchanges.dispatch(from, datagram, |said| {
+            let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
+            async move {
+                let answer = move |datagram: &[u8]| {
+                    let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
+                };
+                let origin = Origin::External(ExternalClient::new(from.ip(), at));
+                mesh.proxy_udp(
+                    SharedSocketClient {
+                        incoming: said,
+                        reply: answer,
+                    },
+                    origin,
+                    &balancer,
+                )
+                .await
+            }
+        });
+    }
+}
+
+/// Raw sockets that send replies with an arbitrary source address.
+pub(super) struct ReplySockets {
+    pub(super) v4: OwnedFd,
+    pub(super) v6: Option<OwnedFd>,
+}
+
+impl ReplySockets {
+    /// Sends an application a reply from the address that it sent to. The reply is dropped if the send buffer
+    /// is full.
+    pub(super) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
+        let (socket, packet) = match (from, to, &self.v6) {
+            (SocketAddr::V4(from), SocketAddr::V4(to), _) => (&self.v4, packet_v4(from, to, datagram)),
+            (SocketAddr::V6(from), SocketAddr::V6(to), Some(v6)) => (v6, packet_v6(from, to, datagram)),
+            _ => return,
+        };
+        let target = SocketAddr::new(to.ip(), 0); // the header has the port
+        if let Err(error) = sendto(socket, &packet, SendFlags::empty(), &target) {
+            tracing::trace!(%error, "dropped a UDP reply");
+        }
+    }
+}
+
+type SourceAndDestination = Option<(SocketAddr, SocketAddr)>;
+
+/// Receives a task's next datagram, with its source and original destination.
+pub(super) fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(Bytes, SourceAndDestination)> {
+    read_datagram(|buffer| receive_into(socket.as_raw_fd(), buffer))
+}
+
+fn receive_into(socket: i32, buffer: &mut [u8]) -> io::Result<(usize, SourceAndDestination)> {
+    let mut space = nix::cmsg_space!(libc::sockaddr_in6);
+    let mut parts = [IoSliceMut::new(buffer)];
+    let received = recvmsg::<SockaddrStorage>(socket, &mut parts, Some(&mut space), MsgFlags::MSG_DONTWAIT)?;
+    let v4 = |address: SockaddrIn| SocketAddr::from((address.ip(), address.port()));
+    let v6 = |address: SockaddrIn6| SocketAddr::from((address.ip().to_canonical(), address.port()));
+    let from = received.address.and_then(|from| {
+        let from_v4 = from.as_sockaddr_in().copied().map(v4);
+        from_v4.or_else(|| from.as_sockaddr_in6().copied().map(v6))
+    });
+    let to = received.cmsgs()?.find_map(|message| match message {
+        ControlMessageOwned::Ipv4OrigDstAddr(address) => Some(v4(address.into())),
+        ControlMessageOwned::Ipv6OrigDstAddr(address) => Some(v6(address.into())),
+        _ => None,
+    });
+    Ok((received.bytes, from.zip(to)))
+}
+
+/// Builds an IPv4 UDP packet (RFC 791, RFC 768). The kernel fills in the IP checksum, and the UDP checksum is
+/// optional.
+fn packet_v4(from: SocketAddrV4, to: SocketAddrV4, content: &[u8]) -> Vec<u8> {
+    let mut packet = vec![0x45, 0, 0, 0, 0, 0, 0, 0, 64, UDP, 0, 0];
+    packet.extend(from.ip().octets());
+    packet.extend(to.ip().octets());
+    packet.extend(with_udp_header(from.port(), to.port(), content).1);
+    packet
+}
+
+/// Builds an IPv6 UDP packet (RFC 8200). IPv6 has no header checksum, so the UDP checksum is mandatory and
+/// covers the addresses.
+fn packet_v6(from: SocketAddrV6, to: SocketAddrV6, content: &[u8]) -> Vec<u8> {
+    const HEADER: usize = 40;
+    let (length, datagram) = with_udp_header(from.port(), to.port(), content);
+    let [high, low] = length.to_be_bytes();
+    let mut packet = vec![0x60, 0, 0, 0, high, low, UDP, 64];
+    packet.extend(from.ip().octets());
+    packet.extend(to.ip().octets());
+    packet.extend(datagram);
+    // RFC 8200, section 8.1: the sum of both addresses, the length, the protocol, and all of UDP.
+    let (words, rest) = packet[8..].as_chunks::<2>();
+    let last = rest.first().map_or(0, |byte| u32::from(*byte) << 8);
+    let sum = words.iter().map(|word| u32::from(u16::from_be_bytes(*word)));
+    let mut sum = sum.sum::<u32>() + last + u32::from(length) + u32::from(UDP);
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    // Zero would mean "no checksum" (RFC 768).
+    let checksum = match !u16::try_from(sum).expect("it was folded") {
+        0 => u16::MAX,
+        checksum => checksum,
+    };
+    packet[HEADER + 6..HEADER + 8].copy_from_slice(&checksum.to_be_bytes());
+    packet
+}
+
+/// Prepends a UDP header without a checksum to `content`. Returns the total length and the datagram.
+fn with_udp_header(from: u16, to: u16, content: &[u8]) -> (u16, Vec<u8>) {
+    let length = u16::try_from(8 + content.len()).unwrap_or(u16::MAX);
+    let header = [from, to, length, 0].map(u16::to_be_bytes).concat();
+    (length, [&header[..], content].concat())
+}

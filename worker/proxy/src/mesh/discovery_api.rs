@@ -1,0 +1,219 @@
+//! The discovery API: a read-only subset of the Docker Engine API at `cluster.internal:2375`, for tasks whose
+//! service enables it. Reverse proxies and monitoring tools that support Swarm can discover services through
+//! it without an engine socket, which would give them root on the host.
+//!
+//! The worker fetches the lists from a manager. They are cached, so each list is requested at most once per
+//! second.
+
+use super::address;
+use super::local_task::LocalTask;
+use super::routing_table::TaskRoutes;
+use crate::ipc::WorkerClient;
+use bulkhead_docker_api::view::{self, Addresses};
+use bulkhead_docker_api::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
+use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::discovery_response::Answer;
+use bulkhead_proto::wire::from_proxy::Message as FromProxy;
+use bulkhead_proto::wire::to_proxy::Message as ToProxy;
+use bulkhead_proto::wire::{ClusterStatus, DiscoveryRequest, DiscoveryResponse, Kind};
+use bytes::Bytes;
+use http::{Method, Request, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
+use tokio::time::{Instant, timeout};
+
+/// Time for which a response is cached.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// Maximum time to wait for the worker's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent connections per task. A response may be large and is buffered until the
+/// application reads it.
+pub(super) const MAX_CONNECTIONS: usize = 8;
+/// Maximum number of pages per list, enough for the largest cluster.
+const MAX_PAGES: usize = 1_000;
+/// Error messages.
+const NO_MANAGER: &str = "no manager is responding; try again later";
+const UNEXPECTED_RESPONSE: &str = "unexpected response from the worker";
+
+/// A complete list or the cluster status, or an error message.
+type FetchResult = Result<Arc<Answer>, String>;
+
+/// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
+#[derive(Debug)]
+pub(super) struct DiscoveryCache {
+    worker: WorkerClient,
+    entries: Mutex<BTreeMap<Kind, (Instant, FetchResult)>>,
+}
+
+impl DiscoveryCache {
+    pub(super) fn new(worker: WorkerClient) -> Self {
+        let known = Mutex::default();
+        Self {
+            worker,
+            entries: known,
+        }
+    }
+
+    async fn fetch_page(&self, task: TaskId, kind: Kind, after: Vec<u8>) -> Result<Answer, String> {
+        let request = FromProxy::Look(DiscoveryRequest {
+            task_id: task.to_wire(),
+            kind: kind.into(),
+            after,
+        });
+        match timeout(RESPONSE_TIMEOUT, self.worker.request(request)).await {
+            Ok(Ok(ToProxy::Seen(DiscoveryResponse {
+                answer: Some(response),
+            }))) => Ok(response),
+            Ok(Ok(_)) => Err(UNEXPECTED_RESPONSE.into()),
+            Ok(Err(reason)) => Err(reason),
+            Err(_elapsed) => Err(NO_MANAGER.into()),
+        }
+    }
+
+    /// Returns the cached result, or fetches a new one. Concurrent callers wait for the same request.
+    async fn fetch(&self, task: TaskId, kind: Kind) -> FetchResult {
+        let mut entries = self.entries.lock().await;
+        if let Some((at, list)) = entries.get(&kind)
+            && at.elapsed() < CACHE_TTL
+        {
+            return list.clone();
+        }
+        let list = self.fetch_all_pages(task, kind).await.map(Arc::new);
+        entries.insert(kind, (Instant::now(), list.clone()));
+        list
+    }
+
+    /// Fetches all pages of a list and merges them.
+    async fn fetch_all_pages(&self, task: TaskId, kind: Kind) -> Result<Answer, String> {
+        let mut all = self.fetch_page(task, kind, Vec::new()).await?;
+        for _ in 0..MAX_PAGES {
+            let Answer::List(list) = &mut all else { break };
+            if list.next.is_empty() {
+                break;
+            }
+            let Answer::List(page) = self
+                .fetch_page(task, kind, std::mem::take(&mut list.next))
+                .await?
+            else {
+                return Err(UNEXPECTED_RESPONSE.into());
+            };
+            list.objects.extend(page.objects);
+            list.next = page.next;
+        }
+        Ok(all)
+    }
+}
+
+/// The cluster as seen by one task.
+struct TaskClusterView<'a> {
+    routes: &'a TaskRoutes,
+    task: &'a Arc<LocalTask>,
+    permit: &'a Arc<OwnedSemaphorePermit>,
+}
+
+impl TaskClusterView<'_> {
+    /// Returns a fresh result. If the client disconnects, the request continues and holds its permit until it
+    /// completes.
+    async fn fetch(&self, kind: Kind) -> Result<Arc<Answer>, ApiError> {
+        let task = self.task.clone();
+        let permit = self.permit.clone();
+        let request = tokio::spawn(async move {
+            let _permit = permit;
+            task.mesh.discovery.fetch(task.id, kind).await
+        });
+        request.await.map_err(unavailable)?.map_err(unavailable)
+    }
+
+    async fn status(&self) -> Result<ClusterStatus, ApiError> {
+        match &*self.fetch(Kind::Cluster).await? {
+            Answer::Status(status) => Ok(status.clone()),
+            Answer::List(_) => Err(unavailable(UNEXPECTED_RESPONSE)),
+        }
+    }
+}
+
+fn unavailable(reason: impl ToString) -> ApiError {
+    (StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
+}
+
+impl Addresses for TaskClusterView<'_> {
+    fn service(&self, name: &str) -> Option<Ipv4Addr> {
+        self.routes.names.get(name).copied()
+    }
+
+    fn task(&self, id: &[u8]) -> Option<Ipv4Addr> {
+        TaskId::try_from(id).ok().map(address::of_task)
+    }
+}
+
+impl ClusterReader for TaskClusterView<'_> {
+    async fn list(&self, kind: Kind) -> Result<Vec<Value>, ApiError> {
+        if !matches!(kind, Kind::Service | Kind::Task | Kind::Node | Kind::Network) {
+            let reason = "tasks may only list services, tasks, nodes and networks";
+            return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+        }
+        let status = match kind {
+            Kind::Node => self.status().await?,
+            _ => ClusterStatus::default(),
+        };
+        let Answer::List(all) = &*self.fetch(kind).await? else {
+            return Err(unavailable(UNEXPECTED_RESPONSE));
+        };
+        let objects = all.objects.iter();
+        Ok(objects
+            .filter_map(|object| view::object(object, &status, self))
+            .collect())
+    }
+
+    async fn info(&self) -> Result<Value, ApiError> {
+        let nodes = self.list(Kind::Node).await?;
+        Ok(view::info(&self.status().await?, &nodes))
+    }
+}
+
+/// Serves the discovery API on one connection. Each request uses the current routing table.
+pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
+    bulkhead_docker_api::serve(client, |request| handle_request(task, &permit, request)).await;
+}
+
+async fn handle_request(
+    task: &Arc<LocalTask>,
+    seat: &Arc<OwnedSemaphorePermit>,
+    request: Request<Incoming>,
+) -> Result<(StatusCode, Body), ApiError> {
+    let table = task.mesh.table();
+    let gone = || {
+        (
+            StatusCode::FORBIDDEN,
+            "this task no longer has access to the discovery API".to_owned(),
+        )
+    };
+    let party = table.local_tasks.get(&task.id).ok_or_else(gone)?;
+    if ![Method::GET, Method::HEAD].contains(request.method()) {
+        let reason = "the discovery API is read-only";
+        return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+    }
+    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    if path_segments(path)[..] == ["_ping"] {
+        let pong = Full::new(Bytes::from_static(b"OK"));
+        return Ok((StatusCode::OK, pong.boxed_unsync()));
+    }
+    let response = handle_get(
+        &TaskClusterView {
+            routes: party,
+            task,
+            permit: seat,
+        },
+        path,
+        &Query::parse(query),
+    )
+    .await?;
+    Ok((StatusCode::OK, json_body(&response)))
+}

@@ -1,0 +1,262 @@
+//! Egress connections from a task to external hosts, by name or by address. The node resolves the name again
+//! for each connection.
+//!
+//! Each name gets a virtual address in the task's network, so the destination address identifies the name.
+//! The egress rule applies to the name, whatever it resolves to, except that a name that resolves to a
+//! cluster node is denied.
+
+use super::address;
+use super::forward_proxy::ForwardProxy;
+use super::routing_table::TaskRoutes;
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::egress::{self, Egress, Host};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// Maximum number of names that are remembered per task, in addition to those in its service's spec. The
+/// oldest are evicted first, which is safe because applications connect soon after resolving.
+const MAX_LEARNED_NAMES: usize = 4_096;
+/// Connect timeout per address. A name may resolve to several addresses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The egress names that one task has resolved, in addition to those in its service's spec.
+#[derive(Debug, Default)]
+pub(super) struct EgressResolver(Mutex<LearnedNames>);
+
+/// Resolved names by virtual address.
+#[derive(Debug, Default)]
+struct LearnedNames {
+    names: BTreeMap<Ipv4Addr, String>,
+    oldest_first: VecDeque<Ipv4Addr>,
+}
+
+impl EgressResolver {
+    /// Returns the virtual address of a lowercase name, if it is an upstream or an allowed egress host of the
+    /// task.
+    pub(super) fn address(&self, routes: &TaskRoutes, name: &str) -> Option<Ipv4Addr> {
+        if let Some(known) = routes.names.get(name) {
+            return Some(*known);
+        }
+        let is_allowed = routes.egress.iter().any(|rule| rule.host.matches_name(name));
+        if !is_allowed || !matches!(name.parse(), Ok(Host::Name(_))) {
+            return None;
+        }
+        let mut learned = lock(&self.0);
+        let is_taken = |at: Ipv4Addr| {
+            let known = learned.names.get(&at).is_some_and(|other| other != name);
+            known || routes.name_at(at).is_some()
+        };
+        let at = address::of_name(name, is_taken);
+        if learned.names.insert(at, name.to_owned()).is_none() {
+            learned.oldest_first.push_back(at);
+        }
+        if learned.names.len() > MAX_LEARNED_NAMES
+            && let Some(oldest) = learned.oldest_first.pop_front()
+        {
+            learned.names.remove(&oldest);
+        }
+        Some(at)
+    }
+
+    /// Returns the name that has this virtual address in the task.
+    pub(super) fn name(&self, routes: &TaskRoutes, at: Ipv4Addr) -> Option<String> {
+        let known = routes.name_at(at).cloned();
+        known.or_else(|| lock(&self.0).names.get(&at).cloned())
+    }
+
+    /// Returns the external host name or address that `to` stands for, if an egress rule allows it.
+    pub(super) fn allowed_host(&self, routes: &TaskRoutes, to: SocketAddrV4) -> Option<String> {
+        let name = self.name(routes, *to.ip());
+        let on_port = |rule: &&Egress| rule.port == 0 || rule.port == to.port();
+        let mut rules = routes.egress.iter().filter(on_port);
+        match name {
+            // An upstream service is never an egress destination, even if an external host has the same name.
+            Some(name) if routes.upstream_named(&name).is_some() => None,
+            Some(name) => rules.any(|rule| rule.host.matches_name(&name)).then_some(name),
+            None if egress::SERVICE_NETWORK.matches_address(*to.ip()) => None,
+            None => rules
+                .any(|rule| rule.host.matches_address(*to.ip()))
+                .then(|| to.ip().to_string()),
+        }
+    }
+}
+
+/// Connects to an external host, through the forward proxy if one applies. Never connects to one of the
+/// cluster's `nodes`.
+pub(super) async fn connect(
+    host: &str,
+    port: u16,
+    nodes: &BTreeSet<IpAddr>,
+    forward_proxy: &ForwardProxy,
+) -> io::Result<TcpStream> {
+    let found = resolve_external(host, port, nodes).await;
+    // A name that does not resolve here is left to the forward proxy. A name that resolves to an internal
+    // address is denied.
+    let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    if !found.as_ref().is_err_and(is_denied)
+        && let Some(stream) = forward_proxy.connect(host, port).await?
+    {
+        return Ok(configure_stream(stream));
+    }
+    let mut last = io::Error::from(io::ErrorKind::NotFound);
+    for address in found? {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => return Ok(configure_stream(stream)),
+            Ok(Err(error)) => last = error,
+            Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
+        }
+    }
+    Err(last)
+}
+
+/// Enables `TCP_NODELAY` and keepalive.
+fn configure_stream(stream: TcpStream) -> TcpStream {
+    let _ = stream.set_nodelay(true); // a failure only affects latency
+    let _ = rustix::net::sockopt::set_socket_keepalive(&stream, true); // a failure only delays the detection of a dead peer
+    stream
+}
+
+/// Connects a UDP socket to an external host. Uses the first address, because UDP does not reveal whether an
+/// address is reachable.
+pub(super) async fn connect_udp(
+    host: &str,
+    port: u16,
+    nodes: &BTreeSet<IpAddr>,
+) -> io::Result<tokio::net::UdpSocket> {
+    let address = resolve_external(host, port, nodes).await?[0];
+    let socket = tokio::net::UdpSocket::bind((unspecified_address(address), 0)).await?;
+    socket.connect(address).await?;
+    Ok(socket)
+}
+
+/// Resolves `host` to at least one external address. Fails if any of its addresses is internal.
+async fn resolve_external(host: &str, port: u16, nodes: &BTreeSet<IpAddr>) -> io::Result<Vec<SocketAddr>> {
+    let found = bulkhead_platform::net::dial::resolve(&format!("{host}:{port}")).await;
+    let found = found.map_err(io::Error::other)?;
+    let is_internal = |address: &SocketAddr| {
+        let ip = address.ip().to_canonical();
+        egress::is_blocked_address(ip) || nodes.contains(&ip) || is_local_address(*address)
+    };
+    let is_external = !found.is_empty() && !found.iter().any(is_internal);
+    let reason = "the host does not resolve to an external address";
+    let denied = || io::Error::new(io::ErrorKind::PermissionDenied, reason);
+    is_external.then_some(found).ok_or_else(denied)
+}
+
+fn unspecified_address(like: SocketAddr) -> IpAddr {
+    match like {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Returns whether the address belongs to this host, in which case the kernel picks it as the source address.
+/// Sends no packet.
+fn is_local_address(address: SocketAddr) -> bool {
+    let from = UdpSocket::bind((unspecified_address(address), 0)).and_then(|socket| {
+        socket.connect(address)?;
+        socket.local_addr()
+    });
+    from.map_or(true, |from| from.ip() == address.ip()) // if unsure, assume that it is local
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::routing_table::Services;
+    use super::*;
+    use bulkhead_proto::wire::{ServiceSpec, Upstream};
+
+    fn routes_with_egress(rules: &[&str]) -> TaskRoutes {
+        let parse_rule = |text: &&str| text.parse::<Egress>().expect("a valid egress rule").into();
+        let spec = ServiceSpec {
+            upstreams: vec![Upstream {
+                service: "api".into(),
+                port: 0,
+                alias: String::new(),
+            }],
+            egress: rules.iter().map(parse_rule).collect(),
+            ..Default::default()
+        };
+        TaskRoutes::new("web", &spec, &Services::new())
+    }
+
+    #[test]
+    fn virtual_address_maps_back_to_allowed_host() {
+        let (known, web) = (
+            EgressResolver::default(),
+            routes_with_egress(&["a.org:443", "*.b.org:80", "10.1.2.0/24:5432"]),
+        );
+        let called =
+            |name: &str, port| known.allowed_host(&web, SocketAddrV4::new(known.address(&web, name)?, port));
+        assert_eq!(called("a.org", 443).as_deref(), Some("a.org"));
+        assert_eq!(called("x.b.org", 80).as_deref(), Some("x.b.org"));
+        for (name, port) in [
+            ("a.org", 80),
+            ("x.b.org", 443),
+            ("b.org", 80),
+            ("c.org", 443),
+            ("api", 443),
+        ] {
+            assert_eq!(called(name, port), None, "{name}:{port}");
+        }
+        let literal = |text: &str| known.allowed_host(&web, text.parse().expect("an address"));
+        assert_eq!(literal("10.1.2.7:5432").as_deref(), Some("10.1.2.7"));
+        assert_eq!((literal("10.1.2.7:80"), literal("10.1.3.7:5432")), (None, None));
+    }
+
+    #[test]
+    fn egress_any_excludes_services_and_internal_addresses() {
+        let (known, web) = (EgressResolver::default(), routes_with_egress(&["any"]));
+        let api = known.address(&web, "api").expect("a service");
+        assert_eq!(known.allowed_host(&web, SocketAddrV4::new(api, 80)), None);
+        assert_eq!(
+            (known.address(&web, "localhost"), known.address(&web, "10.1.2.3")),
+            (None, None)
+        );
+        let unknown = Ipv4Addr::new(10, 72, 200, 1);
+        assert_eq!(known.allowed_host(&web, SocketAddrV4::new(unknown, 80)), None);
+        let dns = Ipv4Addr::new(9, 9, 9, 9);
+        assert_eq!(
+            known.allowed_host(&web, SocketAddrV4::new(dns, 853)).as_deref(),
+            Some("9.9.9.9")
+        );
+    }
+
+    #[test]
+    fn oldest_learned_names_are_evicted() {
+        let (known, web) = (EgressResolver::default(), routes_with_egress(&["*.a.org:80"]));
+        let first = known.address(&web, "n0.a.org").expect("known");
+        for n in 1..=MAX_LEARNED_NAMES {
+            assert_eq!(known.address(&web, "n1.a.org"), known.address(&web, "n1.a.org"));
+            known.address(&web, &format!("n{n}.a.org")).expect("known");
+        }
+        assert_eq!(known.allowed_host(&web, SocketAddrV4::new(first, 80)), None);
+        let learned = lock(&known.0);
+        assert_eq!(
+            (learned.names.len(), learned.oldest_first.len()),
+            (MAX_LEARNED_NAMES, MAX_LEARNED_NAMES)
+        );
+    }
+
+    #[tokio::test]
+    async fn egress_to_node_address_is_denied() {
+        let own = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = own.local_addr().expect("an address").port();
+        let way = ForwardProxy::new(Some(&format!("127.0.0.1:{port}")), None);
+        let refused = connect("localhost", port, &BTreeSet::new(), &way)
+            .await
+            .expect_err("an internal address");
+        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
+        let node: IpAddr = [192, 0, 2, 1].into();
+        let refused = connect("192.0.2.1", 80, &[node].into(), &way)
+            .await
+            .expect_err("a node");
+        assert_eq!(refused.kind(), io::ErrorKind::PermissionDenied);
+        assert!(is_local_address("127.0.0.1:80".parse().expect("an address")));
+    }
+}

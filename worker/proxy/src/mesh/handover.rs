@@ -1,0 +1,193 @@
+//! Replaces a running proxy with a new one, for example after an upgrade, without closing a port.
+//!
+//! 1. The launcher starts the new proxy, and connects it to its predecessor. The predecessor keeps serving.
+//! 2. The new proxy obtains certificates for the node's tasks, and then requests the listening sockets.
+//! 3. The predecessor sends them and stops accepting. New connections wait in the sockets' backlogs in between.
+//! 4. The predecessor exits when its connections have closed, or after [`DRAIN_TIMEOUT`].
+//!
+//! The two proxies can be of different versions, so the messages in this module must stay compatible.
+
+use super::{Mesh, required_identities};
+use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
+use bulkhead_launcher_protocol::connection::Connection;
+use bulkhead_launcher_protocol::message::Request;
+use bulkhead_platform::error::error_chain;
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::NodeId;
+use rustix::net::{SocketType, getsockname, sockopt};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Maximum time a new proxy waits for certificates before it takes over without them.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
+const CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time either proxy waits for the other while the sockets are transferred.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which an inherited socket stays open if the new proxy's configuration does not use it.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a replaced proxy serves its open connections. It receives no policy changes during this time.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port.
+const MAX_INHERITED_SOCKETS: usize = 2 << 16;
+
+/// The proxy's listening sockets on the host, and the connections that it accepted from any listener.
+#[derive(Default)]
+pub(crate) struct Listeners {
+    /// The predecessor's sockets that are not in use yet, by address and by whether they are UDP sockets.
+    inherited: Mutex<BTreeMap<(SocketAddr, bool), OwnedFd>>,
+    open: Mutex<Vec<Weak<OwnedFd>>>,
+    /// Cancelled when a successor has taken over.
+    pub(super) draining: CancellationToken,
+    pub(super) connections: TaskTracker,
+}
+
+/// Keeps a listening socket open, and available to a successor.
+pub(crate) type Registration = Arc<OwnedFd>;
+
+impl Listeners {
+    /// Returns the inherited TCP listener for `address`, or binds a new one.
+    pub(crate) async fn bind_tcp(&self, address: SocketAddr) -> io::Result<(TcpListener, Registration)> {
+        let listener = match self.claim(address, false) {
+            Some(socket) => TcpListener::from_std(socket.into())?,
+            None => TcpListener::bind(address).await?,
+        };
+        let registration = self.register(listener.as_fd().try_clone_to_owned()?);
+        Ok((listener, registration))
+    }
+
+    /// Returns the inherited UDP socket for `address`, or binds a new one.
+    pub(crate) async fn bind_udp(&self, address: SocketAddr) -> io::Result<(UdpSocket, Registration)> {
+        let socket = match self.claim(address, true) {
+            Some(socket) => UdpSocket::from_std(socket.into())?,
+            None => UdpSocket::bind(address).await?,
+        };
+        let registration = self.register(socket.as_fd().try_clone_to_owned()?);
+        Ok((socket, registration))
+    }
+
+    /// Closes the inherited sockets that nothing has claimed after [`CLAIM_TIMEOUT`].
+    pub(crate) async fn close_unclaimed(&self) {
+        sleep(CLAIM_TIMEOUT).await;
+        lock(&self.inherited).clear();
+    }
+
+    fn claim(&self, address: SocketAddr, is_udp: bool) -> Option<OwnedFd> {
+        lock(&self.inherited).remove(&(address, is_udp))
+    }
+
+    fn register(&self, socket: OwnedFd) -> Registration {
+        let registration = Arc::new(socket);
+        let mut open = lock(&self.open);
+        open.retain(|socket| socket.strong_count() > 0);
+        open.push(Arc::downgrade(&registration));
+        registration
+    }
+
+    /// Requests the predecessor's sockets. It sends one per message, and then closes the connection.
+    async fn inherit(&self, predecessor: &AsyncFd<Connection>) -> io::Result<()> {
+        predecessor
+            .async_io(Interest::WRITABLE, |connection| connection.send(&(), &[]))
+            .await?;
+        for _ in 0..MAX_INHERITED_SOCKETS {
+            let message = predecessor.async_io(Interest::READABLE, Connection::receive);
+            let Some(((), sockets)) = message.await? else {
+                break;
+            };
+            for socket in sockets {
+                let address = SocketAddr::try_from(getsockname(&socket)?)?;
+                let is_udp = sockopt::socket_type(&socket)? == SocketType::DGRAM;
+                if is_udp || sockopt::socket_acceptconn(&socket)? {
+                    rustix::io::ioctl_fionbio(&socket, true)?;
+                    lock(&self.inherited).insert((address, is_udp), socket);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the open sockets to a successor, and stops accepting connections.
+    pub(crate) async fn hand_over(&self, successor: AsyncFd<Connection>) {
+        let sockets: Vec<_> = lock(&self.open).iter().filter_map(Weak::upgrade).collect();
+        let transfer = async {
+            for socket in &sockets {
+                let send = |connection: &Connection| connection.send(&(), &[socket.as_fd()]);
+                successor.async_io(Interest::WRITABLE, send).await?;
+            }
+            Ok(())
+        };
+        if let Err(error) = within_transfer_timeout(transfer).await {
+            tracing::warn!(%error, "could not pass the listening sockets to the new proxy");
+        }
+        self.draining.cancel();
+    }
+
+    /// Waits until all connections have closed, for at most [`DRAIN_TIMEOUT`].
+    pub(crate) async fn drain(&self) {
+        self.connections.close();
+        if timeout(DRAIN_TIMEOUT, self.connections.wait()).await.is_err() {
+            let connections = self.connections.len();
+            tracing::warn!(
+                connections,
+                "closing connections that outlasted the drain timeout"
+            );
+        }
+    }
+}
+
+/// Prepares this proxy and inherits the sockets of its predecessor. Returns immediately if there is no predecessor.
+///
+/// If the transfer fails, the proxy binds its ports after the launcher has killed the predecessor.
+pub(crate) async fn take_over(mesh: &Mesh, node: NodeId) -> anyhow::Result<()> {
+    let Some(predecessor) = mesh.runtime.handover_socket(Request::Predecessor).await? else {
+        return Ok(());
+    };
+    let predecessor = register(predecessor)?;
+    let certified = async {
+        loop {
+            let wanted = required_identities(&mesh.table(), node);
+            match mesh.identities.reconcile(wanted).await {
+                // A manager withholds certificates only from tasks that are no longer assigned here.
+                Ok(_) => return,
+                Err(error) => tracing::debug!(error = %error_chain(&*error), "no certificates yet"),
+            }
+            sleep(CERTIFICATE_RETRY_DELAY).await;
+        }
+    };
+    if timeout(CERTIFICATE_TIMEOUT, certified).await.is_err() {
+        tracing::warn!("taking over from the previous proxy without certificates for all tasks");
+    }
+    match within_transfer_timeout(mesh.listeners.inherit(&predecessor)).await {
+        Ok(()) => tracing::info!("took over the listening sockets of the previous proxy"),
+        Err(error) => {
+            tracing::warn!(%error, "could not take over the listening sockets of the previous proxy")
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
+pub(crate) async fn wait_for_successor(runtime: &LauncherClient) -> anyhow::Result<AsyncFd<Connection>> {
+    loop {
+        let successor = runtime.handover_socket(Request::Successor).await?;
+        let successor = register(successor.ok_or(RuntimeError::UnexpectedResponse)?)?;
+        let request = successor.async_io(Interest::READABLE, Connection::receive::<()>);
+        // A successor that exits before it is ready is restarted by the launcher.
+        if let Ok(Some(_)) = request.await {
+            return Ok(successor);
+        }
+    }
+}
+
+async fn within_transfer_timeout(transfer: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    timeout(TRANSFER_TIMEOUT, transfer).await?
+}

@@ -1,0 +1,465 @@
+//! Proxies HTTP request by request, for services whose policy specifies methods and paths.
+//!
+//! Each client connection gets its own connection to the application, with the same HTTP version and
+//! lifetime, so a request can never end up in another client's connection. A request is authorized as the
+//! application will interpret it, and ambiguous requests are rejected.
+
+use super::authorize::Authorizer;
+use super::stats::{self, Edge};
+use bulkhead_platform::environment::{SystemEntropy, random};
+use bulkhead_platform::net::Duplex;
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::policy::{self, Access};
+use bulkhead_proto::text;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::header::{CONNECTION, HOST, UPGRADE};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::client::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncReadExt as _, copy_bidirectional};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Maximum size of a request's headers in bytes, and maximum number of concurrent requests per HTTP/2
+/// connection.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
+const MAX_STREAMS: u32 = 256;
+/// Number of bytes that are read to detect the protocol.
+const DETECT_BYTES: usize = 24;
+/// Start of the HTTP/2 preface, which no HTTP/1 request shares (RFC 9113, section 3.4).
+const HTTP2_PREFIX: &[u8] = b"PRI";
+
+type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
+
+/// A failure to forward a request. The client sees what it would see on a direct connection to the
+/// application.
+#[derive(Debug, thiserror::Error)]
+enum ForwardError {
+    #[error("the connection to the application failed")]
+    Broken(#[from] io::Error),
+    /// An HTTP/2 client is told to retry on another connection.
+    #[error("the application accepts no more requests on this connection")]
+    RefusedStream(#[source] h2::Error),
+}
+
+/// The side of a connection that sent data first.
+enum FirstSender {
+    Client(Vec<u8>),
+    Server,
+    /// One side closed the connection without sending data, as a TCP probe does.
+    Neither,
+}
+
+/// Returns whether the server sent an HTTP/2 SETTINGS frame. It may do so before the client sends anything
+/// (RFC 9113, section 3.4), as gRPC servers do.
+fn is_settings(greeting: &[u8]) -> bool {
+    matches!(greeting, [_, _, _, 4, 0, 0, 0, 0, 0])
+}
+
+/// Waits until one side sends data, ignoring an HTTP/2 server preface.
+///
+/// If the policy is `enforced`, reads enough of the client's data to determine the HTTP version. In audit
+/// mode the client may send a single byte and wait. The returned connection replays the bytes that were read.
+async fn detect_protocol<C: Duplex>(
+    mut client: C,
+    server: &TcpStream,
+    enforced: bool,
+) -> (impl Duplex + use<C>, FirstSender) {
+    let (mut prefix, mut greeting) = ([0; DETECT_BYTES], [0; 9]);
+    let server_data = async {
+        let read = server.peek(&mut greeting).await?;
+        match is_settings(&greeting[..read]) {
+            true => std::future::pending().await,
+            false => io::Result::Ok(read),
+        }
+    };
+    let client_data = async {
+        let mut read = client.read(&mut prefix).await?;
+        while enforced && (1..HTTP2_PREFIX.len()).contains(&read) && HTTP2_PREFIX.starts_with(&prefix[..read])
+        {
+            match client.read(&mut prefix[read..]).await? {
+                0 => break,
+                more => read += more,
+            }
+        }
+        io::Result::Ok(prefix[..read].to_vec())
+    };
+    let first = tokio::select! {
+        data = client_data => match data {
+            Ok(data) if !data.is_empty() => FirstSender::Client(data),
+            Ok(_) | Err(_) => FirstSender::Neither,
+        },
+        data = server_data => match data {
+            Ok(0) | Err(_) => FirstSender::Neither,
+            Ok(_) => FirstSender::Server,
+        },
+    };
+    let data = match &first {
+        FirstSender::Client(data) => data.clone(),
+        FirstSender::Server | FirstSender::Neither => Vec::new(),
+    };
+    let (rest, write) = tokio::io::split(client);
+    let client = tokio::io::join(io::Cursor::new(data).chain(rest), write);
+    (client, first)
+}
+
+/// Proxies a connection and authorizes each request, until the connection closes.
+pub(super) async fn proxy_enforced(client: impl Duplex, server: TcpStream, authorizer: Authorizer) {
+    if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
+        serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
+    }
+}
+
+async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer: Authorizer) {
+    let program = match UpstreamConnection::handshake(server, prefix.starts_with(HTTP2_PREFIX)).await {
+        Ok(program) => program,
+        Err(error) => return tracing::debug!(%error, "HTTP handshake with the application failed"),
+    };
+    let proxy = Arc::new(HttpProxy {
+        authorizer,
+        upstream: program,
+        upgraded: Mutex::default(),
+    });
+    let serving = proxy.clone();
+    let service = service_fn(move |request| {
+        let proxy = serving.clone();
+        async move { proxy.forward(request).await }
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .auto_date_header(false)
+        .preserve_header_case(true) // some legacy applications are case-sensitive
+        .max_buf_size(MAX_HEADER_BYTES as usize);
+    builder
+        .http2()
+        .auto_date_header(false)
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_concurrent_streams(MAX_STREAMS);
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(client), service);
+    let mut connection = pin!(connection);
+    let result = tokio::select! {
+        result = &mut connection => result,
+        // The application closed an idle connection, so close the client's too.
+        () = proxy.upstream.closed.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "inspected HTTP connection closed with an error");
+    }
+    let upgraded = lock(&proxy.upgraded).take();
+    if let Some(web_socket) = upgraded {
+        web_socket.await;
+    }
+}
+
+/// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
+pub(super) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, authorizer: Authorizer) {
+    let (mut client, first) = detect_protocol(client, &server, false).await;
+    let _open = match first {
+        FirstSender::Client(prefix) if is_http(&prefix) => {
+            return serve(client, &prefix, server, authorizer).await;
+        }
+        FirstSender::Client(_) | FirstSender::Server => {
+            let edge =
+                authorizer
+                    .edge
+                    .with_request(format!("{} {}", policy::CONNECT, authorizer.port_resource));
+            authorizer
+                .stats
+                .record_allowed(edge, authorizer.would_allow_all())
+        }
+        FirstSender::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
+    };
+    tokio::select! {
+        biased;
+        () = authorizer.connection_revoked() => {} // the policy is now enforced, and this connection was not inspected
+        _ = copy_bidirectional(&mut client, &mut server) => {} // both sides close afterwards
+    }
+}
+
+/// Returns whether a connection starts with a request line (RFC 9112, section 3) or the HTTP/2 preface (RFC
+/// 9113, section 3.4).
+fn is_http(prefix: &[u8]) -> bool {
+    let method = prefix.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    let after = prefix.get(method..method + 2);
+    method >= 3 && after.is_some_and(|bytes| bytes == b" /" || bytes == b" *")
+}
+
+/// The state of one client connection, including its connection to the application.
+struct HttpProxy {
+    authorizer: Authorizer,
+    upstream: UpstreamConnection,
+    /// Proxies the connection after a protocol upgrade.
+    upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
+}
+
+impl HttpProxy {
+    async fn forward(&self, mut request: Request<Incoming>) -> Result<ProxyResponse, ForwardError> {
+        let method = request.method().as_str().to_owned();
+        let wants_upgrade = filter_upgrade(request.headers_mut());
+        let (resource, ambiguity) = match unambiguous_resource(&request) {
+            Ok(resource) => (resource, None),
+            Err(reason) => (request.uri().path().as_bytes().to_vec(), Some(reason)),
+        };
+        let edge = self
+            .authorizer
+            .edge
+            .with_request(stats::request_pattern(&method, &resource));
+        let listed = ambiguity.is_none() && self.authorizer.would_allow(&method, &resource);
+        match (self.authorizer.access(), ambiguity) {
+            (Access::Any | Access::Audited, _) => {}
+            (Access::Requests, None) if listed => {}
+            (Access::Requests, Some(reason)) => {
+                self.authorizer.stats.record_denied(&edge, 1, "");
+                return Ok(error_response(StatusCode::BAD_REQUEST, &reason));
+            }
+            (Access::Requests | Access::Denied, _) => return Ok(self.deny(&edge, &method, &resource)),
+        }
+        let authorizer = self.authorizer.clone();
+        let open = self.authorizer.stats.record_allowed(edge, listed);
+        let mut forbidden: Revocation = Box::pin(async move {
+            let _open = open;
+            authorizer.request_revoked(&method, &resource).await;
+        });
+        let from_client = hyper::upgrade::on(&mut request);
+        let mut response = tokio::select! {
+            biased;
+            () = &mut forbidden => return Err(io::Error::from(io::ErrorKind::PermissionDenied).into()),
+            response = self.upstream.send(request, wants_upgrade) => response?,
+        };
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            if !(wants_upgrade && is_web_socket(response.headers())) {
+                return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // the client did not request this upgrade
+            }
+            let ends = [from_client, hyper::upgrade::on(&mut response)];
+            *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
+            return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
+        }
+        Ok(response.map(|body| RevocableBody { body, forbidden }.boxed_unsync()))
+    }
+
+    /// Logs a denial and returns a 403 response, with a reference that an operator can find in the audit log.
+    fn deny(&self, edge: &Edge, method: &str, resource: &[u8]) -> ProxyResponse {
+        let reference = random(&SystemEntropy).unwrap_or_default(); // without entropy the log entry is only harder to find
+        let reference = format!("{:08x}", u32::from_ne_bytes(reference));
+        let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
+        let Authorizer {
+            source: caller,
+            destination: called,
+            ..
+        } = &self.authorizer;
+        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "request denied: no permission of the destination service allows it");
+        self.authorizer.stats.record_denied(edge, 1, &reference);
+        let reason = format!(
+            "the policy of '{}' does not allow this request ({reference})",
+            edge.destination
+        );
+        error_response(StatusCode::FORBIDDEN, &reason)
+    }
+}
+
+fn error_response(status: StatusCode, reason: &str) -> ProxyResponse {
+    let body = Full::from(format!("denied by Bulkhead: {reason}\n")).map_err(|never| match never {});
+    let mut response = Response::new(body.boxed_unsync());
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns the normalized path of a request, or the reason why applications could interpret the request
+/// differently.
+fn unambiguous_resource<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
+    let (uri, headers) = (request.uri(), request.headers());
+    if request.version() != Version::HTTP_2 && uri.authority().is_some() {
+        return Err("the request target is an absolute URL; send only the path".into());
+    }
+    if headers.get_all(HOST).iter().nth(1).is_some() {
+        return Err("the request has more than one 'host' header".into());
+    }
+    if let Some(name) = headers
+        .keys()
+        .find(|name| policy::is_override_header(name.as_str()))
+    {
+        return Err(format!(
+            "header '{name}' could override the request's method or path; remove it"
+        ));
+    }
+    if uri.query().is_some_and(policy::has_method_override) {
+        return Err(
+            "query parameter '_method' could override the request's method; use that method directly".into(),
+        );
+    }
+    policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
+}
+
+/// Removes any upgrade request other than WebSocket, and returns whether one remains. After an upgrade to
+/// HTTP/2, further requests would bypass inspection. A server may ignore an upgrade request (RFC 9110,
+/// section 7.8).
+fn filter_upgrade(headers: &mut HeaderMap) -> bool {
+    if !headers.contains_key(UPGRADE) {
+        return false;
+    }
+    if is_web_socket(headers) {
+        return true;
+    }
+    headers.remove(UPGRADE);
+    headers.remove("http2-settings");
+    let values = headers.get_all(CONNECTION).into_iter();
+    let mut words = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let closes = words.any(|word| word.trim().eq_ignore_ascii_case("close"));
+    headers.remove(CONNECTION);
+    if closes {
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    false
+}
+
+/// Returns whether WebSocket is the only protocol in the `Upgrade` header.
+fn is_web_socket(headers: &HeaderMap) -> bool {
+    let mut named = headers.get_all(UPGRADE).into_iter();
+    let only = named.next().filter(|_| named.next().is_none());
+    only.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// The connection to the application, which uses the same HTTP version as the client.
+struct UpstreamConnection {
+    sender: Sender,
+    _driver: AbortOnDropHandle<()>,
+    /// Canceled when the application closes the connection.
+    closed: CancellationToken,
+    /// Set while a request asks for an upgrade, in which case the connection outlives its HTTP phase.
+    upgrading: Arc<AtomicBool>,
+}
+
+enum Sender {
+    /// Sends requests one at a time, in order.
+    Http1(tokio::sync::Mutex<http1::SendRequest<Incoming>>),
+    Http2(http2::SendRequest<Incoming>),
+}
+
+impl UpstreamConnection {
+    async fn handshake(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
+        let stream = TokioIo::new(stream);
+        let ended = CancellationToken::new();
+        let switches = Arc::<AtomicBool>::default();
+        let (over, switched) = (ended.clone(), switches.clone());
+        let end = move |ended: hyper::Result<()>| {
+            if let Err(error) = ended {
+                tracing::debug!(%error, "HTTP connection to the application failed");
+            }
+            if !switched.load(Ordering::Relaxed) {
+                over.cancel();
+            }
+        };
+        // The spawned task drives the connection until this value is dropped.
+        let (sender, driver) = if is_http2 {
+            let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+            let driver = tokio::spawn(async move { end(connection.await) });
+            (Sender::Http2(sender), driver)
+        } else {
+            let mut builder = http1::Builder::new();
+            let (sender, connection) = builder.preserve_header_case(true).handshake(stream).await?;
+            let driver = tokio::spawn(async move { end(connection.with_upgrades().await) });
+            (Sender::Http1(sender.into()), driver)
+        };
+        Ok(Self {
+            sender,
+            _driver: AbortOnDropHandle::new(driver),
+            closed: ended,
+            upgrading: switches,
+        })
+    }
+
+    async fn send(
+        &self,
+        mut request: Request<Incoming>,
+        wants_upgrade: bool,
+    ) -> Result<Response<Incoming>, ForwardError> {
+        match &self.sender {
+            Sender::Http1(sender) => {
+                let mut sender = sender.lock().await;
+                self.upgrading.store(wants_upgrade, Ordering::Relaxed);
+                sender.ready().await.map_err(io::Error::other)?;
+                let response = sender.send_request(request).await.map_err(io::Error::other)?;
+                if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                    self.upgrading.store(false, Ordering::Relaxed);
+                }
+                Ok(response)
+            }
+            Sender::Http2(sender) => {
+                let mut sender = sender.clone();
+                if request.uri().authority().is_none() {
+                    *request.version_mut() = Version::HTTP_11; // makes hyper accept a request with only a `host` header
+                }
+                let response = match sender.ready().await {
+                    Ok(()) => sender.send_request(request).await,
+                    Err(error) => Err(error),
+                };
+                response.map_err(|error| match error.is_canceled() || error.is_closed() {
+                    true => ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into()),
+                    false => io::Error::other(error).into(),
+                })
+            }
+        }
+    }
+}
+
+/// Completes when a request is no longer allowed. The request counts as open while this future exists.
+type Revocation = BoxFuture<'static, ()>;
+
+/// A response body that fails as soon as its request is no longer allowed.
+struct RevocableBody {
+    body: Incoming,
+    forbidden: Revocation,
+}
+
+impl Body for RevocableBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self.forbidden.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
+        }
+        Pin::new(&mut self.body).poll_frame(cx).map_err(io::Error::other)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Proxies a connection that was upgraded to WebSocket.
+async fn proxy_upgraded([client, server]: [OnUpgrade; 2], forbidden: Revocation) {
+    let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
+        return;
+    };
+    let [mut client, mut server] = [client, server].map(TokioIo::<Upgraded>::new);
+    tokio::select! {
+        biased;
+        () = forbidden => {}
+        _ = copy_bidirectional(&mut client, &mut server) => {} // both sides close afterwards
+    }
+}
+
+#[cfg(test)]
+mod tests;

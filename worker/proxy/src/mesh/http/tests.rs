@@ -1,0 +1,426 @@
+use super::*;
+use crate::mesh::authorize::InboundConnection;
+use crate::mesh::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
+use crate::mesh::stats::TrafficCounters;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::policy::{EXTERNAL_CLIENT, InboundPolicy};
+use bulkhead_proto::wire::{AccessPolicy, Permission, ServiceSpec, TrafficStats};
+use http_body_util::Empty;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::io::{AsyncWriteExt as _, DuplexStream};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+const DESTINATION: TaskId = TaskId::from_bytes([1; 16]);
+
+/// Returns a table in which api allows web to GET /user and to access anything below /public.
+fn table(audit: bool) -> RoutingTable {
+    let permission = |method: &str, resource: &str| Permission {
+        method: method.into(),
+        resource: resource.into(),
+        allow: vec!["web".into()],
+    };
+    let permissions = vec![permission("GET", "/user"), permission("*", "/public/.*")];
+    let called = ServiceRoutes {
+        inbound_policy: InboundPolicy::new(&[], Some(&AccessPolicy { permissions, audit })),
+        ..Default::default()
+    };
+    RoutingTable {
+        services: [("api".to_owned(), called)].into(),
+        local_tasks: [(
+            DESTINATION,
+            TaskRoutes::new("api", &ServiceSpec::default(), &Default::default()),
+        )]
+        .into(),
+        ..Default::default()
+    }
+}
+
+struct Fixture {
+    client: DuplexStream,
+    table: watch::Sender<Arc<RoutingTable>>,
+    stats: TrafficCounters,
+}
+
+impl Fixture {
+    /// Creates a client whose connection to the application at `program` goes through the HTTP proxy.
+    async fn new(program: SocketAddr, audit: bool) -> Self {
+        let server = TcpStream::connect(program)
+            .await
+            .expect("the application listens");
+        let (client, ours) = tokio::io::duplex(64 << 10);
+        let (table, receiver) = watch::channel(Arc::new(table(audit)));
+        let seen = TrafficCounters::default();
+        let authorizer = Authorizer {
+            table: receiver,
+            stats: seen.clone(),
+            source: "web".into(),
+            destination: DESTINATION,
+            port_resource: "tcp/80".into(),
+            edge: Edge::new("web", "api", 80),
+        };
+        tokio::spawn(async move {
+            match authorizer.access() {
+                Access::Audited => proxy_audited(ours, server, authorizer).await,
+                _ => proxy_enforced(ours, server, authorizer).await,
+            }
+        });
+        Self {
+            client,
+            table,
+            stats: seen,
+        }
+    }
+
+    async fn send(&mut self, text: &str) {
+        self.client.write_all(text.as_bytes()).await.expect("it is read");
+    }
+
+    /// Reads until the received data contains `end`, and returns it.
+    async fn read_until(&mut self, end: &str) -> String {
+        let mut received = Vec::new();
+        while !String::from_utf8_lossy(&received).contains(end) {
+            let read = self.client.read_buf(&mut received).await.expect("no error");
+            assert!(
+                read > 0,
+                "'{end}' was not received: {}",
+                String::from_utf8_lossy(&received)
+            );
+        }
+        String::from_utf8(received).expect("text")
+    }
+
+    fn counters(&self) -> Vec<(String, u64, u64, u64)> {
+        let one = |stats: TrafficStats| (stats.request, stats.allowed, stats.denied, stats.unlisted);
+        self.stats.snapshot().into_iter().map(one).collect()
+    }
+}
+
+/// Starts a server that echoes each request's method, path and `Upgrade` header. The response for
+/// /public/stream never finishes.
+async fn spawn_echo_server() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let service = service_fn(async |request: Request<Incoming>| {
+        let upgrade = request
+            .headers()
+            .get(UPGRADE)
+            .map(|value| value.to_str().expect("text").to_owned());
+        let echo = format!("read {} {} {upgrade:?}.", request.method(), request.uri().path());
+        let body = match request.uri().path() {
+            "/public/stream" => EndlessBody(Some(echo.into())).boxed_unsync(),
+            _ => Full::new(Bytes::from(echo))
+                .map_err(io::Error::other)
+                .boxed_unsync(),
+        };
+        Ok::<_, io::Error>(Response::new(body))
+    });
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let builder = auto::Builder::new(TokioExecutor::new());
+                drop(builder.serve_connection(TokioIo::new(stream), service).await);
+            });
+        }
+    });
+    address
+}
+
+struct EndlessBody(Option<Bytes>);
+
+impl Body for EndlessBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        match self.0.take() {
+            Some(first) => Poll::Ready(Some(Ok(Frame::data(first)))),
+            None => Poll::Pending,
+        }
+    }
+}
+
+#[tokio::test]
+async fn client_closing_during_protocol_detection_is_disconnected() {
+    for audit in [false, true] {
+        let mut fixture = Fixture::new(spawn_echo_server().await, audit).await;
+        fixture.send("P").await;
+        fixture.client.shutdown().await.expect("half closed");
+        let mut rest = Vec::new();
+        fixture.client.read_to_end(&mut rest).await.expect("no error");
+    }
+}
+
+#[tokio::test]
+async fn each_request_of_a_connection_is_authorized() {
+    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    fixture
+        .send("GET /user?page=2 HTTP/1.1\r\nhost: api\r\n\r\n")
+        .await;
+    assert!(
+        fixture
+            .read_until("read GET /user None.")
+            .await
+            .starts_with("HTTP/1.1 200")
+    );
+    fixture.send("DELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n").await;
+    let refused = fixture.read_until(")\n").await;
+    assert!(
+        refused.starts_with("HTTP/1.1 403")
+            && refused.contains("the policy of 'api' does not allow this request ("),
+        "{refused}"
+    );
+    fixture
+        .send("POST /public/7 HTTP/1.1\r\nhost: api\r\ncontent-length: 2\r\n\r\nhi")
+        .await;
+    fixture.read_until("read POST /public/7 None.").await;
+    let expected = [
+        ("DELETE /user/*", 0, 1, 0),
+        ("GET /user", 1, 0, 0),
+        ("POST /public/*", 1, 0, 0),
+    ];
+    assert_eq!(
+        fixture.counters(),
+        expected.map(|(request, a, b, c)| (request.to_owned(), a, b, c))
+    );
+}
+
+#[tokio::test]
+async fn ambiguous_request_is_rejected() {
+    let program = spawn_echo_server().await;
+    for (line, header) in [
+        ("GET /public/../user/7", ""),
+        ("GET /public/%2e%2e/user/7", ""),
+        ("GET /public%2F..%2Fuser", ""),
+        ("GET //user", ""),
+        ("GET http://api/user", ""),
+        ("CONNECT api:80", ""),
+        ("GET /user", "host: other\r\n"),
+        ("POST /public/a", "X-HTTP-Method-Override: DELETE\r\n"),
+        ("GET /user", "X_Original_URL: /admin\r\n"),
+        ("GET /user", "content-length: 1\r\ncontent-length: 2\r\n"),
+        ("GET /user", "transfer-encoding: chunked, identity\r\n"),
+        ("GET /user", "transfer-encoding : chunked\r\n"),
+    ] {
+        let mut fixture = Fixture::new(program, false).await;
+        fixture
+            .send(&format!("{line} HTTP/1.1\r\nhost: api\r\n{header}\r\n"))
+            .await;
+        let received = fixture.read_until("\r\n\r\n").await;
+        assert!(
+            received.starts_with("HTTP/1.1 400"),
+            "{line} {header}: {received}"
+        );
+        assert!(!received.contains("read"), "{line} {header}: {received}");
+    }
+    // If both lengths are present, chunked encoding wins, and the trailing data is not a second request.
+    let mut fixture = Fixture::new(program, false).await;
+    let smuggled = "0\r\n\r\nDELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n";
+    let lengths = format!("content-length: {}\r\ntransfer-encoding: chunked", smuggled.len());
+    fixture
+        .send(&format!(
+            "POST /public/a HTTP/1.1\r\nhost: api\r\n{lengths}\r\n\r\n{smuggled}"
+        ))
+        .await;
+    let mut received = String::new();
+    let _ = tokio::time::timeout(
+        Duration::from_secs(5),
+        fixture.client.read_to_string(&mut received),
+    )
+    .await;
+    assert!(!received.contains("read DELETE"), "{received}");
+}
+
+#[tokio::test]
+async fn http2_requests_are_authorized() {
+    let fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let handshake =
+        http2::handshake::<_, _, Empty<Bytes>>(TokioExecutor::new(), TokioIo::new(fixture.client));
+    let (mut client, connection) = handshake.await.expect("a connection");
+    tokio::spawn(connection);
+    for (method, path, status) in [
+        ("GET", "/user", 200),
+        ("DELETE", "/user", 403),
+        ("GET", "/user/%2e", 400),
+    ] {
+        let request = Request::builder().method(method).uri(format!("http://api{path}"));
+        let response = client
+            .send_request(request.body(Empty::new()).expect("a request"))
+            .await;
+        assert_eq!(response.expect("a response").status(), status, "{method} {path}");
+    }
+}
+
+/// gRPC servers behave this way.
+#[tokio::test]
+async fn server_may_send_http2_preface_first() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let service = service_fn(async |_| Ok::<_, io::Error>(Response::new(Empty::<Bytes>::new())));
+                let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+                drop(builder.serve_connection(TokioIo::new(stream), service).await);
+            });
+        }
+    });
+    for audit in [false, true] {
+        let fixture = Fixture::new(address, audit).await;
+        for _ in 0..1_000 {
+            tokio::task::yield_now().await; // let the server preface arrive
+        }
+        let handshake =
+            http2::handshake::<_, _, Empty<Bytes>>(TokioExecutor::new(), TokioIo::new(fixture.client));
+        let (mut client, connection) = handshake.await.expect("a connection");
+        tokio::spawn(connection);
+        let request = Request::builder().uri("http://api/user").body(Empty::new());
+        let response = client.send_request(request.expect("a request")).await;
+        assert_eq!(response.expect("a response").status(), 200, "in audit: {audit}");
+        assert_eq!(
+            fixture.stats.snapshot()[0].request,
+            "GET /user",
+            "in audit: {audit}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn revoked_permission_aborts_streaming_response() {
+    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    fixture
+        .send("GET /public/stream HTTP/1.1\r\nhost: api\r\n\r\n")
+        .await;
+    fixture.read_until("read GET /public/stream None.").await;
+    fixture.table.send_replace(Arc::default());
+    let mut rest = Vec::new();
+    fixture.client.read_to_end(&mut rest).await.expect("it is closed");
+    assert!(
+        !rest.ends_with(b"0\r\n\r\n"),
+        "the response must not look complete"
+    );
+}
+
+#[tokio::test]
+async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let mut read = Vec::new();
+        while !read.ends_with(b"\r\n\r\n") {
+            stream.read_buf(&mut read).await.expect("a request");
+        }
+        let switched =
+            "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nhello";
+        stream.write_all(switched.as_bytes()).await.expect("it is read");
+        let mut word = [0; 4];
+        stream.read_exact(&mut word).await.expect("a word");
+        stream.write_all(&word).await.expect("it is read");
+    });
+    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n";
+    let mut fixture = Fixture::new(address, false).await;
+    fixture
+        .send(&format!(
+            "GET /public/chat HTTP/1.1\r\nhost: api\r\n{upgrade}\r\n"
+        ))
+        .await;
+    assert!(fixture.read_until("hello").await.starts_with("HTTP/1.1 101"));
+    fixture.send("ping").await;
+    fixture.read_until("ping").await;
+
+    let upgrade =
+        "connection: upgrade, http2-settings\r\nupgrade: h2c\r\nhttp2-settings: AAMAAABkAAQAAP__\r\n";
+    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    fixture
+        .send(&format!("GET /user HTTP/1.1\r\nhost: api\r\n{upgrade}\r\n"))
+        .await;
+    fixture.read_until("read GET /user None.").await;
+}
+
+#[tokio::test]
+async fn audit_mode_allows_and_counts_all_traffic() {
+    let mut fixture = Fixture::new(spawn_echo_server().await, true).await;
+    fixture.send("DELETE /user/7 HTTP/1.1\r\nhost: api\r\n\r\n").await;
+    fixture.read_until("read DELETE /user/7 None.").await;
+    assert_eq!(fixture.counters(), [("DELETE /user/*".to_owned(), 1, 0, 1)]);
+    // A server-first protocol, as used by some databases.
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        stream.write_all(b"welcome").await.expect("it is read");
+        let _ = stream.read(&mut [0]).await; // until the client disconnects
+    });
+    let mut fixture = Fixture::new(address, true).await;
+    fixture.read_until("welcome").await;
+    assert_eq!(fixture.counters(), [("CONNECT tcp/80".to_owned(), 1, 0, 1)]);
+    // A TCP probe that sends nothing does not need a permission for the whole port.
+    let mut fixture = Fixture::new(spawn_echo_server().await, true).await;
+    fixture.client.shutdown().await.expect("it is closed");
+    fixture
+        .client
+        .read_to_end(&mut Vec::new())
+        .await
+        .expect("it is closed");
+    assert_eq!(fixture.counters(), [(String::new(), 1, 0, 0)]);
+}
+
+#[tokio::test]
+async fn unrestricted_traffic_is_not_inspected() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let server = TcpStream::connect(listener.local_addr().expect("an address"))
+        .await
+        .expect("a connection");
+    let (mut program, _) = listener.accept().await.expect("a connection");
+    let here = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let mut client = TcpStream::connect(here.local_addr().expect("an address"))
+        .await
+        .expect("a connection");
+    let (ours, _) = here.accept().await.expect("a connection");
+    let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+    let table = RoutingTable {
+        local_tasks: [(DESTINATION, party)].into(),
+        ..Default::default()
+    };
+    let authorizer = Authorizer {
+        table: watch::channel(Arc::new(table)).1,
+        stats: TrafficCounters::default(),
+        source: EXTERNAL_CLIENT.into(),
+        destination: DESTINATION,
+        port_resource: "tcp/80".into(),
+        edge: Edge::new("", "web", 80),
+    };
+    let entered = InboundConnection {
+        server,
+        authorizer,
+        tls: None,
+    };
+    tokio::spawn(entered.proxy(ours));
+    client.write_all(b"\0not http").await.expect("it is read");
+    let mut received = [0; 9];
+    program.read_exact(&mut received).await.expect("all of it");
+    assert_eq!(&received, b"\0not http");
+}
+
+#[tokio::test]
+async fn multiple_upgrade_headers_are_stripped() {
+    let mut fixture = Fixture::new(spawn_echo_server().await, false).await;
+    let upgrades = "connection: upgrade\r\nupgrade: websocket\r\nupgrade: h2c\r\n";
+    fixture
+        .send(&format!("GET /user HTTP/1.1\r\nhost: api\r\n{upgrades}\r\n"))
+        .await;
+    fixture.read_until("read GET /user None.").await;
+}
+
+#[tokio::test]
+async fn uninspected_connection_closes_when_audit_mode_ends() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let mut fixture = Fixture::new(listener.local_addr().expect("an address"), true).await;
+    let (mut program, _) = listener.accept().await.expect("a connection");
+    fixture.send("G").await;
+    assert_eq!(program.read_u8().await.expect("the byte is forwarded"), b'G');
+    fixture.table.send_replace(Arc::new(table(false)));
+    assert_eq!(fixture.client.read(&mut [0]).await.expect("it is closed"), 0);
+}

@@ -1,0 +1,214 @@
+//! The keys and certificates of this node's tasks, and the ingress certificate for published ports. The proxy
+//! generates the keys and a manager signs them. Each certificate is renewed after half of its lifetime.
+
+use crate::ipc::WorkerClient;
+use anyhow::{Context as _, anyhow, bail};
+use bulkhead_identity::Key;
+use bulkhead_identity::x509::workload::{
+    Issuers, Svid, TaskCertResolver, Workload, WorkloadError, WorkloadPath,
+};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::limits::{MAX_TASK_KEYS, WORKLOAD_CERTIFICATE_VALIDITY};
+use bulkhead_proto::wire::from_proxy::Message as FromProxy;
+use bulkhead_proto::wire::to_proxy::Message as ToProxy;
+use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
+use bulkhead_proto::{ClusterId, TaskId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time for which a replaced issuer stays trusted. Other nodes learn of a new issuer slightly later, and present
+/// certificates from the previous one until then.
+const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
+
+/// Serializes signing requests. The lock is held until the managers respond, even if the requester is
+/// canceled, so at most one request of each kind is in flight.
+type RequestLock = Arc<tokio::sync::Mutex<()>>;
+
+/// The source of a connection: a task on this node, or `None` for an external client on a published port.
+pub(super) type SourceTask = Option<TaskId>;
+
+#[derive(Debug, Clone)]
+struct CachedSvid {
+    svid: Arc<Svid>,
+    renew_at: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    svids: BTreeMap<SourceTask, CachedSvid>,
+    /// Issuer certificates (DER). Those that the managers no longer list have a deadline until which they
+    /// stay trusted.
+    issuers: Vec<(Vec<u8>, Option<Instant>)>,
+    verifier: Option<Issuers>,
+}
+
+/// The store of all workload identities on this node, shared by inbound and outbound connections.
+#[derive(Debug)]
+pub(super) struct Identities {
+    /// The trust domain.
+    pub(super) cluster: ClusterId,
+    /// The certificates that are presented to other nodes.
+    pub(super) tasks: TaskCertResolver,
+    worker: WorkerClient,
+    proxy_requests: RequestLock,
+    /// A separate lock, so that Workload API requests cannot delay the proxy's own.
+    workload_api_requests: RequestLock,
+    inner: Mutex<Inner>,
+}
+
+impl Identities {
+    pub(super) fn new(cluster: ClusterId, worker: WorkerClient) -> Self {
+        Self {
+            cluster,
+            worker,
+            tasks: TaskCertResolver::default(),
+            proxy_requests: RequestLock::default(),
+            workload_api_requests: RequestLock::default(),
+            inner: Mutex::default(),
+        }
+    }
+
+    pub(super) fn svid(&self, caller: SourceTask) -> Option<Arc<Svid>> {
+        lock(&self.inner)
+            .svids
+            .get(&caller)
+            .map(|cached| cached.svid.clone())
+    }
+
+    pub(super) fn issuers(&self) -> Option<Issuers> {
+        lock(&self.inner).verifier.clone()
+    }
+
+    /// Marks every certificate for renewal, because the managers have a new issuer.
+    pub(super) fn schedule_renewal(&self) {
+        let now = Instant::now();
+        lock(&self.inner)
+            .svids
+            .values_mut()
+            .for_each(|cached| cached.renew_at = now);
+    }
+
+    /// Returns the time of the next renewal.
+    pub(super) fn next_renewal(&self) -> Option<Instant> {
+        lock(&self.inner)
+            .svids
+            .values()
+            .map(|cached| cached.renew_at)
+            .min()
+    }
+
+    /// Obtains or renews the certificates for `wanted` and drops all others. Returns whether every entry has
+    /// a certificate.
+    pub(super) async fn reconcile(&self, wanted: BTreeMap<SourceTask, WorkloadPath>) -> anyhow::Result<bool> {
+        let now = Instant::now();
+        let wanted_count = wanted.len();
+        let missing: Vec<(SourceTask, WorkloadPath)> = {
+            let mut inner = lock(&self.inner);
+            inner.svids.retain(|caller, _| wanted.contains_key(caller));
+            let fresh = |caller: &SourceTask| {
+                inner
+                    .svids
+                    .get(caller)
+                    .is_some_and(|cached| cached.renew_at > now)
+            };
+            wanted.into_iter().filter(|(caller, _)| !fresh(caller)).collect()
+        };
+        for part in missing.chunks(MAX_TASK_KEYS) {
+            let issued = self.certify(part, &self.proxy_requests).await?;
+            let renew_at = Instant::now() + WORKLOAD_CERTIFICATE_VALIDITY / 2;
+            let callers = part.iter().map(|(caller, _)| *caller);
+            let issued = callers.zip(issued).filter_map(|(caller, svid)| {
+                let svid = Arc::new(svid?);
+                Some((caller, CachedSvid { svid, renew_at }))
+            });
+            lock(&self.inner).svids.extend(issued);
+            self.tasks
+                .set(lock(&self.inner).svids.values().map(|cached| &*cached.svid));
+        }
+        Ok(lock(&self.inner).svids.len() == wanted_count)
+    }
+
+    /// Generates keys and requests their certificates. The result is `None` for tasks that the managers have
+    /// not assigned to this node.
+    async fn certify(
+        &self,
+        parties: &[(SourceTask, WorkloadPath)],
+        request_lock: &RequestLock,
+    ) -> anyhow::Result<Vec<Option<Svid>>> {
+        let keys: Result<Vec<Key>, _> = parties.iter().map(|_| Key::generate()).collect();
+        let keys = keys.context("could not generate a key")?;
+        let pending = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
+            task_id: task.map_or_else(Vec::new, TaskId::to_wire),
+            public_key: key.public(),
+            program: matches!(party, WorkloadPath::Application { .. }),
+        });
+        let tasks = pending.collect();
+        let request = FromProxy::Certify(CertifyTasksRequest { tasks });
+        let request_lock = request_lock.clone().lock_owned().await;
+        let worker = self.worker.clone();
+        let pending = tokio::spawn(async move {
+            let _guard = request_lock;
+            worker.request(request).await
+        });
+        let response = pending
+            .await?
+            .map_err(|reason| anyhow!("could not obtain certificates from a manager: {reason}"))?;
+        let ToProxy::Certified(response) = response else {
+            bail!("could not obtain certificates from a manager: unexpected response from the worker");
+        };
+        self.trust(response.issuers)?;
+        let issued = parties.iter().zip(keys).zip(response.certificates);
+        let issued = issued.map(|(((_, party), key), certificate)| {
+            let workload = Workload {
+                cluster: self.cluster,
+                path: party.clone(),
+            };
+            (!certificate.is_empty()).then_some(Svid {
+                workload,
+                certificate,
+                key,
+            })
+        });
+        Ok(issued.collect())
+    }
+
+    /// Issues a key and certificate for the task's application, for the Workload API.
+    pub(super) async fn issue_for_application(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
+        let party = (Some(task), WorkloadPath::Application { service });
+        let issued = self
+            .certify(&[party], &self.workload_api_requests)
+            .await?
+            .pop()
+            .flatten();
+        issued
+            .context("the task is not assigned to this node, or its service does not enable the Workload API")
+    }
+
+    /// Returns the trusted issuer certificates (DER).
+    pub(super) fn issuer_ders(&self) -> Vec<Vec<u8>> {
+        lock(&self.inner)
+            .issuers
+            .iter()
+            .map(|(der, _)| der.clone())
+            .collect()
+    }
+
+    /// Trusts the given issuers, and keeps trusting the previous ones for a grace period.
+    fn trust(&self, current: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
+        let now = Instant::now();
+        let mut inner = lock(&self.inner);
+        let previous = std::mem::take(&mut inner.issuers).into_iter();
+        let previous = previous.filter(|(der, _)| !current.contains(der));
+        let previous = previous.map(|(der, until)| (der, Some(until.unwrap_or(now + PREVIOUS_ISSUER_GRACE))));
+        let previous: Vec<_> = previous.filter(|(_, until)| *until > Some(now)).collect();
+        inner.issuers = current
+            .into_iter()
+            .map(|der| (der, None))
+            .chain(previous)
+            .collect();
+        inner.verifier = Some(Issuers::from_ders(inner.issuers.iter().map(|(der, _)| &der[..]))?);
+        Ok(())
+    }
+}

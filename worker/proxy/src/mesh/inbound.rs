@@ -1,0 +1,409 @@
+//! The last hop of a connection: connects to the application in the destination task, and copies bytes in
+//! both directions.
+
+use super::address;
+use bulkhead_launcher_protocol::ipv6;
+use bulkhead_platform::net::Duplex;
+use bulkhead_proto::TaskId;
+use bytes::{Buf as _, Bytes, BytesMut};
+use rustix::net::{AddressFamily, sockopt};
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio_rustls::server::TlsStream;
+use tokio_util::io::poll_read_buf;
+
+/// Range of read sizes in bytes. Larger reads do not improve throughput.
+const READ_SIZES: std::ops::RangeInclusive<usize> = 4 << 10..=128 << 10;
+
+/// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
+/// address is unsuitable, because applications may trust it.
+const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
+/// The equivalent for a network namespace that has only a loopback interface.
+const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+/// The origin of a connection into a task.
+#[derive(Debug, Clone, Copy)]
+pub enum ClientKind {
+    /// A health check by this node. It appears to come from inside the task.
+    HealthCheck,
+    /// An external client on a published port of any node.
+    External {
+        /// The source address that the application sees, or `None` if it must be hidden.
+        source_address: Option<IpAddr>,
+        /// The published port.
+        port: u16,
+    },
+    /// Another task, with its virtual address.
+    Task(Ipv4Addr),
+}
+
+/// An external client and the published port that it connected to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExternalClient {
+    /// The client's address.
+    pub address: IpAddr,
+    /// The published port.
+    pub port: u16,
+}
+
+impl ExternalClient {
+    /// Creates a client that connected from `from` to a port bound to `at`. A loopback source identifies a
+    /// client only if the nodes themselves use loopback addresses, as in a single-machine cluster. Otherwise
+    /// any local process could choose any such address, so it is hidden.
+    pub(crate) fn new(from: IpAddr, at: SocketAddr) -> Self {
+        let is_loopback_cluster = at.ip().is_loopback() && at.ip() != Ipv4Addr::LOCALHOST;
+        let hidden = from.to_canonical().is_loopback() && !is_loopback_cluster;
+        Self {
+            address: if hidden { Ipv4Addr::LOCALHOST.into() } else { from },
+            port: at.port(),
+        }
+    }
+}
+
+impl From<ExternalClient> for ClientKind {
+    fn from(ExternalClient { address, port }: ExternalClient) -> Self {
+        let shown = address::of_client(address);
+        ClientKind::External {
+            source_address: shown,
+            port,
+        }
+    }
+}
+
+/// The source address to bind, if any, and the destination address of a connection into a task.
+type AddressPair = (Option<IpAddr>, IpAddr);
+
+/// Returns the address pairs to try, in order. An application may listen on the task's address or on
+/// localhost, over IPv4 or IPv6.
+fn candidate_addresses(own: Ipv4Addr, client: ClientKind) -> Vec<AddressPair> {
+    let (own, twin) = (IpAddr::V4(own), IpAddr::V6(ipv6::to_ipv6(own)));
+    let [localhost, localhost_v6] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    match client {
+        ClientKind::HealthCheck => [own, localhost, twin, localhost_v6].map(|to| (None, to)).into(),
+        ClientKind::Task(from) => {
+            let [from, from_v6] = [from.into(), ipv6::to_ipv6(from).into()];
+            vec![(Some(from), own), (Some(from_v6), twin), (Some(from), localhost)]
+        }
+        ClientKind::External {
+            source_address: shown,
+            ..
+        } => {
+            let v4 = shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into());
+            let v6 = shown.filter(IpAddr::is_ipv6);
+            let others = [(v4, own), (v4, localhost)].map(|(from, to)| (Some(from), to));
+            let source_v6 = v6.unwrap_or(ipv6::to_ipv6(ANONYMOUS_SOURCE).into());
+            let others_v6 = [twin, localhost_v6].map(|to| (Some(source_v6), to));
+            // An IPv6 client's address is visible only if the application listens on IPv6.
+            let first = v6.map(|from| (Some(from), twin));
+            first.into_iter().chain(others).chain(others_v6).collect()
+        }
+    }
+}
+
+/// A socket in a task's network namespace. An IPv6 socket is dual-stack.
+struct NamespaceSocket<'a> {
+    socket: BorrowedFd<'a>,
+    has_v6: bool,
+}
+
+impl<'a> NamespaceSocket<'a> {
+    fn new(socket: &'a impl AsFd) -> io::Result<Self> {
+        let has_v6 = sockopt::socket_domain(socket)? == AddressFamily::INET6;
+        if has_v6 {
+            sockopt::set_ipv6_v6only(socket, false)?; // the task may have a different default
+        }
+        let socket = socket.as_fd();
+        Ok(Self { socket, has_v6 })
+    }
+
+    /// Converts an address to the socket's address family.
+    fn address(&self, address: IpAddr, port: u16) -> io::Result<SocketAddr> {
+        match address {
+            IpAddr::V4(address) if self.has_v6 => Ok((address.to_ipv6_mapped(), port).into()),
+            IpAddr::V6(_) if !self.has_v6 => Err(io::ErrorKind::Unsupported.into()),
+            address => Ok((address, port).into()),
+        }
+    }
+
+    /// Binds the socket to the source address that the application should see.
+    fn bind_source(&self, from: IpAddr) -> io::Result<()> {
+        let bind = |from| io::Result::Ok(rustix::net::bind(self.socket, &self.address(from, 0)?)?);
+        if from.is_ipv4() {
+            // The first bind fails if the task has only a loopback interface. Never use 127.0.0.1: databases
+            // often require no password from it.
+            return bind(from).or_else(|_| bind(ANONYMOUS_LOOPBACK_SOURCE.into()));
+        }
+        // IPv6 requires `IPV6_FREEBIND` to bind an address that no interface has.
+        sockopt::set_ipv6_freebind(self.socket, true)?;
+        bind(from)
+    }
+}
+
+async fn connect_socket(socket: OwnedFd, (from, to): AddressPair, port: u16) -> io::Result<TcpStream> {
+    let inside = NamespaceSocket::new(&socket)?;
+    from.map_or(Ok(()), |from| inside.bind_source(from))?;
+    let to = inside.address(to, port)?;
+    let socket = std::net::TcpStream::from(socket);
+    socket.set_nonblocking(true)?;
+    let connected = TcpSocket::from_std_stream(socket).connect(to).await?;
+    connected.set_nodelay(true)?;
+    Ok(connected)
+}
+
+/// Connects to a port of a local task, so that the application sees the client's address. `socket` creates a
+/// socket in the task's network namespace.
+pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
+    socket: impl Fn() -> F,
+    task: TaskId,
+    port: u16,
+    client: ClientKind,
+) -> io::Result<TcpStream> {
+    // Set if the task has its own addresses and refused a connection on them.
+    let mut own_refused = false;
+    let mut failure = None;
+    for pair in candidate_addresses(address::of_task(task), client) {
+        let is_open = match client {
+            ClientKind::HealthCheck => true,
+            // A port that listens only on localhost is not meant for other tasks.
+            ClientKind::Task(_) => !pair.1.is_loopback() || !own_refused,
+            // Unless the task has its own addresses, a reply would have no route back.
+            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || own_refused,
+        };
+        if !is_open {
+            continue;
+        }
+        match connect_socket(socket().await?, pair, port).await {
+            Ok(connected) => return Ok(connected),
+            Err(error) => {
+                let refused = error.kind() == io::ErrorKind::ConnectionRefused;
+                own_refused |= refused && !pair.1.is_loopback();
+                if refused || failure.is_none() {
+                    failure = Some(error);
+                }
+            }
+        }
+    }
+    Err(failure.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
+}
+
+/// Connects a UDP socket in a task's network namespace to a port of that task, so that the application sees
+/// the client's address.
+pub(super) fn connect_udp(
+    socket: OwnedFd,
+    task: TaskId,
+    port: u16,
+    client: ClientKind,
+) -> io::Result<UdpSocket> {
+    let own = IpAddr::V4(address::of_task(task));
+    // UDP does not reveal whether the application listens on IPv6, so always use IPv4, as nearly all do.
+    let shown = match client {
+        ClientKind::HealthCheck => own,
+        ClientKind::External {
+            source_address: shown,
+            ..
+        } => shown.filter(IpAddr::is_ipv4).unwrap_or(ANONYMOUS_SOURCE.into()),
+        ClientKind::Task(address) => address.into(),
+    };
+    let inside = NamespaceSocket::new(&socket)?;
+    inside.bind_source(shown)?;
+    let to = |address| io::Result::Ok(rustix::net::connect(&socket, &inside.address(address, port)?)?);
+    to(own).or_else(|_| to(Ipv4Addr::LOCALHOST.into()))?;
+    UdpSocket::from_std(std::net::UdpSocket::from(socket))
+}
+
+/// One side of a proxied connection: an application's socket or a tunnel stream.
+pub(crate) trait StreamEndpoint: Duplex {
+    /// Resets the connection, so that the peer does not mistake truncated data for a clean close.
+    fn reset(&mut self);
+
+    /// Waits until data is readable, if that can be determined without allocating a buffer.
+    fn poll_ready(&self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads the next chunk of about `size` bytes. An empty chunk means end of stream.
+    fn poll_read_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut BytesMut,
+        size: usize,
+    ) -> Poll<io::Result<Bytes>> {
+        ready!(self.poll_ready(cx))?;
+        buffer.reserve(size);
+        ready!(poll_read_buf(Pin::new(self), cx, buffer))?;
+        Poll::Ready(Ok(buffer.split().freeze()))
+    }
+
+    /// Writes all of `part`.
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
+        while !part.is_empty() {
+            match ready!(Pin::new(&mut *self).poll_write(cx, part))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => part.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl StreamEndpoint for TcpStream {
+    fn reset(&mut self) {
+        // A zero linger time makes the kernel send RST. Otherwise the application would see a complete
+        // response.
+        let _ = sockopt::set_socket_linger(&*self, Some(Duration::ZERO));
+    }
+
+    fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_read_ready(cx)
+    }
+}
+
+/// A client connection whose TLS is terminated here.
+impl<C: StreamEndpoint> StreamEndpoint for TlsStream<C> {
+    fn reset(&mut self) {
+        self.get_mut().0.reset();
+    }
+}
+
+/// One direction of a proxied connection.
+#[derive(Default)]
+struct Direction {
+    /// Data that was read but not yet written.
+    pending: Bytes,
+    /// Read buffer, reused between chunks. It is freed while the connection is idle.
+    buffer: BytesMut,
+    /// Size of the next read: that of the last chunk, or larger if the last chunk filled the buffer.
+    size: usize,
+    read_closed: bool,
+    write_closed: bool,
+}
+
+impl Direction {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl StreamEndpoint,
+        to: &mut impl StreamEndpoint,
+    ) -> Poll<io::Result<()>> {
+        while !self.write_closed {
+            ready!(to.poll_write_chunk(cx, &mut self.pending))?;
+            self.pending = Bytes::new(); // even an empty chunk would prevent the buffer from being reused
+            if self.read_closed {
+                ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
+                self.write_closed = true;
+                break;
+            }
+            let size = self.size.clamp(*READ_SIZES.start(), *READ_SIZES.end());
+            let Poll::Ready(part) = from.poll_read_chunk(cx, &mut self.buffer, size)? else {
+                self.buffer = BytesMut::new();
+                ready!(Pin::new(&mut *to).poll_flush(cx))?;
+                return Poll::Pending;
+            };
+            self.size = if part.len() >= size { size * 4 } else { part.len() };
+            self.read_closed = part.is_empty();
+            self.pending = part;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Copies data in both directions until both are closed or `revoked` completes. Half-closed connections are
+/// supported, and an error on one side resets both.
+pub(super) async fn relay(
+    one: &mut impl StreamEndpoint,
+    other: &mut impl StreamEndpoint,
+    revoked: impl Future<Output = ()>,
+) {
+    let (mut there, mut back) = (Direction::default(), Direction::default());
+    let both = poll_fn(|cx| {
+        let there = there.poll(cx, one, other)?;
+        let back = back.poll(cx, other, one)?;
+        ready!(there);
+        back.map(io::Result::Ok)
+    });
+    let result = tokio::select! {
+        biased;
+        () = revoked => Err(io::ErrorKind::PermissionDenied.into()),
+        result = both => result,
+    };
+    if result.is_err() {
+        one.reset();
+        other.reset();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+
+    #[test]
+    fn loopback_source_is_hidden_unless_node_uses_loopback_address() {
+        let seen = |from: &str, at: &str| {
+            let from = from.parse().expect("an address");
+            address::of_client(ExternalClient::new(from, at.parse().expect("a socket address")).address)
+                .is_some()
+        };
+        for (from, at, is_seen) in [
+            ("127.9.8.7", "127.77.0.2:80", true),
+            ("127.9.8.7", "0.0.0.0:80", false),
+            ("127.9.8.7", "127.0.0.1:80", false),
+            ("::ffff:127.9.8.7", "[::]:80", false),
+            ("203.0.113.5", "0.0.0.0:80", true),
+        ] {
+            assert_eq!(seen(from, at), is_seen, "{from} at {at}");
+        }
+    }
+
+    /// Applications may trust loopback addresses, so only the health check may connect from one.
+    #[test]
+    fn clients_never_appear_as_localhost() {
+        let own = Ipv4Addr::new(10, 64, 0, 3);
+        let ways = |client| candidate_addresses(own, client);
+        let port = 80;
+        for shown in ["203.0.113.5", "2001:db8::1"] {
+            let shown = Some(shown.parse().expect("an address"));
+            let ways = ways(ClientKind::External {
+                source_address: shown,
+                port,
+            });
+            assert_eq!(ways[0].0, shown, "the application sees the client's address");
+            let trusted = |ip: IpAddr| ip.is_loopback() || ipv6::to_ipv4(ip) == Some(own);
+            assert!(ways.iter().all(|(from, _)| from.is_some_and(|ip| !trusted(ip))));
+        }
+        let others = ways(ClientKind::Task(Ipv4Addr::new(10, 64, 0, 9)));
+        assert!(
+            others
+                .iter()
+                .all(|(from, _)| from.is_some_and(|ip| !ip.is_loopback()))
+        );
+    }
+
+    /// The transfer is larger than what one poll of the runtime can move.
+    #[tokio::test]
+    async fn large_transfer_spans_multiple_polls() {
+        const BYTES: usize = 64 << 20;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let connected = TcpStream::connect(listener.local_addr().expect("an address"));
+        let (connected, accepted) = tokio::join!(connected, listener.accept());
+        let (mut from, (mut to, _)) = (connected.expect("a connection"), accepted.expect("a connection"));
+        let sending = tokio::spawn(async move {
+            for _ in 0..BYTES >> 20 {
+                from.write_all(&vec![7; 1 << 20]).await.expect("it is read");
+            }
+        });
+        let (mut read, mut buffer) = (0, BytesMut::new());
+        while read < BYTES {
+            let part = poll_fn(|cx| to.poll_read_chunk(cx, &mut buffer, *READ_SIZES.end())).await;
+            read += part.expect("no error").len();
+        }
+        sending.await.expect("no panic");
+    }
+}

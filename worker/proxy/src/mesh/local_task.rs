@@ -1,0 +1,200 @@
+//! The outbound traffic of one task on this node: TCP connections, UDP datagrams and DNS queries. The
+//! destination address determines whether traffic goes to the discovery API, a service or an egress
+//! destination.
+
+use super::address::{self, DNS_SERVER};
+use super::authorize::wait_for_table;
+use super::datagrams::{self, FlowTable, ReplySockets, SharedSocketClient};
+use super::egress::{self, EgressResolver};
+use super::inbound::{self, StreamEndpoint as _};
+use super::route::Origin;
+use super::stats::Edge;
+use super::{Mesh, accept_loop, discovery_api, dns, workload_api};
+use bulkhead_launcher_client::register;
+use bulkhead_proto::TaskId;
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::socket_domain;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+
+/// Maximum number of concurrent connections per task. Further ones wait in the listen backlog and use no
+/// proxy memory.
+const MAX_CONNECTIONS: usize = 10_000;
+/// Socket address of the DNS server.
+const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, 53);
+
+/// A task on this node whose outbound traffic the proxy handles.
+pub(super) struct LocalTask {
+    pub(super) id: TaskId,
+    pub(super) mesh: Arc<Mesh>,
+    egress: EgressResolver,
+    /// Limits the task's concurrent connections to the discovery API.
+    discovery_permits: Arc<Semaphore>,
+}
+
+impl LocalTask {
+    pub(super) fn new(id: TaskId, calls: Arc<Mesh>) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            mesh: calls,
+            egress: EgressResolver::default(),
+            discovery_permits: Arc::new(Semaphore::new(discovery_api::MAX_CONNECTIONS)),
+        })
+    }
+
+    /// Serves the sockets that the launcher returned for `Request::Calls`, until one of them fails. The
+    /// caller then requests new ones.
+    pub(super) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
+        let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));
+        let mut sockets = sockets.into_iter();
+        let (Some(listener), Some(datagrams), Some(v4)) = (sockets.next(), sockets.next(), sockets.next())
+        else {
+            return Err(io::Error::other(
+                bulkhead_launcher_client::RuntimeError::UnexpectedResponse,
+            ));
+        };
+        let v6 = sockets.next();
+        let listener = TcpListener::from_std(listener.into())?;
+        let connect = |client, _, permit| self.clone().connect(client, permit);
+        let mut connections = JoinSet::new();
+        tokio::select! {
+            result = self.serve_datagrams(datagrams, Arc::new(ReplySockets { v4, v6 })) => result,
+            result = workload_api::serve(api, self.clone()) => result,
+            () = accept_loop(&self.mesh.listeners, listener, "a connection from a task", MAX_CONNECTIONS, &mut connections, connect) => Ok(()),
+        }
+    }
+
+    /// Routes one connection that the task opened.
+    async fn connect(self: Arc<Self>, mut client: TcpStream, _permit: OwnedSemaphorePermit) {
+        let task = self.id;
+        let mesh = &self.mesh;
+        let table = self.mesh.table();
+        let to = client.local_addr().ok().and_then(address::ipv4_destination);
+        let (Some(to), Some(routes)) = (to, table.local_tasks.get(&task)) else {
+            return client.reset();
+        };
+        if table.is_discovery_api(task, to) {
+            let Ok(permit) = self.discovery_permits.clone().try_acquire_owned() else {
+                tracing::info!(task.id = %task, "task has too many connections to the discovery API");
+                return client.reset();
+            };
+            return tokio::select! {
+                () = discovery_api::serve(client, &self, Arc::new(permit)) => {}
+                () = wait_for_table(mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
+            };
+        }
+        let edge = |called: &str| Edge::new(&routes.service, called, to.port());
+        if let Some(target) = table.resolve_target(task, to) {
+            let from = Origin::Task { task, to };
+            let replicas = mesh.balancer(&target);
+            if mesh.proxy_tcp(client, from, &replicas).await == Err(io::ErrorKind::PermissionDenied) {
+                mesh.stats.record_denied(&edge(target.service), 1, "");
+            }
+            return;
+        }
+        let host = self.egress.allowed_host(routes, to);
+        let port = to.port();
+        let connected = match &host {
+            Some(host) => egress::connect(host, port, &table.nodes, &mesh.forward_proxy).await,
+            None => Err(io::ErrorKind::PermissionDenied.into()),
+        };
+        let host = host.or_else(|| self.egress.name(routes, *to.ip()));
+        let host = host.unwrap_or_else(|| to.ip().to_string());
+        match connected {
+            Ok(mut server) => {
+                let _open = mesh.stats.record_allowed(edge(&host), true);
+                inbound::relay(&mut client, &mut server, std::future::pending()).await;
+            }
+            Err(error) => {
+                mesh.stats.record_denied(&edge(&host), 1, "");
+                tracing::info!(task.id = %task, host, port, %error, "egress connection failed");
+                client.reset();
+            }
+        }
+    }
+
+    /// Handles every datagram that the task sends. `socket` reports the original destination of each.
+    async fn serve_datagrams(
+        self: &Arc<Self>,
+        socket: OwnedFd,
+        answers: Arc<ReplySockets>,
+    ) -> io::Result<()> {
+        let socket = register(socket)?;
+        let mut exchanges = FlowTable::new();
+        loop {
+            let draining = &self.mesh.listeners.draining;
+            let Some(ready) = draining.run_until_cancelled(socket.readable()).await else {
+                // The successor reads the socket now. The open exchanges still deliver their responses.
+                return std::future::pending().await;
+            };
+            let received = ready?.try_io(datagrams::receive);
+            // Yield, so that a task that floods the socket does not starve the others.
+            tokio::task::yield_now().await;
+            let Ok(received) = received else { continue };
+            let (datagram, Some((from, to))) = received? else {
+                continue;
+            };
+            let has_v6 = answers.v6.is_some();
+            let answers = answers.clone();
+            let answer = move |datagram: &[u8]| answers.send(to, from, datagram);
+            match address::ipv4_destination(to) {
+                Some(DNS) => {
+                    if let Some(response) = dns::handle_query(&datagram, has_v6, |name| self.resolve(name)) {
+                        answer(&response);
+                    }
+                }
+                Some(target) => exchanges.dispatch((from, to), datagram, |said| {
+                    self.clone().route_flow(
+                        SharedSocketClient {
+                            incoming: said,
+                            reply: answer,
+                        },
+                        target,
+                    )
+                }),
+                None => {}
+            }
+        }
+    }
+
+    /// Resolves a name for this task.
+    fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
+        let table = self.mesh.table();
+        let service = name.strip_prefix("tasks.");
+        let tasks = service
+            .map(|name| table.tasks_of(self.id, name))
+            .unwrap_or_default();
+        let party = table.local_tasks.get(&self.id).filter(|_| tasks.is_empty());
+        let address = party.and_then(|party| self.egress.address(party, name));
+        tasks.into_iter().chain(address).collect()
+    }
+
+    /// Routes one UDP flow that the task started.
+    async fn route_flow(
+        self: Arc<Self>,
+        mut client: impl datagrams::DatagramEndpoint,
+        to: SocketAddrV4,
+    ) -> io::Result<()> {
+        let task = self.id;
+        let mesh = &self.mesh;
+        let table = self.mesh.table();
+        if let Some(target) = table.resolve_target(task, to) {
+            let replicas = mesh.balancer(&target);
+            return mesh.proxy_udp(client, Origin::Task { task, to }, &replicas).await;
+        }
+        let party = table.task_routes(task)?;
+        let host = self
+            .egress
+            .allowed_host(party, to)
+            .ok_or(io::ErrorKind::PermissionDenied)?;
+        let edge = Edge::new(&party.service, &host, to.port()).with_request("UDP".into());
+        let mut server = egress::connect_udp(&host, to.port(), &table.nodes).await?;
+        let _open = mesh.stats.record_allowed(edge, true);
+        datagrams::relay(&mut client, &mut server, std::future::pending()).await
+    }
+}

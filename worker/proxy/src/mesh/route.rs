@@ -1,0 +1,185 @@
+//! Routes a connection to the least loaded replica that accepts it, on this node or another.
+
+use super::authorize::{InboundConnection, TaskSocket, wait_for_table};
+use super::inbound::{self, ClientKind, ExternalClient, StreamEndpoint as _};
+use super::tunnel::TunnelStream;
+use super::{Mesh, address, datagrams};
+use crate::balancer::{Backend, Balancer};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::port::HostPort;
+use std::io;
+use std::net::SocketAddrV4;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Number of attempts per connection: one per replica, clamped to this range.
+const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
+/// Timeout of one attempt. The replica's node may be unreachable while others are available.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between attempts after an error that may be transient.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Maximum time a connection waits for a replica whose launcher is restarting.
+const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// The error with which another node reports that its launcher is restarting.
+pub(super) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
+/// The source of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Origin {
+    /// A task on this node, and the address that it connected to.
+    Task { task: TaskId, to: SocketAddrV4 },
+    /// An external client on a published port.
+    External(ExternalClient),
+}
+
+/// An established connection to a replica.
+enum ReplicaConnection<S> {
+    /// The replica runs on this node.
+    Local(InboundConnection<S>),
+    /// The replica runs on another node.
+    Remote(TunnelStream),
+}
+
+impl Mesh {
+    /// Connects a client to a replica and proxies the traffic until the connection closes or the policy
+    /// denies it. If no replica accepts, resets the client's connection and returns the last error.
+    pub(crate) async fn proxy_tcp(
+        &self,
+        mut client: TcpStream,
+        from: Origin,
+        balancer: &Mutex<Balancer>,
+    ) -> Result<(), io::ErrorKind> {
+        let _ = client.set_nodelay(true); // a failure only affects latency
+        let (_lease, connection) = self
+            .pick_replica::<TcpStream>(from, balancer)
+            .await
+            .inspect_err(|_| client.reset())?;
+        match connection {
+            ReplicaConnection::Local(inbound) => inbound.proxy(client).await,
+            ReplicaConnection::Remote(mut server) => {
+                inbound::relay(&mut client, &mut server, self.revoked(from)).await
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects a UDP flow to a replica and relays its datagrams.
+    pub(super) async fn proxy_udp(
+        &self,
+        mut client: impl datagrams::DatagramEndpoint,
+        from: Origin,
+        balancer: &Mutex<Balancer>,
+    ) -> io::Result<()> {
+        let (_lease, connection) = self.pick_replica(from, balancer).await?;
+        match connection {
+            ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
+            ReplicaConnection::Remote(stream) => {
+                datagrams::relay(
+                    &mut client,
+                    &mut datagrams::frame_datagrams(stream),
+                    self.revoked(from),
+                )
+                .await
+            }
+        }
+    }
+
+    /// Waits until the source task may no longer connect to the destination. External clients are authorized
+    /// only on the destination node.
+    async fn revoked(&self, from: Origin) {
+        match from {
+            Origin::Task { task, to } => {
+                wait_for_table(self.table.subscribe(), |table| {
+                    table.resolve_target(task, to).is_none()
+                })
+                .await
+            }
+            Origin::External(_) => std::future::pending().await,
+        }
+    }
+
+    /// Connects to one replica: directly if it is local, otherwise through a tunnel.
+    async fn connect_replica<S: TaskSocket>(
+        &self,
+        from: Origin,
+        backend: Backend,
+    ) -> io::Result<ReplicaConnection<S>> {
+        let port = match from {
+            Origin::Task { to, .. } => to.port(),
+            Origin::External(_) => backend.port,
+        };
+        if let Some(at) = backend.node_address {
+            let stream = self.open_tunnel_stream(from, backend.task, at, HostPort::new(port, S::UDP));
+            return stream.await.map(ReplicaConnection::Remote);
+        }
+        let table = self.table();
+        let (service, client) = match from {
+            Origin::External(external) => (None, external.into()),
+            Origin::Task { task, .. } => (
+                Some(&*table.task_routes(task)?.service),
+                ClientKind::Task(address::of_task(task)),
+            ),
+        };
+        let inbound = self.open_inbound(service, client, backend.task, port).await;
+        inbound.map(ReplicaConnection::Local)
+    }
+
+    /// Finds a replica that accepts the connection. The connection counts toward the replica's load until the
+    /// returned lease is dropped.
+    async fn pick_replica<'a, S: TaskSocket>(
+        &self,
+        from: Origin,
+        balancer: &'a Mutex<Balancer>,
+    ) -> Result<(BackendLease<'a>, ReplicaConnection<S>), io::ErrorKind> {
+        let replicas = lock(balancer).len();
+        let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
+        let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
+        let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
+        while attempts_left > 0 {
+            let Some(backend) = lock(balancer).acquire(&tried) else {
+                break;
+            };
+            let lease = BackendLease { balancer, backend };
+            let error = match timeout(CONNECT_TIMEOUT, self.connect_replica(from, backend)).await {
+                Ok(Ok(connection)) => return Ok((lease, connection)),
+                Ok(Err(error)) => error,
+                Err(_elapsed) => io::ErrorKind::TimedOut.into(),
+            };
+            tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica");
+            // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.
+            let awaits_launcher = match backend.node_address {
+                None => self.runtime.is_disconnected() && error.kind() == io::ErrorKind::TimedOut,
+                Some(_) => error.kind() == LAUNCHER_RESTARTING,
+            };
+            if !awaits_launcher || Instant::now() >= restart_deadline {
+                attempts_left -= 1;
+            }
+            lock(balancer).record_failure(backend);
+            tried.push(backend);
+            last = error.kind();
+            match last {
+                io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nothing listens on the port
+                io::ErrorKind::ConnectionRefused => {}
+                // The replica's node may not have received the policy or the task's certificate yet.
+                _ => sleep(RETRY_DELAY).await,
+            }
+        }
+        Err(last)
+    }
+}
+
+/// A guard that counts one connection toward a replica's load until it is dropped.
+struct BackendLease<'a> {
+    balancer: &'a Mutex<Balancer>,
+    backend: Backend,
+}
+
+impl Drop for BackendLease<'_> {
+    fn drop(&mut self) {
+        lock(self.balancer).release(self.backend);
+    }
+}

@@ -1,0 +1,551 @@
+//! The routing table: the destinations that each local task may connect to, and the sources that may connect
+//! to it. Each update from the worker replaces the whole table.
+
+use super::address;
+use crate::balancer::Backend;
+use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_launcher_protocol::message::{Destination, MAX_DESTINATIONS};
+use bulkhead_proto::TaskId;
+use bulkhead_proto::egress::{Egress, Host};
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::policy::{self, Access, InboundPolicy};
+use bulkhead_proto::port::HostPort;
+use bulkhead_proto::wire::{
+    PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceEndpoints, ServiceSpec, TaskEndpoint,
+    Upstream, UpstreamServices,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+
+/// Host name and port of the discovery API. No service can have this name.
+pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
+
+/// A service that has tasks on this node or is an upstream of one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceRoutes {
+    /// The service's inbound policy. Set only if it has tasks on this node.
+    pub inbound_policy: InboundPolicy,
+    /// The services with local tasks that may connect to it.
+    pub allowed_sources: BTreeSet<String>,
+    /// Its ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
+    pub tasks: BTreeMap<TaskId, SocketAddr>,
+    /// The services with local tasks that share a network with it, and the names by which each resolves it.
+    pub aliases: BTreeMap<String, Vec<String>>,
+}
+
+/// The services that have tasks on this node or are upstreams of one, by name.
+pub type Services = BTreeMap<String, ServiceRoutes>;
+
+/// Converts the services from their wire form, skipping malformed entries.
+pub fn parse_services(message: &UpstreamServices) -> Services {
+    let convert = |service: &ServiceEndpoints| {
+        let known = service.aliases.iter();
+        let routes = ServiceRoutes {
+            inbound_policy: InboundPolicy::new(&service.callers, service.policy.as_ref()),
+            allowed_sources: service.local_sources.iter().cloned().collect(),
+            tasks: parse_endpoints(&service.tasks).collect(),
+            aliases: known
+                .map(|entry| (entry.service.clone(), entry.names.clone()))
+                .collect(),
+        };
+        (service.name.clone(), routes)
+    };
+    message.services.iter().map(convert).collect()
+}
+
+/// Returns each task's ID and the mesh address of its node, skipping malformed entries.
+pub fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (TaskId, SocketAddr)> {
+    endpoints.iter().filter_map(|task| {
+        let id = TaskId::try_from(task.task_id.as_slice()).ok()?;
+        Some((id, task.address.parse().ok()?))
+    })
+}
+
+/// The routes of a running local task that has a network.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TaskRoutes {
+    /// The name of the task's service.
+    pub service: String,
+    /// The task's upstreams, including the services on its networks.
+    pub upstreams: Vec<Upstream>,
+    /// The task's egress rules.
+    pub egress: Vec<Egress>,
+    /// The task's ports that are published on every worker.
+    pub published: BTreeSet<HostPort>,
+    /// Whether the task may use the Workload API.
+    pub workload_api: bool,
+    /// Whether the task may use the discovery API.
+    sees_cluster: bool,
+    /// Certificates for terminating the TLS of external clients, by published port. `None` means that the
+    /// certificate is missing, so connections are denied instead of served in plaintext.
+    pub ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
+    /// The host ports on which the task is published.
+    host_ports: BTreeSet<u32>,
+    /// The names of upstreams and egress hosts that the task has from the start, with their virtual
+    /// addresses.
+    pub names: BTreeMap<String, Ipv4Addr>,
+}
+
+impl TaskRoutes {
+    /// Builds the routes for a task of `service`. Malformed egress rules are skipped, so they allow nothing.
+    pub fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
+        let mut calls = spec.upstreams.clone();
+        calls.extend(network_upstreams(service, services));
+        let egress: Vec<Egress> = spec
+            .egress
+            .iter()
+            .filter_map(|rule| rule.try_into().ok())
+            .collect();
+        let hosts = egress.iter().filter_map(|rule| match &rule.host {
+            Host::Name(name) => Some(name.as_str()),
+            Host::Any | Host::Subdomains(_) | Host::Network(..) => None,
+        });
+        let discovery = spec.cluster_api.then_some(DISCOVERY_API.0);
+        let names = calls.iter().flat_map(names_of).chain(hosts).chain(discovery);
+        let everywhere = spec
+            .ports
+            .iter()
+            .filter(|port| port.mode() == PublishMode::Unspecified);
+        let published =
+            everywhere.filter_map(|port| Some(HostPort::new(port.target.try_into().ok()?, port.udp)));
+        TaskRoutes {
+            service: service.to_owned(),
+            names: address::of_names(names),
+            upstreams: calls,
+            published: published.collect(),
+            workload_api: spec.workload_api,
+            sees_cluster: spec.cluster_api,
+            ingress_certs: BTreeMap::new(),
+            host_ports: spec.ports.iter().map(|port| port.host).collect(),
+            egress,
+        }
+    }
+
+    /// Returns the name that has this virtual address.
+    pub fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
+        self.names
+            .iter()
+            .find_map(|(name, address)| (*address == at).then_some(name))
+    }
+
+    /// Returns the upstream that the task resolves by this name.
+    pub fn upstream_named(&self, name: &str) -> Option<&Upstream> {
+        self.upstreams
+            .iter()
+            .find(|upstream| names_of(upstream).any(|known| known == name))
+    }
+
+    /// Returns the destinations that the kernel should currently allow. An egress rule that matches many
+    /// hosts allows every address here, and the proxy then authorizes each connection.
+    pub fn allowed_destinations(&self, services: &Services) -> Vec<Destination> {
+        let at = |address, port| Destination { address, port };
+        let discovery = self
+            .sees_cluster
+            .then(|| at(self.names[DISCOVERY_API.0], DISCOVERY_API.1));
+        let egress = self.egress.iter().map(|rule| match &rule.host {
+            Host::Name(name) => at(self.names[name], rule.port),
+            Host::Network(address, 32) => at(*address, rule.port),
+            Host::Any | Host::Subdomains(_) | Host::Network(..) => at(Ipv4Addr::UNSPECIFIED, rule.port),
+        });
+        let mut by_name = Vec::new();
+        let mut tasks = Vec::new();
+        for upstream in &self.upstreams {
+            if let Some(called) = self
+                .allowed_upstream(upstream, services)
+                .filter(|service| !service.tasks.is_empty())
+            {
+                let port = u16::try_from(upstream.port).unwrap_or(0);
+                by_name.extend(names_of(upstream).map(|name| at(self.names[name], port)));
+                let addresses = called.tasks.keys().map(|task| address::of_task(*task));
+                tasks.push(addresses.map(move |address| at(address, port)));
+            }
+        }
+        let mut known = BTreeSet::new();
+        let all = discovery.into_iter().chain(egress).chain(by_name);
+        let all = all.chain(tasks.into_iter().flatten());
+        all.filter(|destination| known.insert(*destination))
+            .take(MAX_DESTINATIONS)
+            .collect()
+    }
+
+    /// Returns the upstream's service if that service allows connections from this task.
+    fn allowed_upstream<'a>(&self, upstream: &Upstream, services: &'a Services) -> Option<&'a ServiceRoutes> {
+        let called = services.get(&upstream.service)?;
+        called.allowed_sources.contains(&self.service).then_some(called)
+    }
+}
+
+/// Returns the upstreams that a service has through its networks, one for each alias.
+fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Iterator<Item = Upstream> + 'a {
+    let known = services
+        .iter()
+        .filter_map(move |(name, called)| Some((name, called.aliases.get(service)?)));
+    known.flat_map(|(name, aliases)| {
+        aliases.iter().map(|alias| Upstream {
+            service: name.clone(),
+            alias: alias.clone(),
+            port: 0,
+        })
+    })
+}
+
+/// Returns the names by which a client resolves an upstream.
+fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
+    let alias = Some(&*upstream.alias).filter(|alias| !alias.is_empty());
+    std::iter::once(&*upstream.service).chain(alias)
+}
+
+/// The destination that a virtual address stands for.
+#[derive(Debug, PartialEq)]
+pub struct Target<'a> {
+    /// The destination service.
+    pub service: &'a str,
+    /// The specific task, if the address is a task's and not the service's.
+    pub(crate) backend: Option<Backend>,
+}
+
+/// The routing table of this node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RoutingTable {
+    /// The services that have local tasks or are upstreams of one.
+    pub services: Services,
+    /// The addresses of the cluster's nodes, which are never valid egress destinations.
+    pub nodes: BTreeSet<IpAddr>,
+    /// The routes of each local task.
+    pub local_tasks: BTreeMap<TaskId, TaskRoutes>,
+    /// Whether a published port of this node routes to tasks on other nodes.
+    pub has_remote_ingress: bool,
+}
+
+impl RoutingTable {
+    /// Builds the next table from the worker's configuration, skipping malformed entries.
+    ///
+    /// Ingress certificates that are unchanged are not parsed again. They are also kept if the worker no
+    /// longer has them, because it drops the secrets of a stopping task that is still serving its last
+    /// clients.
+    pub fn updated(&self, config: &ProxyConfig) -> Self {
+        let mut services = config.upstreams.as_ref().map(parse_services).unwrap_or_default();
+        if is_injected(Bug::KeepsOldReplicas) {
+            services.extend(self.services.clone());
+        }
+        let party = |local: &ProxyTask| {
+            let task = TaskId::try_from(&local.task_id[..]).ok()?;
+            let known = self.local_tasks.get(&task).map(|routes| &routes.ingress_certs);
+            let site = |cert: &PortCertificate| {
+                let port = cert.port.try_into().ok()?;
+                let known = known.and_then(|certs| certs.get(&port)?.clone());
+                let known = known.filter(|known| cert.pem.is_empty() || known.matches_pem(&cert.pem));
+                Some((
+                    port,
+                    known.or_else(|| IngressCertificate::from_pem(&cert.pem).ok()),
+                ))
+            };
+            let party = TaskRoutes {
+                ingress_certs: local.certificates.iter().filter_map(site).collect(),
+                ..TaskRoutes::new(&local.service, local.spec.as_ref()?, &services)
+            };
+            Some((task, party))
+        };
+        let parties: BTreeMap<_, _> = config.tasks.iter().filter_map(party).collect();
+        let nodes = config.published.iter().flat_map(|published| &published.nodes);
+        let published = config.published.iter().flat_map(|published| &published.services);
+        let mut published = published.flat_map(|service| parse_endpoints(&service.tasks));
+        Self {
+            services,
+            nodes: nodes.filter_map(|address| address.parse().ok()).collect(),
+            has_remote_ingress: published.any(|(task, _)| !parties.contains_key(&task)),
+            local_tasks: parties,
+        }
+    }
+
+    /// Returns the routes of a local task. Fails if the task has just exited.
+    pub fn task_routes(&self, task: TaskId) -> io::Result<&TaskRoutes> {
+        Ok(self.local_tasks.get(&task).ok_or(io::ErrorKind::NotConnected)?)
+    }
+
+    /// Returns the target that an address and port stand for, if the source task may connect to it.
+    pub fn resolve_target(&self, source: TaskId, to: SocketAddrV4) -> Option<Target<'_>> {
+        let routes = self.local_tasks.get(&source)?;
+        let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
+        routes.upstreams.iter().filter(on_port).find_map(|upstream| {
+            let service = &upstream.service;
+            let called = routes.allowed_upstream(upstream, &self.services)?;
+            if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
+                return Some(Target {
+                    service,
+                    backend: None,
+                });
+            }
+            let mut tasks = called.tasks.iter();
+            let (task, at) = tasks.find(|(task, _)| address::of_task(**task) == *to.ip())?;
+            let only = Some(self.backend(*task, *at));
+            Some(Target {
+                service,
+                backend: only,
+            })
+        })
+    }
+
+    /// Returns whether `to` is the discovery API and the task may use it.
+    pub fn is_discovery_api(&self, source: TaskId, to: SocketAddrV4) -> bool {
+        let party = self.local_tasks.get(&source).filter(|routes| routes.sees_cluster);
+        party.is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
+    }
+
+    /// Returns the task addresses of the upstream that the source task resolves by this name.
+    pub fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
+        let party = self.local_tasks.get(&source);
+        let called =
+            party.and_then(|party| party.allowed_upstream(party.upstream_named(name)?, &self.services));
+        let tasks = called.into_iter().flat_map(|service| service.tasks.keys());
+        tasks.map(|task| address::of_task(*task)).collect()
+    }
+
+    /// Returns the backend through which this node reaches a task.
+    pub(crate) fn backend(&self, task: TaskId, at: SocketAddr) -> Backend {
+        let at = (!self.local_tasks.contains_key(&task)).then_some(at);
+        Backend {
+            task,
+            port: 0,
+            node_address: at,
+        }
+    }
+
+    /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
+    /// formatted by [`bulkhead_proto::policy::port_resource`].
+    pub fn access(&self, source: &str, destination: TaskId, place: &str) -> Access {
+        if !self.local_tasks.contains_key(&destination) {
+            return Access::Denied;
+        }
+        if is_injected(Bug::AsksNoPolicy) {
+            return Access::Any;
+        }
+        match (source, self.inbound_policy(destination)) {
+            (policy::EXTERNAL_CLIENT, inbound) => {
+                inbound.map_or(Access::Any, |rules| rules.external_access(place))
+            }
+            (source, inbound) => inbound.map_or(Access::Denied, |rules| rules.access(source, place)),
+        }
+    }
+
+    /// Returns the services whose inbound policy differs from that in `before`.
+    pub fn changed_policies<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
+        let changed = |(name, service): &(&String, &ServiceRoutes)| {
+            let before = before.services.get(*name);
+            before.is_some_and(|before| before.inbound_policy != service.inbound_policy)
+        };
+        self.services.iter().filter(changed).map(|(name, _)| &**name)
+    }
+
+    /// Returns the inbound policy of a local task's service.
+    pub fn inbound_policy(&self, destination: TaskId) -> Option<&InboundPolicy> {
+        let service = &self.local_tasks.get(&destination)?.service;
+        self.services.get(service).map(|routes| &routes.inbound_policy)
+    }
+
+    /// Returns the certificate for terminating the TLS of external clients on this published port, or `None`
+    /// if traffic is passed through unchanged.
+    ///
+    /// # Errors
+    /// Fails if TLS must be terminated but no certificate is available.
+    pub fn ingress_cert(&self, destination: TaskId, port: u16) -> io::Result<Option<IngressCertificate>> {
+        let Some(routes) = self.local_tasks.get(&destination) else {
+            return Ok(None);
+        };
+        match routes.ingress_certs.get(&port) {
+            Some(Some(site)) => Ok(Some(site.clone())),
+            // A node that misreports the published port must not be able to bypass TLS termination.
+            None if routes.ingress_certs.is_empty() || routes.host_ports.contains(&port.into()) => Ok(None),
+            Some(None) | None => Err(io::ErrorKind::PermissionDenied.into()),
+        }
+    }
+
+    /// Returns whether other nodes may open connections to this local task.
+    pub fn accepts_inbound(&self, routes: &TaskRoutes) -> bool {
+        let service = self.services.get(&routes.service);
+        !routes.published.is_empty()
+            || service.is_some_and(|service| service.inbound_policy.allows_any_service())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::wire::PublishedPort;
+    use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+
+    fn task(n: u8) -> TaskId {
+        TaskId::from_bytes([n; 16])
+    }
+
+    fn egress_rule(text: &str) -> Egress {
+        text.parse().expect("a valid egress rule")
+    }
+
+    /// Returns a table in which task 1 belongs to web and task 2 to api. web has the upstreams api and
+    /// db:5432, but db does not allow it.
+    fn table() -> RoutingTable {
+        let called = |callers: &[&str], at: Option<u8>| ServiceRoutes {
+            inbound_policy: InboundPolicy::new(
+                &callers.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
+                None,
+            ),
+            allowed_sources: callers.iter().map(|name| (*name).to_owned()).collect(),
+            tasks: at
+                .map(|n| (task(n), ([10, 0, 0, n], 7_444).into()))
+                .into_iter()
+                .collect(),
+            aliases: BTreeMap::new(),
+        };
+        let call = |service: &str, port| Upstream {
+            service: service.into(),
+            port,
+            alias: if service == "api" {
+                "backend".into()
+            } else {
+                String::new()
+            },
+        };
+        let services = [
+            ("api", called(&["web"], Some(2))),
+            ("cache", called(&["web"], None)),
+            ("db", called(&["api"], Some(3))),
+        ];
+        let party = |service: &str, spec| TaskRoutes::new(service, &spec, &Services::new());
+        let wants = vec![
+            call("api", 8_080),
+            call("db", 5_432),
+            call("cache", 0),
+            call("nobody", 0),
+        ];
+        let web = ServiceSpec {
+            upstreams: wants,
+            egress: ["a.org:443", "10.1.0.0/16:80"]
+                .map(|rule| egress_rule(rule).into())
+                .into(),
+            ..Default::default()
+        };
+        let port = |target, mode: PublishMode| PublishedPort {
+            host: target,
+            target,
+            mode: mode.into(),
+            ..Default::default()
+        };
+        let api = ServiceSpec {
+            ports: vec![port(80, PublishMode::Unspecified), port(81, PublishMode::Host)],
+            ..Default::default()
+        };
+        RoutingTable {
+            services: services.map(|(name, routes)| (name.to_owned(), routes)).into(),
+            nodes: BTreeSet::new(),
+            local_tasks: [(task(1), party("web", web)), (task(2), party("api", api))].into(),
+            has_remote_ingress: false,
+        }
+    }
+
+    #[test]
+    fn connection_needs_both_upstream_and_allow_rule() {
+        let table = table();
+        let web = &table.local_tasks[&task(1)];
+        let called = |name: &str, port| {
+            let to = SocketAddrV4::new(web.names[name], port);
+            table.resolve_target(task(1), to).map(|target| target.service)
+        };
+        assert_eq!(called("api", 8_080), Some("api"));
+        assert_eq!(called("backend", 8_080), Some("api"));
+        let alone = SocketAddrV4::new(table.tasks_of(task(1), "backend")[0], 8_080);
+        let target = table.resolve_target(task(1), alone).expect("a task of api");
+        assert_eq!(
+            target.backend.map(|backend| (backend.task, backend.node_address)),
+            Some((task(2), None))
+        );
+        assert!(table.tasks_of(task(1), "db").is_empty(), "db does not allow web");
+        assert_eq!(called("cache", 11_211), Some("cache"));
+        for (name, port) in [("api", 22), ("db", 5_432), ("nobody", 80), ("a.org", 443)] {
+            assert_eq!(called(name, port), None, "{name}:{port}");
+        }
+        let api = SocketAddrV4::new(web.names["api"], 8_080);
+        assert_eq!(table.resolve_target(task(2), api), None);
+        let place = |address, port| Destination { address, port };
+        let open = [
+            place(web.names["a.org"], 443),
+            place(Ipv4Addr::UNSPECIFIED, 80),
+            place(*api.ip(), 8_080),
+            place(web.names["backend"], 8_080),
+            place(*alone.ip(), 8_080),
+        ];
+        assert_eq!(
+            web.allowed_destinations(&table.services),
+            open,
+            "a service without tasks is refused as if nothing listened"
+        );
+    }
+
+    #[test]
+    fn tls_port_never_falls_back_to_plaintext() {
+        let port = |host| PublishedPort {
+            host,
+            target: 80,
+            ..Default::default()
+        };
+        let resident = |certificates: Vec<PortCertificate>| ProxyTask {
+            task_id: vec![1; 16],
+            spec: Some(ServiceSpec {
+                ports: vec![port(80), port(443)],
+                ..Default::default()
+            }),
+            certificates,
+            ..Default::default()
+        };
+        let next = |table: &RoutingTable, pem: &[&[u8]]| {
+            let certificate = |pem: &&[u8]| PortCertificate {
+                port: 443,
+                pem: pem.to_vec(),
+            };
+            table.updated(&ProxyConfig {
+                tasks: vec![resident(pem.iter().map(certificate).collect())],
+                ..Default::default()
+            })
+        };
+        let is_plain =
+            |table: &RoutingTable, port| table.ingress_cert(task(1), port).is_ok_and(|cert| cert.is_none());
+        let lost = next(&RoutingTable::default(), &[b""]);
+        let plaintext = [0, 80, 443, 444].map(|port| is_plain(&lost, port));
+        assert_eq!(plaintext, [false, true, false, false]);
+        assert!(is_plain(&next(&lost, &[]), 443));
+
+        // The worker drops the certificate before the last clients have connected.
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
+        let about = CertificateParams::new(["shop.example".to_owned()]).expect("a name");
+        let pem = about.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem();
+        let given = next(&lost, &[pem.as_bytes()]);
+        let site = given.ingress_cert(task(1), 443).expect("it has one");
+        assert!(site.is_some_and(|cert| cert.matches_pem(pem.as_bytes())));
+        assert_eq!(next(&given, &[b""]), given);
+        assert_eq!(next(&given, &[b"another"]), lost);
+    }
+
+    #[test]
+    fn task_accepts_allowed_services_and_external_clients() {
+        let table = table();
+        for (caller, called, access) in [
+            ("web", 2, Access::Any),
+            ("db", 2, Access::Denied),
+            ("web", 1, Access::Denied),
+            ("web", 3, Access::Denied),
+            (policy::EXTERNAL_CLIENT, 2, Access::Any),
+            (policy::EXTERNAL_CLIENT, 3, Access::Denied),
+        ] {
+            assert_eq!(
+                table.access(caller, task(called), "tcp/80"),
+                access,
+                "{caller} {called}"
+            );
+        }
+        assert!(
+            table.accepts_inbound(&table.local_tasks[&task(2)])
+                && !table.accepts_inbound(&table.local_tasks[&task(1)])
+        );
+    }
+}

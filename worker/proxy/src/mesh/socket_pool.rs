@@ -1,0 +1,65 @@
+//! A pool of pre-created sockets in each task's network namespace. Without it, every inbound connection would
+//! wait for the launcher and the supervisor.
+
+use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
+use bulkhead_launcher_protocol::message::MAX_SOCKETS;
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::TaskId;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+
+/// Number of sockets per refill. It doubles each time, because a request costs as much as a connection. Each
+/// socket uses a descriptor and a few KiB of kernel memory.
+const REFILL_SIZES: std::ops::RangeInclusive<u32> = 8..=MAX_SOCKETS;
+/// A refill starts when fewer sockets than this are left.
+const LOW_WATERMARK: usize = 4;
+
+/// Unconnected sockets by task. Clones share the pool.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSockets>>>);
+
+#[derive(Debug, Default)]
+struct IdleSockets {
+    sockets: Vec<OwnedFd>,
+    /// Whether a refill is in flight.
+    refilling: bool,
+    /// Size of the last refill.
+    last_refill_size: u32,
+}
+
+impl SocketPool {
+    /// Closes the sockets of removed tasks, which would otherwise keep their network namespaces alive.
+    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+        lock(&self.0).retain(|task, _| exists(*task));
+    }
+
+    async fn refill(self, runtime: LauncherClient, task: TaskId, count: u32) {
+        let more = runtime.sockets(launcher_task_id(task), count, false).await;
+        if let Some(idle) = lock(&self.0).get_mut(&task) {
+            idle.refilling = false;
+            idle.sockets.extend(more.unwrap_or_default()); // on failure, the next connection requests its own
+        }
+    }
+
+    /// Takes a socket from the task's pool, or requests one if the pool is empty.
+    pub(super) async fn take(&self, runtime: &LauncherClient, task: TaskId) -> io::Result<OwnedFd> {
+        let ready = {
+            let mut tasks = lock(&self.0);
+            let idle = tasks.entry(task).or_default();
+            let ready = idle.sockets.pop();
+            if idle.sockets.len() < LOW_WATERMARK && !idle.refilling {
+                idle.refilling = true;
+                idle.last_refill_size =
+                    (idle.last_refill_size * 2).clamp(*REFILL_SIZES.start(), *REFILL_SIZES.end());
+                tokio::spawn(self.clone().refill(runtime.clone(), task, idle.last_refill_size));
+            }
+            ready
+        };
+        match ready {
+            Some(socket) => Ok(socket),
+            None => runtime.socket(task, false).await,
+        }
+    }
+}

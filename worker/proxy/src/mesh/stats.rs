@@ -1,0 +1,291 @@
+//! Statistics of the traffic that this node has allowed or denied since the proxy started: source,
+//! destination, count and duration.
+
+use super::routing_table::TaskRoutes;
+use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::wire::TrafficStats;
+use bulkhead_proto::{TaskId, limits, policy};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum number of distinct request patterns per source and port. Otherwise an application with arbitrary
+/// paths would fill the table.
+const MAX_REQUEST_PATTERNS: usize = 64;
+/// The pattern under which further requests are counted.
+const OVERFLOW_PATTERN: &str = "…";
+
+/// An edge in the service graph: the key under which traffic is counted.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Edge {
+    /// The source service. Empty for external clients.
+    pub(super) source: String,
+    /// The destination service or egress host.
+    pub(super) destination: String,
+    pub(super) port: u16,
+    /// Method and path pattern. Empty for plain connections.
+    pub(super) request: String,
+}
+
+impl Edge {
+    /// Creates the edge for connections from a service (empty for external clients) to a destination port.
+    pub(super) fn new(caller: &str, called: &str, port: u16) -> Self {
+        Self {
+            source: caller.to_owned(),
+            destination: called.to_owned(),
+            port,
+            request: String::new(),
+        }
+    }
+
+    /// Returns this edge restricted to one request pattern.
+    pub(super) fn with_request(&self, request: String) -> Self {
+        Self {
+            request,
+            ..self.clone()
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct EdgeCounters {
+    /// The counters, in the form that is sent to the managers.
+    stats: TrafficStats,
+    total_duration: Duration,
+    last_seen: Option<Instant>,
+}
+
+/// Number of connections of one task that the kernel denied, by destination and by whether they were UDP.
+type KernelDenials = BTreeMap<(Destination, bool), u64>;
+
+/// The traffic counters of this node. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct TrafficCounters {
+    edges: Arc<Mutex<BTreeMap<Edge, EdgeCounters>>>,
+    denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
+}
+
+/// A guard that counts a connection or request as open until it is dropped.
+#[derive(Debug)]
+pub(super) struct OpenGuard {
+    counters: TrafficCounters,
+    edge: Edge,
+    since: Instant,
+}
+
+impl Drop for OpenGuard {
+    fn drop(&mut self) {
+        let duration = self.since.elapsed();
+        self.counters.update(&self.edge, |count| {
+            count.stats.open = count.stats.open.saturating_sub(1);
+            count.total_duration += duration;
+        });
+    }
+}
+
+impl TrafficCounters {
+    fn update(&self, edge: &Edge, change: impl FnOnce(&mut EdgeCounters)) {
+        let mut edges = lock(&self.edges);
+        if let Some(count) = edges.get_mut(edge) {
+            return change(count);
+        }
+        let mut edge = edge.clone();
+        let first = edge.with_request(String::new());
+        let is_alike = |other: &Edge| {
+            (&other.source, &other.destination, other.port) == (&edge.source, &edge.destination, edge.port)
+        };
+        let alike = edges.range(first..).take_while(|(known, _)| is_alike(known));
+        if !edge.request.is_empty() && alike.count() > MAX_REQUEST_PATTERNS {
+            edge.request = OVERFLOW_PATTERN.into();
+        }
+        if edges.len() >= limits::MAX_TRAFFIC_ENTRIES_PER_NODE && !edges.contains_key(&edge) {
+            // Evict the least recently used edge, so that a client with many destinations cannot hide other
+            // traffic.
+            let idle = edges.iter().filter(|(_, count)| count.stats.open == 0);
+            let oldest = idle
+                .min_by_key(|(_, count)| count.last_seen)
+                .map(|(edge, _)| edge.clone());
+            if let Some(oldest) = oldest {
+                edges.remove(&oldest);
+            }
+        }
+        change(edges.entry(edge).or_default());
+    }
+
+    /// Records an allowed connection or request. `listed` is false if only audit mode let it through.
+    pub(super) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenGuard {
+        self.update(&edge, |count| {
+            count.stats.allowed += 1;
+            count.stats.unlisted += u64::from(!listed);
+            count.stats.open += 1;
+            count.last_seen = Some(Instant::now());
+        });
+        let (seen, since) = (self.clone(), Instant::now());
+        OpenGuard {
+            counters: seen,
+            edge,
+            since,
+        }
+    }
+
+    /// Resets a service's count of requests that only audit mode allowed, because its policy has changed.
+    pub(super) fn reset_audit_counts(&self, service: &str) {
+        let mut edges = lock(&self.edges);
+        let matching = edges.iter_mut().filter(|(edge, _)| edge.destination == service);
+        matching.for_each(|(_, count)| count.stats.unlisted = 0);
+    }
+
+    /// Records denied connections or requests. `reference` is the identifier that was returned to the client.
+    pub(super) fn record_denied(&self, edge: &Edge, denied: u64, reference: &str) {
+        self.update(edge, |count| {
+            count.stats.denied += denied;
+            count.last_seen = Some(Instant::now());
+            reference.clone_into(&mut count.stats.reference);
+        });
+    }
+
+    /// Records the kernel's cumulative denial counters for a task.
+    pub(super) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
+        let now = denials
+            .iter()
+            .map(|denial| ((denial.place, denial.datagrams), denial.count));
+        let before = lock(&self.denied_by_kernel)
+            .insert(task, now.collect())
+            .unwrap_or_default();
+        for denial in denials {
+            let known = before
+                .get(&(denial.place, denial.datagrams))
+                .copied()
+                .unwrap_or(0);
+            let new = denial.count.checked_sub(known).unwrap_or(denial.count);
+            if new > 0 {
+                let name = routes.name_at(denial.place.address).cloned();
+                let edge = Edge {
+                    source: routes.service.clone(),
+                    destination: name.unwrap_or_else(|| display_address(denial.place.address)),
+                    port: denial.place.port,
+                    request: if denial.datagrams {
+                        "UDP".into()
+                    } else {
+                        String::new()
+                    },
+                };
+                self.record_denied(&edge, new, "");
+            }
+        }
+    }
+
+    /// Drops the kernel counters of removed tasks. Their edges are kept.
+    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+        lock(&self.denied_by_kernel).retain(|task, _| exists(*task));
+    }
+
+    /// Returns a snapshot of all counters for the managers.
+    pub(super) fn snapshot(&self) -> Vec<TrafficStats> {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let one = |(edge, count): (&Edge, &EdgeCounters)| TrafficStats {
+            source: edge.source.clone(),
+            destination: edge.destination.clone(),
+            port: edge.port.into(),
+            request: edge.request.clone(),
+            lasted_ms: millis(count.total_duration),
+            last_ms_ago: millis(count.last_seen.map(|at| at.elapsed()).unwrap_or_default()),
+            ..count.stats.clone()
+        };
+        lock(&self.edges).iter().map(one).collect()
+    }
+}
+
+/// Formats a denied destination. The BPF program does not record IPv6 addresses.
+fn display_address(address: Ipv4Addr) -> String {
+    match address.is_unspecified() {
+        true => "(IPv6)".to_owned(),
+        false => address.to_string(),
+    }
+}
+
+/// Returns the pattern under which a request is counted. The client controls the request, so the pattern is
+/// truncated to fit a table row.
+pub(super) fn request_pattern(method: &str, resource: &[u8]) -> String {
+    let whole = format!("{method} {}", policy::route_template(resource));
+    whole.chars().take(limits::MAX_TRAFFIC_REQUEST_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_proto::wire::ServiceSpec;
+
+    fn edge(request: &str) -> Edge {
+        Edge {
+            source: "web".into(),
+            destination: "api".into(),
+            port: 80,
+            request: request.into(),
+        }
+    }
+
+    #[test]
+    fn open_and_closed_connections_are_counted() {
+        let counters = TrafficCounters::default();
+        let one = counters.record_allowed(edge(""), true);
+        drop(counters.record_allowed(edge(""), true));
+        counters.record_denied(&edge("DELETE /user/*"), 1, "4f2a");
+        let snapshot = counters.snapshot();
+        let shown: Vec<_> = snapshot
+            .iter()
+            .map(|stats| (&*stats.request, stats.allowed, stats.open, stats.denied))
+            .collect();
+        assert_eq!(shown, [("", 2, 1, 0), ("DELETE /user/*", 0, 0, 1)]);
+        assert_eq!(snapshot[1].reference, "4f2a");
+        drop(one);
+        assert_eq!(counters.snapshot()[0].open, 0);
+        drop(counters.record_allowed(edge(""), false));
+        assert_eq!(counters.snapshot()[0].unlisted, 1);
+        counters.reset_audit_counts("api");
+        assert_eq!(
+            (counters.snapshot()[0].unlisted, counters.snapshot()[0].allowed),
+            (0, 3)
+        );
+    }
+
+    #[test]
+    fn request_patterns_per_source_are_bounded() {
+        let counters = TrafficCounters::default();
+        for n in 0..10 * MAX_REQUEST_PATTERNS {
+            let path = format!("/x{}", "y".repeat(n));
+            drop(counters.record_allowed(edge(&request_pattern("GET", path.as_bytes())), true));
+        }
+        let snapshot = counters.snapshot();
+        assert!(snapshot.len() <= MAX_REQUEST_PATTERNS + 2, "{}", snapshot.len());
+        assert_eq!(
+            snapshot.iter().map(|stats| stats.allowed).sum::<u64>(),
+            10 * MAX_REQUEST_PATTERNS as u64
+        );
+    }
+
+    #[test]
+    fn kernel_denials_are_counted_once() {
+        let counters = TrafficCounters::default();
+        let party = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+        let refused = |count| DeniedTraffic {
+            place: Destination {
+                address: [8, 8, 8, 8].into(),
+                port: 443,
+            },
+            datagrams: false,
+            count,
+        };
+        let task = TaskId::from_bytes([1; 16]);
+        counters.record_kernel_denials(task, &party, &[refused(2)]);
+        counters.record_kernel_denials(task, &party, &[refused(3)]);
+        let snapshot = counters.snapshot();
+        assert_eq!(
+            (&*snapshot[0].destination, snapshot[0].port, snapshot[0].denied),
+            ("8.8.8.8", 443, 3)
+        );
+    }
+}

@@ -1,0 +1,495 @@
+//! Tunnels between nodes. Each pair of tasks has one mTLS connection, and each proxied connection is an
+//! HTTP/2 stream in it (CONNECT, RFC 9113 §8.5).
+//!
+//! A handshake costs over a thousand times as much as a stream. Both ends authenticate as tasks, so a tunnel
+//! is never shared between pairs. Ingress traffic from published ports has a separate tunnel to each task and
+//! carries the client's address in a header.
+
+use super::authorize::{InboundConnection, wait_for_table};
+use super::identities::SourceTask;
+use super::inbound::{ClientKind, ExternalClient, StreamEndpoint};
+use super::route::{CONNECT_TIMEOUT, LAUNCHER_RESTARTING, Origin};
+use super::{Mesh, accept_loop, address, datagrams};
+use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::TaskId;
+use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
+use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::port::HostPort;
+use bytes::{Bytes, BytesMut};
+use futures::future::Either;
+use futures::{FutureExt as _, TryFutureExt as _};
+use h2::client::SendRequest;
+use h2::server::SendResponse;
+use h2::{RecvStream, SendStream};
+use http::{Method, Request, Response, StatusCode};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// HTTP/2 flow control windows in bytes, per stream and per tunnel. This node buffers that much for an
+/// application that does not read, so larger windows trade memory for throughput between distant nodes.
+const STREAM_WINDOW: u32 = 256 << 10;
+const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The stream and connection windows for ingress tunnels. Unrelated clients share such a tunnel, so the
+/// connection window is large enough that stalled clients do not block the others.
+const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * 1_024);
+/// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
+const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum number of concurrent streams per pair of tasks.
+const MAX_STREAMS: u32 = 10_000;
+/// Maximum number of inbound tunnels, and of connections that have not authenticated yet.
+const MAX_INBOUND_TUNNELS: usize = 16_384;
+const MAX_PENDING_HANDSHAKES: usize = 256;
+/// A tunnel is removed from the pool if no stream was opened in it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A tunnel and its streams fail if the peer node does not respond for this long.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Header with the address of the external client.
+const CLIENT_HEADER: &str = "client";
+/// Header with the published port that the client connected to.
+const ENTRY_PORT_HEADER: &str = "entry";
+/// Header that marks a stream of length-prefixed datagrams.
+const DATAGRAMS_HEADER: &str = "datagrams";
+
+/// A tunnel and the certificate with which it was established.
+type TunnelSlot = Arc<tokio::sync::Mutex<Option<(Arc<workload::Svid>, SendRequest<Bytes>)>>>;
+
+/// The tunnel to one task, and the time at which its last stream was opened.
+struct PooledConnection {
+    slot: TunnelSlot,
+    last_used: Instant,
+}
+
+/// Tunnels to tasks on other nodes, keyed by source and destination task.
+#[derive(Default)]
+pub(super) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
+
+impl TunnelPool {
+    /// Removes tunnels that are idle or whose source or destination task is gone. Their open streams run to
+    /// completion.
+    pub(super) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
+        let mut pool = lock(&self.0);
+        pool.retain(|(source, destination), entry| {
+            entry.last_used.elapsed() < IDLE_TIMEOUT && both_exist(*source, *destination)
+        });
+    }
+
+    fn slot_for(&self, source: SourceTask, destination: TaskId) -> TunnelSlot {
+        let mut pool = lock(&self.0);
+        let entry = pool
+            .entry((source, destination))
+            .or_insert_with(|| PooledConnection {
+                slot: TunnelSlot::default(),
+                last_used: Instant::now(),
+            });
+        entry.last_used = Instant::now();
+        entry.slot.clone()
+    }
+}
+
+impl Mesh {
+    /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
+    pub(super) async fn open_tunnel_stream(
+        &self,
+        from: Origin,
+        destination: TaskId,
+        at: SocketAddr,
+        port: HostPort,
+    ) -> io::Result<TunnelStream> {
+        let mut request = Request::connect(format!("task:{}", port.port()));
+        let mut source = None;
+        match from {
+            Origin::Task { task, .. } => source = Some(task),
+            Origin::External(ExternalClient { address, port }) => {
+                request = request
+                    .header(CLIENT_HEADER, address.to_string())
+                    .header(ENTRY_PORT_HEADER, port);
+            }
+        }
+        let slot = self.pool.slot_for(source, destination);
+        let own = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
+        let mut slot = slot.lock().await;
+        let ready = match slot.take() {
+            // A renewed certificate requires a new tunnel.
+            Some((svid, connection)) if Arc::ptr_eq(&svid, &own) => connection.ready().await.ok(),
+            _ => None,
+        };
+        let mut connection = match ready {
+            Some(connection) => connection,
+            None => connect(self, &own, destination, at).await?,
+        };
+        if port.is_udp() {
+            request = request.header(DATAGRAMS_HEADER, "1");
+        }
+        let request = request.body(()).map_err(io::Error::other)?;
+        let sent = connection.send_request(request, false);
+        *slot = Some((own, connection));
+        drop(slot);
+        let (response, send) = sent.map_err(io::Error::other)?;
+        let response = response.await.map_err(io::Error::other)?;
+        match response.status() {
+            StatusCode::OK => Ok(TunnelStream::new(send, response.into_body())),
+            StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
+            StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
+            _ => Err(io::ErrorKind::ConnectionRefused.into()),
+        }
+    }
+}
+
+async fn connect(
+    mesh: &Mesh,
+    own: &workload::Svid,
+    task: TaskId,
+    at: SocketAddr,
+) -> io::Result<SendRequest<Bytes>> {
+    let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
+    let connector = TlsConnector::from(workload::client_config(own, &issuers, task));
+    let stream = TcpStream::connect(at).await?;
+    set_keepalive(&stream)?;
+    let stream = connector.connect(workload::server_name(task), stream).await?;
+    let (window, windows) = window_sizes(&own.workload.path);
+    let (send, connection) = h2::client::Builder::new()
+        .initial_window_size(window)
+        .initial_connection_window_size(windows)
+        .max_frame_size(MAX_FRAME_SIZE)
+        .enable_push(false)
+        .handshake(stream)
+        .await
+        .map_err(io::Error::other)?;
+    // The tunnel closes when the peer closes it, or with its last stream after it has left the pool.
+    let ended = |error| tracing::debug!(%error, "outbound tunnel closed");
+    tokio::spawn(connection.unwrap_or_else(ended));
+    send.ready().await.map_err(io::Error::other)
+}
+
+fn window_sizes(caller: &WorkloadPath) -> (u32, u32) {
+    match caller {
+        WorkloadPath::Task { .. } | WorkloadPath::Application { .. } => (STREAM_WINDOW, CONNECTION_WINDOW),
+        WorkloadPath::Ingress(_) => INGRESS_WINDOWS,
+    }
+}
+
+/// Enables TCP keepalive, so that the kernel detects a dead peer even on an idle connection.
+fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
+    use rustix::net::sockopt;
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PEER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepintvl(stream, PEER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepcnt(stream, 2)?;
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(PEER_TIMEOUT.as_millis()).expect("seconds"))?;
+    Ok(())
+}
+
+/// Accepts tunnels from other nodes.
+pub(super) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
+    let tunnel_limit = Arc::new(Semaphore::new(MAX_INBOUND_TUNNELS));
+    let what = "a tunnel from another node";
+    let serve = |stream: TcpStream, from: SocketAddr, handshake_permit: OwnedSemaphorePermit| {
+        let ended = move |error| tracing::debug!(%from, %error, "inbound tunnel closed");
+        serve_tunnel(stream, mesh.clone(), handshake_permit, tunnel_limit.clone()).unwrap_or_else(ended)
+    };
+    accept_loop(
+        &mesh.listeners,
+        listener,
+        what,
+        MAX_PENDING_HANDSHAKES,
+        &mut JoinSet::new(),
+        serve,
+    )
+    .await;
+}
+
+/// Serves one inbound tunnel, which connects one source to one task on this node.
+async fn serve_tunnel(
+    stream: TcpStream,
+    mesh: Arc<Mesh>,
+    handshake_permit: OwnedSemaphorePermit,
+    tunnel_limit: Arc<Semaphore>,
+) -> io::Result<()> {
+    set_keepalive(&stream)?;
+    let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
+    let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
+    let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+    let (_, tls) = stream.get_ref();
+    let peer_cert = tls.peer_certificates().and_then(|chain| chain.first());
+    let leaf = peer_cert.ok_or(io::ErrorKind::PermissionDenied)?;
+    let mut caller = Workload::from_certificate(leaf).map_err(io::Error::other)?;
+    let over = workload::remaining_validity(leaf).unwrap_or_default();
+    let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
+    let destination: TaskId = name
+        .and_then(|id| id.parse().ok())
+        .ok_or(io::ErrorKind::InvalidData)?;
+    if let WorkloadPath::Application { service } = &caller.path {
+        if !is_injected(Bug::TakesProgramsForTasks) {
+            tracing::warn!(target: "audit", %caller, "connection denied: Workload API certificates are not accepted by the mesh");
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let service = service.clone();
+        let task = destination;
+        caller.path = WorkloadPath::Task { service, task };
+    }
+    let caller = Arc::new(caller);
+    let (window, windows) = window_sizes(&caller.path);
+    let handshake = h2::server::Builder::new()
+        .initial_window_size(window)
+        .initial_connection_window_size(windows)
+        .max_frame_size(MAX_FRAME_SIZE)
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(4 << 10)
+        .handshake(stream);
+    let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await?
+        .map_err(io::Error::other)?;
+    drop(handshake_permit);
+    // If the limit is reached, the client tries another replica.
+    let _permit = tunnel_limit.try_acquire().map_err(io::Error::other)?;
+    let mut streams = JoinSet::new();
+    let gone = wait_for_table(mesh.table.subscribe(), |table| {
+        !table.local_tasks.contains_key(&destination)
+    });
+    let over = mesh.listeners.draining.run_until_cancelled(timeout(over, gone));
+    let mut over = std::pin::pin!(over.fuse());
+    let end = loop {
+        tokio::select! {
+            biased;
+            // The client now needs a new certificate or another replica. Open streams run to completion.
+            _ = &mut over => connection.graceful_shutdown(),
+            call = connection.accept() => match call {
+                None => break Ok(()),
+                Some(Err(error)) => break Err(io::Error::other(error)),
+                Some(Ok((request, respond))) => {
+                    streams.spawn(serve_stream(request, respond, caller.clone(), destination, mesh.clone()));
+                }
+            },
+        }
+        while streams.try_join_next().is_some() {}
+    };
+    // Let each stream finish, so that it resets the application's connection if the peer node is lost.
+    while streams.join_next().await.is_some() {}
+    end
+}
+
+/// Serves one CONNECT stream to a task on this node.
+async fn serve_stream(
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    caller: Arc<Workload>,
+    destination: TaskId,
+    mesh: Arc<Mesh>,
+) {
+    let inbound = open_inbound(&request, &caller, destination, &mesh).await;
+    let mut response = Response::new(());
+    *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
+        None => StatusCode::OK,
+        Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
+        Some(io::ErrorKind::PermissionDenied) => {
+            let port = request.uri().port_u16();
+            tracing::warn!(target: "audit", caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
+            StatusCode::FORBIDDEN
+        }
+        Some(LAUNCHER_RESTARTING) => StatusCode::SERVICE_UNAVAILABLE,
+        Some(_) => StatusCode::BAD_GATEWAY,
+    };
+    let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
+        return; // the connection failed, or the client is gone
+    };
+    let stream = TunnelStream::new(send, request.into_body());
+    match inbound {
+        Either::Left(inbound) => inbound.proxy(stream).await,
+        Either::Right(inbound) => {
+            let _ = inbound.relay(&mut datagrams::frame_datagrams(stream)).await; // errors are not reported to the client
+        }
+    }
+}
+
+/// Authorizes a CONNECT request and opens a TCP or UDP socket to the destination task.
+async fn open_inbound(
+    request: &Request<RecvStream>,
+    caller: &Workload,
+    destination: TaskId,
+    mesh: &Mesh,
+) -> io::Result<Either<InboundConnection<TcpStream>, InboundConnection<UdpSocket>>> {
+    let port = request.uri().port_u16();
+    let port = port.filter(|_| request.method() == Method::CONNECT);
+    let port = port.ok_or(io::ErrorKind::InvalidInput)?;
+    let udp = request.headers().contains_key(DATAGRAMS_HEADER);
+    let table = mesh.table();
+    let party = table.task_routes(destination)?;
+    let (service, client) = match &caller.path {
+        WorkloadPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
+        WorkloadPath::Ingress(_) if party.published.contains(&HostPort::new(port, udp)) => {
+            let header_value = |header| {
+                request
+                    .headers()
+                    .get(header)
+                    .and_then(|value| value.to_str().ok())
+            };
+            let shown = header_value(CLIENT_HEADER).and_then(|value| address::of_client(value.parse().ok()?));
+            let port = header_value(ENTRY_PORT_HEADER)
+                .and_then(|value| value.parse().ok())
+                .unwrap_or(0);
+            // A loopback address of another node is meaningless here.
+            let shown = shown.filter(|ip| !ip.is_loopback());
+            (
+                None,
+                ClientKind::External {
+                    source_address: shown,
+                    port,
+                },
+            )
+        }
+        WorkloadPath::Ingress(_) | WorkloadPath::Application { .. } => {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+    };
+    if udp {
+        return Ok(Either::Right(
+            mesh.open_inbound(service, client, destination, port).await?,
+        ));
+    }
+    // After this timeout the client has moved on to another replica.
+    let inbound = timeout(
+        CONNECT_TIMEOUT,
+        mesh.open_inbound(service, client, destination, port),
+    );
+    // The client must learn of a restart before its own timeout, so that it keeps trying.
+    let restarting = async {
+        sleep(CONNECT_TIMEOUT / 4).await;
+        if !mesh.runtime.is_disconnected() {
+            std::future::pending().await
+        }
+    };
+    tokio::select! {
+        biased;
+        inbound = inbound => inbound?.map(Either::Left),
+        () = restarting => Err(LAUNCHER_RESTARTING.into()),
+    }
+}
+
+/// A bidirectional byte stream over an HTTP/2 stream.
+#[derive(Debug)]
+pub(crate) struct TunnelStream {
+    send: SendStream<Bytes>,
+    receive: RecvStream,
+    /// Received bytes that `poll_read` has not consumed yet.
+    unread: Bytes,
+    /// Size of the last chunk. Its flow control capacity is released once it has been written to the
+    /// application.
+    unreleased: usize,
+}
+
+impl TunnelStream {
+    fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
+        Self {
+            send,
+            receive,
+            unread: Bytes::new(),
+            unreleased: 0,
+        }
+    }
+
+    /// Fills `unread` with the next chunk. It stays empty at the end of the stream.
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.unread.is_empty() {
+            match ready!(self.receive.poll_data(cx)) {
+                None => break,
+                Some(part) => self.unread = part.map_err(io::Error::other)?,
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn release(&mut self, bytes: usize) -> io::Result<()> {
+        let released = self.receive.flow_control().release_capacity(bytes);
+        released.map_err(io::Error::other)
+    }
+
+    /// Waits for send capacity and returns how many of `bytes` may be sent (at least one).
+    fn poll_send_capacity(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
+        self.send.reserve_capacity(bytes);
+        while self.send.capacity() == 0 {
+            let capacity = ready!(self.send.poll_capacity(cx));
+            capacity
+                .ok_or(io::ErrorKind::BrokenPipe)?
+                .map_err(io::Error::other)?;
+        }
+        Poll::Ready(Ok(self.send.capacity().min(bytes)))
+    }
+}
+
+impl AsyncRead for TunnelStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_unread(cx))?;
+        let length = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread.split_to(length));
+        Poll::Ready(self.release(length))
+    }
+}
+
+impl AsyncWrite for TunnelStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
+        let length = ready!(self.poll_send_capacity(cx, bytes.len()))?;
+        let part = Bytes::copy_from_slice(&bytes[..length]);
+        self.send.send_data(part, false).map_err(io::Error::other)?;
+        Poll::Ready(Ok(length))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let _ = self.send.send_data(Bytes::new(), true); // fails only if the stream is already closed
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Forwards chunks without copying them.
+impl StreamEndpoint for TunnelStream {
+    fn reset(&mut self) {
+        self.send.send_reset(h2::Reason::CONNECT_ERROR);
+    }
+
+    fn poll_read_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        _: &mut BytesMut,
+        _: usize,
+    ) -> Poll<io::Result<Bytes>> {
+        let passed_on = std::mem::take(&mut self.unreleased);
+        self.release(passed_on)?;
+        ready!(self.poll_unread(cx))?;
+        let part = std::mem::take(&mut self.unread);
+        self.unreleased = part.len();
+        Poll::Ready(Ok(part))
+    }
+
+    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
+        while !part.is_empty() {
+            let length = ready!(self.poll_send_capacity(cx, part.len()))?;
+            let sent = self.send.send_data(part.split_to(length), false);
+            sent.map_err(io::Error::other)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+}

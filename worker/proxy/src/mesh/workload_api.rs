@@ -1,0 +1,291 @@
+//! The SPIFFE Workload API, for applications that do their own mTLS. It is served on a Unix socket in the
+//! task's file system.
+//!
+//! The socket identifies the task, so clients need no credentials. The issued certificate names the service
+//! and is not accepted by any node's mesh port, so a leaked key grants only what other applications grant it.
+
+use super::accept_loop;
+use super::local_task::LocalTask;
+use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
+use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
+use bulkhead_proto::spiffe::{
+    X509BundlesRequest, X509BundlesResponse, X509svid, X509svidRequest, X509svidResponse,
+};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tonic::{Request, Response, Status};
+
+/// Metadata that every request must carry, to prevent request forgery through a browser or proxy (SPIFFE
+/// Workload Endpoint, section 6.2).
+const SECURITY_HEADER: (&str, &str) = ("workload.spiffe.io", "true");
+/// Maximum number of concurrent connections per task; each of its processes may keep one open. Further
+/// connections wait.
+const MAX_CONNECTIONS: usize = 1_024;
+/// Maximum number of concurrent streams per connection.
+const MAX_STREAMS: u32 = 16;
+
+struct WorkloadApiService(Arc<LocalTask>);
+
+/// Serves the Workload API for a task. If the task has no listener, waits forever.
+pub(super) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io::Result<()> {
+    let Some(listener) = listener else {
+        return std::future::pending().await;
+    };
+    let listener = UnixListener::from_std(listener.into())?;
+    let what = "a Workload API connection";
+    let serve = |client, _, permit| serve_connection(client, task.clone(), permit);
+    accept_loop(
+        &task.mesh.listeners,
+        listener,
+        what,
+        MAX_CONNECTIONS,
+        &mut JoinSet::new(),
+        serve,
+    )
+    .await;
+    Ok(())
+}
+
+async fn serve_connection(client: UnixStream, task: Arc<LocalTask>, _permit: OwnedSemaphorePermit) {
+    let api = SpiffeWorkloadApiServer::new(WorkloadApiService(task.clone()));
+    let service = TowerToHyperService::new(tonic::service::Routes::new(api));
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder.max_concurrent_streams(MAX_STREAMS);
+    let served = builder.serve_connection(TokioIo::new(client), service).boxed();
+    if let Err(error) = served.await {
+        tracing::debug!(task.id = %task.id, %error, "Workload API connection failed");
+    }
+}
+
+async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
+    let table = task.mesh.table();
+    let identities = &task.mesh.identities;
+    let party = table
+        .local_tasks
+        .get(&task.id)
+        .filter(|routes| routes.workload_api);
+    let party =
+        party.ok_or_else(|| Status::permission_denied("the Workload API is not enabled for this task"))?;
+    let issued = identities
+        .issue_for_application(party.service.clone(), task.id)
+        .await;
+    let issued = issued.map_err(|error| {
+        tracing::warn!(task.id = %task.id, error = %bulkhead_platform::error::error_chain(&*error), "could not issue a Workload API certificate");
+        Status::unavailable("no manager is available to issue a certificate; try again later")
+    })?;
+    Ok(X509svidResponse {
+        svids: vec![X509svid {
+            spiffe_id: issued.workload.to_string(),
+            x509_svid_key: issued.key.pkcs8().to_vec(),
+            x509_svid: issued.certificate,
+            bundle: identities.issuer_ders().concat(),
+            hint: String::new(),
+        }],
+        ..Default::default()
+    })
+}
+
+fn require_security_header<T>(request: &Request<T>) -> Result<(), Status> {
+    let (name, value) = SECURITY_HEADER;
+    let is_present = request.metadata().get(name).is_some_and(|actual| actual == value);
+    is_present
+        .then_some(())
+        .ok_or_else(|| Status::invalid_argument(format!("the header {name}: {value} is missing")))
+}
+
+/// Yields a certificate immediately, and a new one after half of its lifetime or when the issuer changes.
+fn svid_stream(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
+    let issuer = task.mesh.key_ring.subscribe();
+    stream::unfold(Some((task, issuer, true)), async |state| {
+        let (task, mut issuer, first) = state?;
+        if !first {
+            tokio::select! {
+                Ok(()) = issuer.changed() => {}
+                () = sleep(WORKLOAD_CERTIFICATE_VALIDITY / 2) => {}
+            }
+        }
+        let response = issue_svid(&task).await;
+        // End the stream after an error. Clients reconnect automatically.
+        let state = response.is_ok().then_some((task, issuer, false));
+        Some((response, state))
+    })
+}
+
+#[tonic::async_trait]
+impl SpiffeWorkloadApi for WorkloadApiService {
+    type FetchX509SVIDStream = BoxStream<'static, Result<X509svidResponse, Status>>;
+
+    async fn fetch_x509svid(
+        &self,
+        request: Request<X509svidRequest>,
+    ) -> Result<Response<Self::FetchX509SVIDStream>, Status> {
+        require_security_header(&request)?;
+        Ok(Response::new(svid_stream(self.0.clone()).boxed()))
+    }
+
+    type FetchX509BundlesStream = BoxStream<'static, Result<X509BundlesResponse, Status>>;
+
+    async fn fetch_x509_bundles(
+        &self,
+        request: Request<X509BundlesRequest>,
+    ) -> Result<Response<Self::FetchX509BundlesStream>, Status> {
+        require_security_header(&request)?;
+        let domain = format!("spiffe://{}", self.0.mesh.identities.cluster);
+        // The managers send the trust bundle together with each certificate.
+        let responses = svid_stream(self.0.clone()).map_ok(move |response| {
+            let bundles = response
+                .svids
+                .into_iter()
+                .map(|svid| (domain.clone(), svid.bundle));
+            X509BundlesResponse {
+                bundles: bundles.collect(),
+                ..Default::default()
+            }
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipc::WorkerClient;
+    use crate::mesh::Mesh;
+    use crate::mesh::forward_proxy::ForwardProxy;
+    use crate::mesh::routing_table::{RoutingTable, TaskRoutes};
+    use bulkhead_identity::x509::csr::PublicKey;
+    use bulkhead_identity::x509::workload::{self, Issuer, Issuers, Workload};
+    use bulkhead_launcher_client::Launcher;
+    use bulkhead_launcher_protocol::connection::Connection;
+    use bulkhead_platform::environment::{Clock as _, SystemClock};
+    use bulkhead_proto::spiffe::spiffe_workload_api_client::SpiffeWorkloadApiClient;
+    use bulkhead_proto::wire::from_proxy::Message as FromProxy;
+    use bulkhead_proto::wire::to_proxy::Message as ToProxy;
+    use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
+    use bulkhead_proto::{ClusterId, TaskId};
+
+    const CLUSTER: ClusterId = ClusterId::from_bytes([5; 16]);
+
+    /// Returns a Workload API client for a task, backed by a fake manager that signs every request.
+    async fn client(task: TaskId, workload_api: bool) -> SpiffeWorkloadApiClient<tonic::transport::Channel> {
+        let (near, _) = Connection::pair().expect("a pair");
+        let runtime = Launcher::connected(near).expect("a client").runtime;
+        let (worker, mut questions) = WorkerClient::new();
+        let spec = ServiceSpec {
+            workload_api,
+            ..Default::default()
+        };
+        let parties = [(task, TaskRoutes::new("web", &spec, &Default::default()))].into();
+        let table = Arc::new(RoutingTable {
+            local_tasks: parties,
+            ..Default::default()
+        });
+        let mesh = Mesh::new(runtime, CLUSTER, worker, ForwardProxy::default());
+        mesh.table.send_replace(table);
+        tokio::spawn(async move {
+            let issuer = Issuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
+            while let Some((question, respond)) = questions.recv().await {
+                let FromProxy::Certify(request) = question else {
+                    panic!("{question:?}")
+                };
+                assert!(request.tasks[0].program);
+                let service = "web".to_owned();
+                let workload = Workload {
+                    cluster: CLUSTER,
+                    path: workload::WorkloadPath::Application { service },
+                };
+                let key = PublicKey::from_spki(&request.tasks[0].public_key).expect("a key");
+                let now = i64::try_from(SystemClock::start().wall_millis()).expect("a time");
+                let issued = issuer.issue(&workload, &key, now);
+                let _ = respond.send(ToProxy::Certified(CertifyTasksResponse {
+                    certificates: vec![issued.expect("a certificate")],
+                    issuers: vec![issuer.der().to_vec()],
+                }));
+            }
+        });
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("api.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
+        listener.set_nonblocking(true).expect("a socket");
+        tokio::spawn(serve(Some(listener.into()), LocalTask::new(task, mesh)));
+        SpiffeWorkloadApiClient::connect(format!("unix://{}", path.display()))
+            .await
+            .expect("it listens")
+    }
+
+    fn with_header<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request
+            .metadata_mut()
+            .insert("workload.spiffe.io", "true".parse().expect("ASCII"));
+        request
+    }
+
+    #[tokio::test]
+    async fn svid_names_the_service() {
+        let mut client = client(TaskId::from_bytes([1; 16]), true).await;
+        let responses = client
+            .fetch_x509svid(with_header(X509svidRequest {}))
+            .await
+            .expect("a response");
+        let first = responses
+            .into_inner()
+            .message()
+            .await
+            .expect("no error")
+            .expect("one");
+        let svid = &first.svids[0];
+        assert_eq!(svid.spiffe_id, format!("spiffe://{CLUSTER}/service/web"));
+        assert_eq!(
+            Workload::from_certificate(&svid.x509_svid)
+                .map(|workload| workload.to_string())
+                .as_ref(),
+            Ok(&svid.spiffe_id)
+        );
+        assert!(Issuers::from_ders([&svid.bundle[..]]).is_ok());
+        bulkhead_identity::Key::from_pkcs8(&svid.x509_svid_key).expect("its key");
+        let bundles = client
+            .fetch_x509_bundles(with_header(X509BundlesRequest {}))
+            .await
+            .expect("a response");
+        let bundles = bundles
+            .into_inner()
+            .message()
+            .await
+            .expect("no error")
+            .expect("one")
+            .bundles;
+        assert_eq!(bundles[&format!("spiffe://{CLUSTER}")], svid.bundle);
+    }
+
+    #[tokio::test]
+    async fn request_without_header_or_permission_is_rejected() {
+        let mut client = client(TaskId::from_bytes([1; 16]), false).await;
+        let refused = client
+            .fetch_x509svid(X509svidRequest {})
+            .await
+            .expect_err("no header");
+        assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+        let responses = client
+            .fetch_x509svid(with_header(X509svidRequest {}))
+            .await
+            .expect("a stream");
+        let refused = responses
+            .into_inner()
+            .message()
+            .await
+            .map(drop)
+            .expect_err("the service does not enable the Workload API");
+        assert_eq!(refused.code(), tonic::Code::PermissionDenied);
+    }
+}
