@@ -41,7 +41,7 @@ use crate::auth::authz::Principal;
 use crate::ca::EnrollmentService;
 use crate::context::Context;
 use crate::controllers::orchestrator::{Step, removal};
-use crate::image_store::{self, Registry};
+use crate::images::{self, Registry};
 use crate::replication::peers::Peers;
 use crate::ticker::Ticker;
 
@@ -123,7 +123,7 @@ impl Dispatcher for DispatcherService {
         let caller = Principal::of(&request)?;
         let (subject, _) = caller.node_and_key()?;
         let request = request.into_inner();
-        let digest = image_store::parse_digest(&request.digest)?;
+        let digest = images::parse_digest(&request.digest)?;
         if !assignments::needs_blob(&self.context.replica.state(), subject.node, &digest) {
             self.context
                 .record_denial(&caller, "blob: no task of this node needs it");

@@ -8,7 +8,7 @@ pub mod controllers;
 pub mod daemon;
 pub mod dispatcher;
 mod http_client;
-pub mod image_store;
+pub mod images;
 pub mod keys;
 pub mod queries;
 mod recovery;

@@ -64,7 +64,7 @@ use crate::auth::authz::Principal;
 use crate::ca::{self, Ca};
 use crate::context::Context;
 use crate::dispatcher::execs::Outputs;
-use crate::image_store::Registry;
+use crate::images::Registry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::keys::key_ring;
 use crate::replication::peers::Peers;

@@ -26,7 +26,7 @@ use crate::ca::request_id;
 use crate::context::Context;
 use crate::controllers::orchestrator::Step;
 use crate::dispatcher::execs::Outputs;
-use crate::image_store::Registry;
+use crate::images::Registry;
 use crate::keys::key_ring::KeyRing;
 use crate::queries;
 use crate::replication::freshness::is_skewed;

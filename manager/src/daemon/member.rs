@@ -39,7 +39,7 @@ use super::{BACKLOG, ManagerDaemon, StopReason, election_timeout, local};
 use crate::api::status_error::format_error_chain;
 use crate::auth::authz::{AuthzLayer, KeyState};
 use crate::controllers::orchestrator::Step;
-use crate::image_store::Registry;
+use crate::images::Registry;
 use crate::replication::peers::{Dialer, Peers};
 
 /// Time to wait for the log lock. A stopping member holds it briefly, because the log's readers outlive

@@ -18,7 +18,7 @@ use crate::ca::{self, Ca, EnrollmentService};
 use crate::context::Context;
 use crate::controllers::leader::{self, WorkerHeartbeats};
 use crate::dispatcher::{self, DispatcherService, ReportCommitter, Sessions};
-use crate::image_store::{self, Registry};
+use crate::images::{self, Registry};
 use crate::keys::key_ring::KeyRing;
 use crate::replication::freshness::{self, FreshnessMonitor};
 use crate::replication::membership::gate;
@@ -159,7 +159,7 @@ impl ManagerComponents {
         );
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
-        let collection = image_store::collect_garbage(self.registry.clone(), context(), stop());
+        let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);
     }
 }

@@ -11,7 +11,7 @@ use bulkhead_raft::transport::{Dial, DialError};
 use bulkhead_raft::{Member, Replica};
 use tonic::transport::Channel;
 
-use crate::image_store;
+use crate::images;
 
 /// Connection cache by member id. A connection is replaced when the member's address or this node's
 /// credentials change. The node id is verified on connect, so another machine that takes over an address is
@@ -76,7 +76,7 @@ impl Peers {
     }
 }
 
-impl image_store::Peers for Peers {
+impl images::Peers for Peers {
     fn others(&self) -> Vec<(MemberId, Channel)> {
         let own = self.replica.member();
         let members = self.replica.members();

@@ -9,7 +9,7 @@ use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::pem as pem_file;
 use bulkhead_launcher_protocol::message::{Envelope, FromLauncher};
-use bulkhead_manager::image_store::{blobs, describe};
+use bulkhead_manager::images::{blobs, describe};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::external_tls::Url;
 use bulkhead_proto::audit::Head;

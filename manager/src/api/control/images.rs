@@ -11,7 +11,7 @@ use super::change::{Plan, conflict_error, new_id};
 use super::object::{Stored, untagged};
 use super::{Control, check};
 use crate::api::status_error::error_status;
-use crate::image_store::{self, ImageError};
+use crate::images::{self, ImageError};
 
 /// Returns an empty plan if the requested image already exists under this id or name, or `None` if the name
 /// is free.
@@ -33,7 +33,7 @@ pub(super) fn find_existing(state: &State, request: &CreateImageRequest) -> Resu
     if taken.manifest_digest == request.manifest_digest {
         return Ok(Some(Plan::done(taken)));
     }
-    let digest = image_store::parse_digest(&taken.manifest_digest)?;
+    let digest = images::parse_digest(&taken.manifest_digest)?;
     Err(error_status(
         Code::NameTaken,
         tonic::Code::AlreadyExists,
@@ -66,14 +66,14 @@ impl Control {
         actor: &str,
         request: &CreateImageRequest,
     ) -> Result<ChangeResponse, Status> {
-        let manifest = image_store::parse_digest(&request.manifest_digest)?;
+        let manifest = images::parse_digest(&request.manifest_digest)?;
         // Check for a name conflict before replicating anything.
         let described = match find_existing(&self.state(), request)? {
             Some(_) => None,
             None => {
                 let described = self.registry.describe(manifest, request.manifest_size).await;
                 let mut image = described.map_err(|error| image_error_status(manifest, error))?;
-                let blobs = Vec::from_iter(image_store::blobs(&image).into_keys());
+                let blobs = Vec::from_iter(images::blobs(&image).into_keys());
                 self.registry.replicate(&blobs).await?;
                 image.id = new_id(&request.image_id)?.to_vec();
                 image.name = check::image_name(&request.name)?;

@@ -18,7 +18,7 @@ use super::log_merge::merged;
 use super::object::{Stored as _, find, id_text};
 use super::{Control, check};
 use crate::dispatcher::assignments::may_still_run;
-use crate::image_store::Peers as _;
+use crate::images::Peers as _;
 use crate::queries;
 use crate::replication::peers;
 

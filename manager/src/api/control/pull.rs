@@ -13,8 +13,8 @@ use tonic::Status;
 use super::change::request_id;
 use super::object::find;
 use super::{Control, check, cluster, images, registries};
-use crate::image_store;
-use crate::image_store::registry_client::{ImageTransfer, Reference, RemoteError, TransferProgress};
+use crate::images::parse_digest;
+use crate::images::registry_client::{ImageTransfer, Reference, RemoteError, TransferProgress};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ pub(super) fn push(control: Control, request: &PushImageRequest) -> Result<Progr
         true => exchange(&control, &image.name)?,
         false => exchange(&control, &request.reference)?,
     };
-    let manifest = image_store::parse_digest(&image.manifest_digest)?;
+    let manifest = parse_digest(&image.manifest_digest)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
         let given = exchange.export(&image, manifest).await;
         given.map_err(|error| transfer_error(&exchange, &image.name, error))?;

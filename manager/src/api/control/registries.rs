@@ -11,7 +11,7 @@ use super::change::{Plan, new_id};
 use super::object::Stored;
 use super::{check, secrets};
 use crate::api::status_error::{error_status, internal};
-use crate::image_store::registry_client::{Login, Reference, RemoteError, RemoteRegistry};
+use crate::images::registry_client::{Login, Reference, RemoteError, RemoteRegistry};
 use crate::keys::key_ring::KeyRing;
 
 /// Validates a registry's settings, and returns a client that uses them.

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{MIN_BYTES_PER_SECOND, RemoteError, TransferProgress};
 use crate::http_client::exchange;
-use crate::image_store::{BlobError, BlobStore};
+use crate::images::{BlobError, BlobStore};
 
 /// Maximum size of the response headers. A redirect to a storage service carries a long signature.
 const MAX_HEADER_BYTES: usize = 64 << 10;

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
 use super::{MIN_BYTES_PER_SECOND, Reference, RemoteError, RemoteRegistry};
-use crate::image_store::store::IncomingBlob;
-use crate::image_store::{BlobError, Registry, image, lock};
+use crate::images::store::IncomingBlob;
+use crate::images::{BlobError, Registry, image, lock};
 
 /// The `Accept` header that lists the supported manifest types.
 const ACCEPTED_MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
