@@ -10,7 +10,7 @@
 
 pub mod agent;
 pub mod daemon;
-pub mod image;
+pub mod images;
 pub mod logs;
 mod proxy_client;
 pub mod session;

@@ -14,7 +14,7 @@ use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
 use bulkhead_worker::agent::{
     AgentInput, AgentOutput, AgentSummary, Assignments, BlobFetcher, ClusterPosition, Layer,
 };
-use bulkhead_worker::image::BlobStore;
+use bulkhead_worker::images::BlobStore;
 use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, Session};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

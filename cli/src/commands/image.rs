@@ -1,15 +1,15 @@
 //! OCI images as files: packs a static binary into an image, and reads layouts written by any tool.
 
 mod archive;
+mod command;
 mod elf;
 mod exchange;
 mod pack;
 mod read;
-mod verb;
 
+pub(crate) use command::{ImageCommand, run, store};
 pub(crate) use exchange::{pull_if_missing, pull_if_missing_quietly};
 pub(crate) use pack::{owned_by_root, pack_layer, tar};
-pub(crate) use verb::{ImageCommand, run, store};
 
 /// Media types of the image specification 1.1 that the CLI reads and writes.
 mod media {

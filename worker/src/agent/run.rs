@@ -14,7 +14,7 @@ use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
-use crate::image::{BlobStore, Ingest, UnusedBlobs};
+use crate::images::{BlobStore, Ingest, UnusedBlobs};
 use crate::logs::forward::LogSource;
 use anyhow::Context as _;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;

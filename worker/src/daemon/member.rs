@@ -8,7 +8,7 @@ use crate::daemon::cert_renewal;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{Command, NodePhase, ProgressSender};
 use crate::daemon::{COMPONENT_EXITED, NodeContext, remove_all_tasks};
-use crate::image::BlobStore;
+use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::proxy_client;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, Session};

@@ -2,7 +2,7 @@
 
 use super::ManagerConnection;
 use crate::agent::{BlobFetcher, Layer};
-use crate::image::Ingest;
+use crate::images::Ingest;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::{limits, wire};
 use std::io;

@@ -5,7 +5,7 @@ use std::path::Path;
 use bulkhead_proto::wire::{Image, PullImageRequest, PullImageResponse, PulledBlob, PushImageRequest};
 use tonic::{Response, Status, Streaming};
 
-use super::verb::{MAX_PUSH_ATTEMPTS, digest};
+use super::command::{MAX_PUSH_ATTEMPTS, digest};
 use crate::app::App;
 use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
 use crate::error::{CliError, Code, from_status};

@@ -2,7 +2,7 @@
 
 use super::BlobFetcher;
 use crate::agent::assignment::{Layer, diff_id};
-use crate::image::BlobStore;
+use crate::images::BlobStore;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{LauncherErrorCode, Request, TaskSpec, UnpackLayer};
 use bulkhead_platform::environment::blocking;
