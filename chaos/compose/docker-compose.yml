@@ -12,7 +12,7 @@
 #
 # These workers are for testing only. Root in a worker's container has CAP_SYS_ADMIN and no seccomp filter, so an attacker who
 # escapes from a task into the launcher gets those privileges. Tasks are isolated as usual; the node is not. In production, run
-# the daemons directly on hosts (docs/operations/by-hand.md). See docs/operations/compose.md for details.
+# the daemons directly on hosts (docs/how-to/start-daemons-manually.md). See docs/how-to/test-cluster-in-containers.md for details.
 #
 # Needs: Linux 6.1 or newer, docker engine 20.10, docker-compose 1.29 or newer.
 

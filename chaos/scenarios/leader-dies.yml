@@ -7,7 +7,7 @@ cluster: {managers: 3, workers: 2}
 length: 45s
 services:
   - name: web
-    image: probe          # a small web server included with Bulkhead; see docs/operations/chaos.md to use your own image
+    image: probe          # a small web server included with Bulkhead; see docs/how-to/fault-injection.md to use your own image
     replicas: 4
     publish: 8080
 faults:

@@ -50,7 +50,7 @@ enum Command {
     /// Inject faults into a new or running docker-compose cluster. Requires root, docker, docker-compose and
     /// `nft`.
     Compose(live::Compose),
-    /// Run a scenario file; see docs/operations/chaos.md.
+    /// Run a scenario file; see docs/how-to/fault-injection.md.
     Run(live::Run),
     /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
     /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected

@@ -525,7 +525,7 @@ fn clone_warning(node: &Node) -> Option<String> {
     let at = text::date(clone.at);
     let next = match node.quarantined_at {
         0 => format!(
-            "managers are not quarantined automatically: see docs/operations/lost-and-untrusted-nodes.md, \
+            "managers are not quarantined automatically: see docs/how-to/lost-and-compromised-nodes.md, \
              then run 'bulkhead node update --clear-alarm {name}'"
         ),
         _ => format!(

@@ -78,7 +78,7 @@ impl SignerError {
             SignerError::Url(_) => "use the format https://signer.example:8443/sign",
             SignerError::Anchor(_) => "pass the PEM file of the CA that signed the signer's TLS certificate",
             SignerError::Root(_) => {
-                "pass the signer's root certificate, created as described in docs/operations/rotate-the-root.md"
+                "pass the signer's root certificate, created as described in docs/how-to/rotate-root-ca.md"
             }
             SignerError::Dial(DialError::Tls { .. }) => {
                 "check the signer's TLS certificate, --external-signer-ca, that it trusts the cluster's roots, and its log"

@@ -61,7 +61,7 @@ impl ImportRootError {
             ImportRootError::Root(RootError::Profile(ProfileError::Signature | ProfileError::Key)) => {
                 "create it with a P-256 key and SHA-256: no other algorithm is supported"
             }
-            ImportRootError::Root(_) => "create it as described in docs/operations/rotate-the-root.md",
+            ImportRootError::Root(_) => "create it as described in docs/how-to/rotate-root-ca.md",
             ImportRootError::Cluster { .. } => "create it with the subject '/O=<cluster id>/CN=<name>'",
             ImportRootError::NotYetValid => "check the certificate's start date and the managers' clocks",
             ImportRootError::ExpiresTooSoon { .. } => {
@@ -176,7 +176,7 @@ mod tests {
         }
     }
 
-    /// Returns the parameters of the openssl command in docs/operations/rotate-the-root.md.
+    /// Returns the parameters of the openssl command in docs/how-to/rotate-root-ca.md.
     fn good() -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();

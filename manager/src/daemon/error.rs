@@ -40,7 +40,7 @@ pub enum DaemonError {
     #[error(
         "this manager's store is lost ({lost}), and it was not readmitted as a new member ({why}): bring \
          a majority of the managers up without it, then start it again; if the others are lost \
-         permanently, see docs/operations/lose-quorum.md"
+         permanently, see docs/how-to/recover-quorum.md"
     )]
     Lost {
         /// Description of what happened to the store.

@@ -11,7 +11,7 @@
 //! - the remaining segments start after entries that were not purged.
 //!
 //! Corruption in purged data is harmless and is not checked: reading starts at the newest run of segments
-//! without a gap. `docs/decisions/0004-torn-or-damaged.md` describes the one remaining case.
+//! without a gap. `docs/decisions/0004-torn-tail-or-corruption.md` describes the one remaining case.
 
 use std::io;
 use std::path::Path;

@@ -76,7 +76,7 @@ fn assert_no_leak(lab: &TestCluster, needles: &Needles) {
 /// it.
 fn in_memory(lab: &TestCluster, needles: &Needles) -> Vec<Finding> {
     // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
-    // message. See docs/threat-model.md.
+    // message. See docs/explanation/threat-model.md.
     let detail = text(&lab.status("worker-1"), "detail");
     let dispatches = |node: &&String| node.starts_with("manager") && detail.contains(&lab.address(node));
     let nodes = lab.nodes();

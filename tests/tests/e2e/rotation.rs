@@ -303,7 +303,7 @@ pub(crate) fn until_presented(lab: &TestCluster, name: &str) {
     }
 }
 
-/// The parameters of a root certificate. [`VALID_ROOT`] follows docs/operations/rotate-the-root.md.
+/// The parameters of a root certificate. [`VALID_ROOT`] follows docs/how-to/rotate-root-ca.md.
 #[derive(Clone, Copy)]
 pub(crate) struct RootParams {
     key: &'static str,
