@@ -55,7 +55,7 @@ test-rotation: setup
 	cargo build --locked --workspace --bins
 	"$(DEBUG)/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
 	"$(DEBUG)/bulkhead-chaos" run chaos/scenarios/rotations-while-managers-are-away.yml --report chaos-report/away
-	cargo test --locked --workspace --test e2e -- --ignored --nocapture rotations::
+	cargo test --locked --workspace --test e2e -- --ignored --nocapture ca_rotation_stress::
 
 # Simulates Raft replicas with SEEDS seeds and whole daemons with 100. As root, it also injects all fault types into a real
 # cluster for MINUTES. It finishes within 15 minutes. It uses the debug build, because an optimized build takes longer than all
@@ -97,7 +97,7 @@ test-interop: setup
 		if [ "$$(id -u)" = 0 ]; then $$install; else echo "run: sudo $$install" >&2; exit 1; fi; \
 	fi
 	cargo build --locked --workspace --bins
-	cargo test --locked --workspace --test e2e -- --nocapture foreign_image:: foreign_registry::
+	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry::
 
 # Benchmarks the log store against a plain preallocated file, in the directory FOLDER (default: the temporary directory).
 bench-log:

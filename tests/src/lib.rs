@@ -6,18 +6,18 @@
     reason = "these tests drive real processes: no simulation controls their clock or environment"
 )]
 
-mod answer;
-mod follow;
+mod cluster;
+mod command_output;
 mod isolation;
-mod lab;
 mod leaks;
-mod spawned;
+mod output_follower;
+mod spawned_manager;
 mod wait;
 
-pub use answer::CommandOutput;
 pub use bulkhead_harness::scan::{Finding, Needles, search_files, search_memory};
-pub use follow::OutputFollower;
+pub use cluster::{TestCluster, bin_dir, get, text};
+pub use command_output::CommandOutput;
 pub use isolation::{TestSlot, installed, may_run};
-pub use lab::{TestCluster, bin_dir, get, text};
-pub use spawned::SpawnedManager;
+pub use output_follower::OutputFollower;
+pub use spawned_manager::SpawnedManager;
 pub use wait::{DEFAULT_TIMEOUT, eventually, within};

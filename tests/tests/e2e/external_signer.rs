@@ -8,10 +8,10 @@ use std::process::{Child, Stdio};
 use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::Value;
 
-use crate::openssl::{key_file_of, openssl};
-use crate::rotation::{
+use crate::ca_rotation::{
     VALID_ROOT, block_key_writes, issuer, make_root, managers, until_lagging, until_presented,
 };
+use crate::openssl::{key_file_of, openssl};
 
 /// The running example signer. Dropping it kills the process.
 struct Signer(Child);

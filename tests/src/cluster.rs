@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::answer::CommandOutput;
+use crate::command_output::CommandOutput;
 use crate::isolation::TestSlot;
 use crate::leaks::{self, LeakCheck};
 use crate::wait::eventually;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
-use crate::lab::TestCluster;
+use crate::cluster::TestCluster;
 use crate::wait::eventually;
 
 /// A user ID that nothing else in these tests uses.

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use bulkhead_tests::{TestCluster, eventually, get, installed, may_run, text};
 
-use crate::foreign_image::{build, run};
+use crate::interop_image::{build, run};
 
 const PROGRAMS: [&str; 5] = ["umoci", "busybox", "skopeo", "docker-registry", "openssl"];
 /// `me` with the password `secret`, as `htpasswd -B` writes it.
