@@ -63,37 +63,37 @@ impl TestCluster {
 
     /// Like [`TestCluster::up`], but as a non-root user with the usual range of subordinate user IDs.
     pub fn up_rootless(managers: u8, workers: u8) -> Self {
-        let mut lab = Self::empty();
-        lab.rootless = true;
-        std::os::unix::fs::chown(lab.directory(), Some(NON_ROOT_UID), Some(NON_ROOT_UID))
+        let mut cluster = Self::empty();
+        cluster.rootless = true;
+        std::os::unix::fs::chown(cluster.directory(), Some(NON_ROOT_UID), Some(NON_ROOT_UID))
             .expect("root can change the owner");
         // Like a home directory: no other user can enter it, including the worker's.
         let closed = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        std::fs::set_permissions(lab.directory(), closed).expect("root can change the mode");
-        lab.with(managers, workers)
+        std::fs::set_permissions(cluster.directory(), closed).expect("root can change the mode");
+        cluster.with(managers, workers)
     }
 
     fn with(self, managers: u8, workers: u8) -> Self {
-        let lab = self;
-        lab.ok(&format!("dev up --managers {managers} --workers {workers}"));
+        let cluster = self;
+        cluster.ok(&format!("dev up --managers {managers} --workers {workers}"));
         eventually("workers are ready", || {
-            let ready = lab.ok("node ls -q --filter role=worker --filter state=ready");
+            let ready = cluster.ok("node ls -q --filter role=worker --filter state=ready");
             let count = ready.lines().count();
             (count == usize::from(workers))
                 .then_some(())
                 .ok_or(format!("{count} are ready"))
         });
-        lab
+        cluster
     }
 
     /// Like [`TestCluster::up`], with additional standby managers.
     pub fn with_standbys(managers: u8, workers: u8, standbys: u8) -> Self {
-        let lab = Self::empty();
-        lab.ok(&format!(
+        let cluster = Self::empty();
+        cluster.ok(&format!(
             "dev up --managers {managers} --workers {workers} --standbys {standbys}"
         ));
-        lab.until_all_ready();
-        lab
+        cluster.until_all_ready();
+        cluster
     }
 
     /// Reserves a directory and a network without creating a cluster.

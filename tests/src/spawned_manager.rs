@@ -20,23 +20,23 @@ pub struct SpawnedManager {
 
 impl SpawnedManager {
     /// Starts an uninitialized manager that waits for commands on its local socket.
-    pub fn manager(lab: &TestCluster, name: &str) -> Self {
-        let data = lab.directory().join(name);
+    pub fn manager(cluster: &TestCluster, name: &str) -> Self {
+        let data = cluster.directory().join(name);
         std::fs::create_dir(&data).expect("create the data directory");
         std::os::unix::fs::chown(&data, Some(USER), Some(USER)).expect("root can change the owner");
-        let child = Mutex::new(spawn_manager(lab, &data));
+        let child = Mutex::new(spawn_manager(cluster, &data));
         let spawned = Self { child, data };
         spawned.until_listening();
         spawned
     }
 
     /// Kills the manager and restarts it with the same data directory.
-    pub fn restart(&self, lab: &TestCluster) {
+    pub fn restart(&self, cluster: &TestCluster) {
         let mut child = self.child.lock().expect("the lock is not poisoned");
         child.kill().expect("kill the manager");
         child.wait().expect("a child");
         std::fs::remove_file(self.socket()).expect("remove the old socket");
-        *child = spawn_manager(lab, &self.data);
+        *child = spawn_manager(cluster, &self.data);
         self.until_listening();
     }
 
@@ -66,13 +66,13 @@ impl Drop for SpawnedManager {
     }
 }
 
-fn spawn_manager(lab: &TestCluster, data: &Path) -> Child {
+fn spawn_manager(cluster: &TestCluster, data: &Path) -> Child {
     let log = std::fs::File::options()
         .create(true)
         .append(true)
         .open(log_of(data))
         .expect("open the log file");
-    let mut command: Command = lab.binary("bulkhead-manager");
+    let mut command: Command = cluster.binary("bulkhead-manager");
     command
         .arg("--data")
         .arg(data)

@@ -10,11 +10,14 @@ use bulkhead_proto::wire::{GetLocalStatusRequest, Role};
 use tokio::time::Instant;
 
 /// Opens a connection to every manager except `excluded`.
-pub(crate) async fn connect_to_others(lab: &TestCluster, excluded: usize) -> anyhow::Result<Vec<Control>> {
+pub(crate) async fn connect_to_others(
+    cluster: &TestCluster,
+    excluded: usize,
+) -> anyhow::Result<Vec<Control>> {
     let mut others = Vec::new();
-    for (at, manager) in lab.managers.iter().enumerate() {
+    for (at, manager) in cluster.managers.iter().enumerate() {
         if at != excluded {
-            let mut control = lab.operator()?.control(&manager.address)?;
+            let mut control = cluster.operator()?.control(&manager.address)?;
             status(&mut control).await?;
             others.push(control);
         }
@@ -24,10 +27,14 @@ pub(crate) async fn connect_to_others(lab: &TestCluster, excluded: usize) -> any
 
 /// Restarts a node's daemon and waits until the cluster is healthy. Returns the time that the daemon itself
 /// took to become ready.
-pub(crate) async fn restart_node(lab: &mut TestCluster, role: Role, at: usize) -> anyhow::Result<Duration> {
+pub(crate) async fn restart_node(
+    cluster: &mut TestCluster,
+    role: Role,
+    at: usize,
+) -> anyhow::Result<Duration> {
     let machine = match role {
-        Role::Manager => &mut lab.managers[at],
-        _ => &mut lab.workers[at],
+        Role::Manager => &mut cluster.managers[at],
+        _ => &mut cluster.workers[at],
     };
     let start = Instant::now();
     machine.start()?;
@@ -38,6 +45,6 @@ pub(crate) async fn restart_node(lab: &mut TestCluster, role: Role, at: usize) -
     })
     .await?;
     let took = start.elapsed();
-    lab.ready().await?;
+    cluster.ready().await?;
     Ok(took)
 }

@@ -87,11 +87,11 @@ impl Part {
 /// Starts `count` simulated workers and waits for their sessions. The workers use the manager lists in turn,
 /// and connect to the first entry.
 async fn fleet(
-    lab: &TestCluster,
+    cluster: &TestCluster,
     lists: &[Vec<String>],
     count: usize,
 ) -> anyhow::Result<Vec<SimulatedWorker>> {
-    let join_token = lab.join_token("worker", count).await?;
+    let join_token = cluster.join_token("worker", count).await?;
     let names = (1..=count).map(|number| format!("fleet-{number}"));
     let mut fleet = join_all(&join_token, lists, names).await?;
     for node in &mut fleet {
@@ -116,12 +116,15 @@ pub(crate) struct Options {
 #[derive(Debug)]
 pub(crate) struct Bench {
     options: Options,
-    lab: Option<TestCluster>,
+    cluster: Option<TestCluster>,
 }
 
 impl Bench {
     pub(crate) fn new(options: Options) -> Self {
-        Self { options, lab: None }
+        Self {
+            options,
+            cluster: None,
+        }
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -166,7 +169,7 @@ impl Bench {
             Err(error) => {
                 eprintln!("bulkhead-bench: {name}: {error:#}");
                 report.add(Row::failed(name, &format!("{error:#}")));
-                self.lab = None; // the cluster's state is unknown, so the next benchmark starts a new one
+                self.cluster = None; // the cluster's state is unknown, so the next benchmark starts a new one
                 false
             }
         }
@@ -174,7 +177,7 @@ impl Bench {
 
     /// Stops the current cluster, if any.
     pub(crate) async fn end(&mut self) {
-        self.lab = None;
+        self.cluster = None;
     }
 
     fn place(&self) -> TestClusterConfig {
@@ -193,11 +196,11 @@ impl Bench {
     }
 
     /// Returns the current cluster, or starts one with three managers and two workers.
-    async fn lab(&mut self) -> anyhow::Result<&mut TestCluster> {
-        if self.lab.is_none() {
-            self.lab = Some(TestCluster::up(&self.place(), 3, 2).await?.0);
+    async fn cluster(&mut self) -> anyhow::Result<&mut TestCluster> {
+        if self.cluster.is_none() {
+            self.cluster = Some(TestCluster::up(&self.place(), 3, 2).await?.0);
         }
-        self.lab
+        self.cluster
             .as_mut()
             .ok_or_else(|| anyhow::anyhow!("the cluster was just created"))
     }

@@ -34,21 +34,21 @@ services:
 "#;
 
 /// Has the service at a published port connect to `target`, and returns the result.
-fn fetch_via(lab: &TestCluster, port: u16, target: &str) -> String {
-    let response = lab.get("worker-1", port, &format!("/call/{target}"));
+fn fetch_via(cluster: &TestCluster, port: u16, target: &str) -> String {
+    let response = cluster.get("worker-1", port, &format!("/call/{target}"));
     response.unwrap_or_else(|error| error).trim().to_owned()
 }
 
-fn wait_for_response(lab: &TestCluster, port: u16, target: &str, expected: &str) {
+fn wait_for_response(cluster: &TestCluster, port: u16, target: &str, expected: &str) {
     eventually(&format!("port {port} gets '{expected}' from {target}"), || {
-        let response = fetch_via(lab, port, target);
+        let response = fetch_via(cluster, port, target);
         (response == expected).then_some(()).ok_or(response)
     });
 }
 
 /// Returns a Docker API listing, as seen by the service at a published port.
-fn list_via(lab: &TestCluster, port: u16, list: &str) -> Vec<Value> {
-    let response = fetch_via(lab, port, &format!("cluster.internal:2375/{list}"));
+fn list_via(cluster: &TestCluster, port: u16, list: &str) -> Vec<Value> {
+    let response = fetch_via(cluster, port, &format!("cluster.internal:2375/{list}"));
     let seen = serde_json::from_str(&response);
     seen.unwrap_or_else(|error| panic!("{error}: {response}"))
 }
@@ -58,11 +58,11 @@ fn example_stacks_run_as_specified() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
     for (name, file) in [("vote", VOTE), ("sites", SITES), ("mon", MONITORING)] {
-        std::fs::write(lab.directory().join("stack.yml"), file).expect("written");
-        lab.ok(&format!("stack deploy -c stack.yml {name}"));
+        std::fs::write(cluster.directory().join("stack.yml"), file).expect("written");
+        cluster.ok(&format!("stack deploy -c stack.yml {name}"));
     }
 
     // Each service of the voting app reaches only the services on its networks.
@@ -74,17 +74,17 @@ fn example_stacks_run_as_specified() {
         (5000, "db:80/health", "no such name"),
         (5001, "redis:80/health", "no such name"),
     ] {
-        wait_for_response(&lab, port, target, expected);
+        wait_for_response(&cluster, port, target, expected);
     }
 
     // The proxy discovers the sites by label, along with their tasks' addresses.
-    let services = list_via(&lab, 8080, "services");
+    let services = list_via(&cluster, 8080, "services");
     let labelled = services
         .iter()
         .filter(|service| service["Spec"]["Labels"]["site"].is_string());
     let sites: Vec<&Value> = labelled.collect();
     assert_eq!(sites.len(), 3, "{services:?}");
-    let tasks = list_via(&lab, 8080, "tasks");
+    let tasks = list_via(&cluster, 8080, "tasks");
     for site in &sites {
         let own = tasks.iter().filter(|task| task["ServiceID"] == site["ID"]);
         let addresses: Vec<&str> = own
@@ -94,7 +94,7 @@ fn example_stacks_run_as_specified() {
         assert_eq!(u64::try_from(addresses.len()).ok(), replicas, "{site}");
         for target in addresses {
             wait_for_response(
-                &lab,
+                &cluster,
                 8080,
                 &format!("{}:80/health", target.trim_end_matches("/32")),
                 "ok",
@@ -104,16 +104,16 @@ fn example_stacks_run_as_specified() {
     // The proxy sees no environment variables, and a site has no API access at all.
     assert!(!format!("{services:?}{tasks:?}").contains("canary-7a11"));
     assert!(
-        fetch_via(&lab, 8080, "cluster.internal:2375/secrets")
+        fetch_via(&cluster, 8080, "cluster.internal:2375/secrets")
             .contains("tasks may only list services, tasks, nodes and networks")
     );
     assert_eq!(
-        fetch_via(&lab, 8081, "cluster.internal:2375/services"),
+        fetch_via(&cluster, 8081, "cluster.internal:2375/services"),
         "no such name"
     );
 
     // There is an agent on each node, and the monitor discovers all of them.
-    let agents = list_via(&lab, 9090, "tasks");
+    let agents = list_via(&cluster, 9090, "tasks");
     let agents = agents.iter().filter(|task| task["ServiceName"] == "mon_agent");
     assert_eq!(agents.count(), 2);
 }

@@ -30,17 +30,17 @@ fn files(directory: &Path, found: &mut Vec<(PathBuf, Vec<u8>)>) {
 
 /// Returns the generation of the unlock key that a manager's key file needs, or `None` if it is not locked.
 /// Reads a copy that the test owns.
-fn locked_with(lab: &TestCluster, node: &str) -> Option<u32> {
-    match open(lab, node, None) {
+fn locked_with(cluster: &TestCluster, node: &str) -> Option<u32> {
+    match open(cluster, node, None) {
         Ok(_) => None,
         Err(StoreError::Locked(locked)) => Some(locked.generation),
         Err(error) => panic!("{node}: {error}"),
     }
 }
 
-fn open(lab: &TestCluster, node: &str, unlock: Option<&UnlockKey>) -> Result<KeyFile, StoreError> {
-    let copy = lab.directory().join(format!("{node}.keys"));
-    std::fs::copy(lab.data(node).join("keys"), &copy).expect("copied");
+fn open(cluster: &TestCluster, node: &str, unlock: Option<&UnlockKey>) -> Result<KeyFile, StoreError> {
+    let copy = cluster.directory().join(format!("{node}.keys"));
+    std::fs::copy(cluster.data(node).join("keys"), &copy).expect("copied");
     KeyFile::open(&copy, unlock)
 }
 
@@ -52,15 +52,15 @@ fn parse(printed: &str) -> UnlockKey {
 }
 
 /// Succeeds if the managers have a quorum.
-fn has_quorum(lab: &TestCluster) -> Result<(), String> {
-    let output = lab.run("secret ls");
+fn has_quorum(cluster: &TestCluster) -> Result<(), String> {
+    let output = cluster.run("secret ls");
     (output.code == 0).then_some(()).ok_or_else(|| output.describe())
 }
 
-fn unlock(lab: &TestCluster, node: &str, key: &UnlockKey) {
-    let socket = lab.socket(node);
+fn unlock(cluster: &TestCluster, node: &str, key: &UnlockKey) {
+    let socket = cluster.socket(node);
     let line = format!("--socket {} cluster unlock --key-file -", socket.display());
-    let output = lab.run_with_input(&line, key.to_text().as_bytes());
+    let output = cluster.run_with_input(&line, key.to_text().as_bytes());
     assert_eq!(output.code, 0, "{}", output.describe());
 }
 
@@ -69,82 +69,87 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    lab.pack("web:1");
-    lab.secret("db-password", CANARY);
-    lab.ok("service create -d --name web --secret db-password web:1");
-    lab.until_running("web", 1);
-    let pids = lab.pids("web");
-    lab.run("cluster unlock-key show")
+    let cluster = TestCluster::up(3, 1);
+    cluster.pack("web:1");
+    cluster.secret("db-password", CANARY);
+    cluster.ok("service create -d --name web --secret db-password web:1");
+    cluster.until_running("web", 1);
+    let pids = cluster.pids("web");
+    cluster
+        .run("cluster unlock-key show")
         .assert_error(2, "BH-E0066")
         .assert_contains("autolock is off");
-    let first = parse(&lab.ok("cluster update --autolock on"));
-    assert_eq!(parse(&lab.ok("cluster unlock-key show")).expose(), first.expose());
+    let first = parse(&cluster.ok("cluster update --autolock on"));
+    assert_eq!(
+        parse(&cluster.ok("cluster unlock-key show")).expose(),
+        first.expose()
+    );
     let managers = ["manager-1", "manager-2", "manager-3"];
     for manager in managers {
-        assert_eq!(locked_with(&lab, manager), Some(1), "{manager}");
+        assert_eq!(locked_with(&cluster, manager), Some(1), "{manager}");
     }
 
     // A manager that is down during a key rotation is unlocked once, and then catches up.
-    lab.ok("dev kill manager-2");
-    eventually("a new leader is elected", || has_quorum(&lab));
-    let rotated = lab.run("cluster unlock-key rotate");
+    cluster.ok("dev kill manager-2");
+    eventually("a new leader is elected", || has_quorum(&cluster));
+    let rotated = cluster.run("cluster unlock-key rotate");
     assert_eq!(rotated.code, 0, "{}", rotated.describe());
     let second = parse(&rotated.out);
     rotated.assert_contains("manager-2 is down and still requires unlock key 1");
-    lab.ok("dev start manager-2");
-    lab.until("manager-2", "locked");
-    let socket = lab.socket("manager-2");
-    let health = lab.run(&format!("health --socket {}", socket.display()));
+    cluster.ok("dev start manager-2");
+    cluster.until("manager-2", "locked");
+    let socket = cluster.socket("manager-2");
+    let health = cluster.run(&format!("health --socket {}", socket.display()));
     health
         .assert_error(1, "BH-E0090")
         .assert_contains("waiting for unlock key 1");
-    unlock(&lab, "manager-2", &second);
-    lab.until("manager-2", "ready");
+    unlock(&cluster, "manager-2", &second);
+    cluster.until("manager-2", "ready");
     eventually("the manager has switched to the newest key", || {
-        let with = locked_with(&lab, "manager-2");
+        let with = locked_with(&cluster, "manager-2");
         (with == Some(2)).then_some(()).ok_or(format!("{with:?}"))
     });
 
     // Every secret and the root key move to a new epoch, and the old ciphertext is removed from each disk.
-    let renewed = lab.run("cluster key-ring rotate");
+    let renewed = cluster.run("cluster key-ring rotate");
     assert_eq!(renewed.code, 0, "{}", renewed.describe());
     renewed.assert_contains("the old key and its data are gone");
     assert!(
-        lab.ok("cluster status --format json")
+        cluster
+            .ok("cluster status --format json")
             .contains("epoch 2, opened by 3 of 3 managers")
     );
     for manager in managers {
-        let keys = open(&lab, manager, Some(&second)).expect("the newest key opens it");
+        let keys = open(&cluster, manager, Some(&second)).expect("the newest key opens it");
         let part = keys.manager.as_ref().expect("a manager's");
         assert!(
             part.former_data_key.is_none(),
             "{manager} still needs its previous data key"
         );
     }
-    assert_eq!(lab.pids("web"), pids, "no task was restarted");
-    lab.ok("service scale web=2");
-    for task in lab.running("web") {
+    assert_eq!(cluster.pids("web"), pids, "no task was restarted");
+    cluster.ok("service scale web=2");
+    for task in cluster.running("web") {
         let node = bulkhead_tests::text(&task, "node");
         assert_eq!(node, "worker-1");
     }
     // After all managers restart, each waits for the key, and two are enough for a quorum.
     for manager in managers {
-        lab.ok(&format!("dev kill {manager}"));
+        cluster.ok(&format!("dev kill {manager}"));
     }
     for manager in managers {
-        lab.ok(&format!("dev start {manager}"));
-        lab.until(manager, "locked");
+        cluster.ok(&format!("dev start {manager}"));
+        cluster.until(manager, "locked");
     }
-    unlock(&lab, "manager-1", &second);
-    unlock(&lab, "manager-3", &second);
-    eventually("two of three managers form a quorum", || has_quorum(&lab));
-    unlock(&lab, "manager-2", &second);
-    lab.until("manager-2", "ready");
-    assert_eq!(lab.pids("web").len(), 2, "no task stopped");
-    let off = lab.run("cluster update --autolock off");
+    unlock(&cluster, "manager-1", &second);
+    unlock(&cluster, "manager-3", &second);
+    eventually("two of three managers form a quorum", || has_quorum(&cluster));
+    unlock(&cluster, "manager-2", &second);
+    cluster.until("manager-2", "ready");
+    assert_eq!(cluster.pids("web").len(), 2, "no task stopped");
+    let off = cluster.run("cluster update --autolock off");
     assert_eq!(off.code, 0, "{}", off.describe());
-    assert_eq!(managers.map(|manager| locked_with(&lab, manager)), [None; 3]);
+    assert_eq!(managers.map(|manager| locked_with(&cluster, manager)), [None; 3]);
 }
 
 #[test]
@@ -153,42 +158,42 @@ fn disk_holds_no_plaintext_after_crash_at_any_time() {
         return;
     }
     let kills = std::env::var("BULKHEAD_TEST_KILLS").map_or(KILLS, |count| count.parse().expect("a count"));
-    let lab = TestCluster::up(1, 0);
-    lab.secret("canary", CANARY);
-    let mut unlock_keys = vec![parse(&lab.ok("cluster update --autolock on"))];
+    let cluster = TestCluster::up(1, 0);
+    cluster.secret("canary", CANARY);
+    let mut unlock_keys = vec![parse(&cluster.ok("cluster update --autolock on"))];
     // After this, whatever was on disk before autolock was enabled is useless.
-    lab.ok("cluster key-ring rotate");
+    cluster.ok("cluster key-ring rotate");
     let mut state = 0x9E37_79B9_u32; // a fixed seed, so the kill times vary but repeat across runs
     for kill in 0..kills {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let moment = Duration::from_millis(u64::from(state >> 16) % 1_500);
-        let mut changes = lab.command("cluster unlock-key rotate");
+        let mut changes = cluster.command("cluster unlock-key rotate");
         let mut changes = OutputFollower::start(&mut changes);
-        let _renewed = lab.run("cluster key-ring rotate -d"); // a rotation may already be in progress
-        let _begun = lab.run("cluster ca rotate -d");
+        let _renewed = cluster.run("cluster key-ring rotate -d"); // a rotation may already be in progress
+        let _begun = cluster.run("cluster ca rotate -d");
         thread::sleep(moment); // picks the time of the fault; not a wait for a condition
-        lab.ok("dev kill manager-1");
+        cluster.ok("dev kill manager-1");
         // A key may be in use once it has been printed, but never before.
         unlock_keys.extend(changes.finish().iter().filter_map(|line| line.parse().ok()));
-        scan(&lab, &unlock_keys, kill);
-        let with = locked_with(&lab, "manager-1").expect("it stays locked");
+        scan(&cluster, &unlock_keys, kill);
+        let with = locked_with(&cluster, "manager-1").expect("it stays locked");
         let key = unlock_keys.iter().rev().find(|key| key.generation() == with);
         let key = key.expect("only keys that an operator has seen are used").clone();
-        lab.ok("dev start manager-1");
-        lab.until("manager-1", "locked");
-        unlock(&lab, "manager-1", &key);
-        lab.until("manager-1", "ready");
-        assert!(lab.ok("secret ls").contains("canary"), "nothing was lost");
+        cluster.ok("dev start manager-1");
+        cluster.until("manager-1", "locked");
+        unlock(&cluster, "manager-1", &key);
+        cluster.until("manager-1", "ready");
+        assert!(cluster.ok("secret ls").contains("canary"), "nothing was lost");
     }
 }
 
 /// Asserts that the manager's disk contains none of its own keys, no unlock key and no canary.
-fn scan(lab: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
+fn scan(cluster: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
     let mut secrets: Vec<Vec<u8>> = vec![CANARY.to_vec()];
     for key in unlock_keys {
         secrets.push(key.expose().to_vec());
         secrets.push(key.to_text().as_bytes().to_vec());
-        if let Ok(file) = open(lab, "manager-1", Some(key)) {
+        if let Ok(file) = open(cluster, "manager-1", Some(key)) {
             let part = file.manager.as_ref().expect("a manager's");
             secrets.extend([part.data_key.to_vec(), part.envelope_key.to_vec()]);
             secrets.extend(part.former_data_key.iter().map(|key| key.to_vec()));
@@ -196,7 +201,7 @@ fn scan(lab: &TestCluster, unlock_keys: &[UnlockKey], kill: u32) {
         }
     }
     let mut found = Vec::new();
-    files(&lab.data("manager-1"), &mut found);
+    files(&cluster.data("manager-1"), &mut found);
     assert!(found.len() > 3, "{} files", found.len());
     // There are many secrets and the store has tens of megabytes, so search for all in one pass, indexed by
     // their first two bytes.

@@ -14,27 +14,33 @@ fn root_rotates_under_load_and_offline_nodes_rejoin() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 3);
-    lab.pack("web:1");
-    lab.ok("service create -d --name web --replicas 2 --publish 8080:80 web:1");
-    lab.until_running("web", 2);
-    lab.ok("operator issue idle");
-    cert_expiry_is_configurable(&lab);
+    let cluster = TestCluster::up(3, 3);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web --replicas 2 --publish 8080:80 web:1");
+    cluster.until_running("web", 2);
+    cluster.ok("operator issue idle");
+    cert_expiry_is_configurable(&cluster);
 
     // A worker without tasks is offline during the rotation.
-    let used: Vec<String> = lab.running("web").iter().map(|task| text(task, "node")).collect();
-    let away = lab
+    let used: Vec<String> = cluster
+        .running("web")
+        .iter()
+        .map(|task| text(task, "node"))
+        .collect();
+    let away = cluster
         .nodes()
         .into_iter()
         .find(|node| node.starts_with("worker") && !used.contains(node))
         .expect("a worker without a task");
-    lab.ok(&format!("dev kill {away}"));
+    cluster.ok(&format!("dev kill {away}"));
     eventually("the worker is marked down", || {
-        let down = lab.list("node ls --filter state=down");
-        (down.len() == 1).then_some(()).ok_or_else(|| lab.ok("node ls"))
+        let down = cluster.list("node ls --filter state=down");
+        (down.len() == 1)
+            .then_some(())
+            .ok_or_else(|| cluster.ok("node ls"))
     });
-    let (pids, before) = (lab.pids("web"), issuer(&lab));
-    let mut log = OutputFollower::start(&mut lab.command("service logs -f web"));
+    let (pids, before) = (cluster.pids("web"), issuer(&cluster));
+    let mut log = OutputFollower::start(&mut cluster.command("service logs -f web"));
     log.wait_for_line("listening on port 80");
 
     let (over, writes) = (AtomicBool::new(false), AtomicU32::new(0));
@@ -42,74 +48,75 @@ fn root_rotates_under_load_and_offline_nodes_rejoin() {
         scope.spawn(|| {
             while !over.load(Ordering::Relaxed) {
                 let n = writes.fetch_add(1, Ordering::Relaxed);
-                lab.secret(&format!("during-{n}"), b"value");
+                cluster.secret(&format!("during-{n}"), b"value");
             }
         });
-        let rotated = lab.run("cluster ca rotate");
+        let rotated = cluster.run("cluster ca rotate");
         over.store(true, Ordering::Relaxed);
         assert_eq!(rotated.code, 0, "{}", rotated.describe());
         rotated.assert_contains("no rotation is in progress");
     });
     assert!(writes.load(Ordering::Relaxed) > 3, "{writes:?} writes");
-    let after = issuer(&lab);
+    let after = issuer(&cluster);
     assert_ne!(before, after);
-    assert_eq!(lab.pids("web"), pids, "no task was restarted");
+    assert_eq!(cluster.pids("web"), pids, "no task was restarted");
     eventually("the log stream continues in the workers' new sessions", || {
         // The path does not exist, but the probe logs the request.
-        let _ = lab.get(&used[0], 8080, "/after-the-rotation");
+        let _ = cluster.get(&used[0], 8080, "/after-the-rotation");
         log.saw("GET /after-the-rotation")
             .then_some(())
             .ok_or_else(String::new)
     });
     drop(log);
     // Only the offline worker still has a long-lived certificate.
-    let nodes = lab.ok("node ls");
+    let nodes = cluster.ok("node ls");
     assert_eq!(nodes.matches("in 47h").count(), 5, "{nodes}");
-    presents_the_new_root_only(&lab, &after);
+    presents_the_new_root_only(&cluster, &after);
 
     // The offline worker misses a second rotation.
-    lab.ok("cluster ca rotate");
-    let after = issuer(&lab);
-    presents_the_new_root_only(&lab, &after);
+    cluster.ok("cluster ca rotate");
+    let after = issuer(&cluster);
+    presents_the_new_root_only(&cluster, &after);
 
     // Both an idle operator and the offline worker regain access.
-    assert!(lab.ok("--context idle node ls").contains("worker-1"));
-    lab.ok(&format!("dev start {away}"));
-    lab.until(&away, "ready");
-    lab.ok("service scale web=4");
+    assert!(cluster.ok("--context idle node ls").contains("worker-1"));
+    cluster.ok(&format!("dev start {away}"));
+    cluster.until(&away, "ready");
+    cluster.ok("service scale web=4");
     // The next rotation has all nodes online, and continues under a new leader.
-    lab.ok("cluster ca rotate -d");
-    lab.run("cluster ca rotate").assert_error(10, "BH-E0063");
-    let leader = lab.leader();
-    lab.ok(&format!("dev kill {leader}"));
+    cluster.ok("cluster ca rotate -d");
+    cluster.run("cluster ca rotate").assert_error(10, "BH-E0063");
+    let leader = cluster.leader();
+    cluster.ok(&format!("dev kill {leader}"));
     eventually("the rotation completes under a new leader", || {
-        let status = lab.json("cluster ca status");
+        let status = cluster.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
-    assert_ne!(issuer(&lab), after);
-    lab.ok(&format!("dev start {leader}"));
-    lab.until_all_ready();
+    assert_ne!(issuer(&cluster), after);
+    cluster.ok(&format!("dev start {leader}"));
+    cluster.until_all_ready();
 }
 
-pub(crate) fn issuer(lab: &TestCluster) -> String {
-    text(&lab.json("cluster ca status"), "issuer")
+pub(crate) fn issuer(cluster: &TestCluster) -> String {
+    text(&cluster.json("cluster ca status"), "issuer")
 }
 
-fn cert_expiry_is_configurable(lab: &TestCluster) {
-    lab.run("cluster update --cert-expiry 4m")
+fn cert_expiry_is_configurable(cluster: &TestCluster) {
+    cluster
+        .run("cluster update --cert-expiry 4m")
         .assert_contains("between 5m and 365d");
-    lab.ok("cluster update --cert-expiry 48h");
+    cluster.ok("cluster update --cert-expiry 48h");
     assert_eq!(
-        lab.json("cluster status")["node_certificate_validity_ms"],
+        cluster.json("cluster status")["node_certificate_validity_ms"],
         2 * 86_400_000
     );
 }
 
 /// Waits until OpenSSL sees each manager present only a certificate from `root`.
-fn presents_the_new_root_only(lab: &TestCluster, root: &str) {
-    for node in managers(lab) {
+fn presents_the_new_root_only(cluster: &TestCluster, root: &str) {
+    for node in managers(cluster) {
         eventually(&format!("{node} presents a certificate of the new root"), || {
-            let (leaf, intermediate) = presented(lab, &node, "h2");
+            let (leaf, intermediate) = presented(cluster, &node, "h2");
             let issuer = openssl(&["x509", "-noout", "-issuer", "-in", &leaf]).success();
             (issuer.contains(&format!("root {root}")) && intermediate.is_none())
                 .then_some(())
@@ -118,8 +125,8 @@ fn presents_the_new_root_only(lab: &TestCluster, root: &str) {
     }
 }
 
-pub(crate) fn managers(lab: &TestCluster) -> Vec<String> {
-    let nodes = lab.nodes().into_iter();
+pub(crate) fn managers(cluster: &TestCluster) -> Vec<String> {
+    let nodes = cluster.nodes().into_iter();
     nodes.filter(|node| node.starts_with("manager")).collect()
 }
 
@@ -130,21 +137,21 @@ fn openssl_verifies_each_rotation_phase() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 2);
-    let roots = |node: &str| key_file_of(&lab, node).credentials.bundle.ders();
+    let cluster = TestCluster::up(3, 2);
+    let roots = |node: &str| key_file_of(&cluster, node).credentials.bundle.ders();
     let leaf = |node: &str, name: &str| {
-        let credentials = key_file_of(&lab, node).credentials.clone();
-        pem(&lab, name, "CERTIFICATE", credentials.certificate.der())
+        let credentials = key_file_of(&cluster, node).credentials.clone();
+        pem(&cluster, name, "CERTIFICATE", credentials.certificate.der())
     };
-    let old = pem(&lab, "old-root.pem", "CERTIFICATE", &roots("manager-1")[0]);
+    let old = pem(&cluster, "old-root.pem", "CERTIFICATE", &roots("manager-1")[0]);
 
-    block_key_writes(&lab, "worker-1", true);
-    lab.ok("cluster ca rotate -d");
-    until_lagging(&lab, "bundle", &["worker-1"]);
-    let new = pem(&lab, "new-root.pem", "CERTIFICATE", &roots("manager-1")[1]);
+    block_key_writes(&cluster, "worker-1", true);
+    cluster.ok("cluster ca rotate -d");
+    until_lagging(&cluster, "bundle", &["worker-1"]);
+    let new = pem(&cluster, "new-root.pem", "CERTIFICATE", &roots("manager-1")[1]);
     assert!(verifies(&new, None, &new) && !verifies(&old, None, &new));
-    for node in managers(&lab) {
-        let (leaf, intermediate) = presented(&lab, &node, "h2");
+    for node in managers(&cluster) {
+        let (leaf, intermediate) = presented(&cluster, &node, "h2");
         assert_eq!(intermediate, None, "{node}");
         assert!(
             verifies(&old, None, &leaf) && !verifies(&new, None, &leaf),
@@ -158,11 +165,11 @@ fn openssl_verifies_each_rotation_phase() {
     );
     assert_eq!(roots("worker-2").len(), 2);
 
-    block_key_writes(&lab, "worker-2", true);
-    block_key_writes(&lab, "worker-1", false);
-    until_lagging(&lab, "issue", &["worker-2"]);
-    for node in managers(&lab) {
-        let (leaf, intermediate) = presented(&lab, &node, "h2");
+    block_key_writes(&cluster, "worker-2", true);
+    block_key_writes(&cluster, "worker-1", false);
+    until_lagging(&cluster, "issue", &["worker-2"]);
+    for node in managers(&cluster) {
+        let (leaf, intermediate) = presented(&cluster, &node, "h2");
         let cross = intermediate.expect("the cross-certificate");
         assert!(
             verifies(&old, Some(&cross), &leaf),
@@ -172,23 +179,23 @@ fn openssl_verifies_each_rotation_phase() {
         assert!(!verifies(&old, None, &leaf), "{node} by the old root alone");
     }
     let (renewed, late) = (leaf("worker-1", "renewed.pem"), leaf("worker-2", "late.pem"));
-    let cross = &key_file_of(&lab, "worker-1").credentials.chain[0];
-    let cross = pem(&lab, "cross.pem", "CERTIFICATE", cross);
+    let cross = &key_file_of(&cluster, "worker-1").credentials.chain[0];
+    let cross = pem(&cluster, "cross.pem", "CERTIFICATE", cross);
     assert!(verifies(&old, Some(&cross), &renewed) && verifies(&new, None, &renewed));
     assert!(verifies(&old, None, &late) && !verifies(&new, None, &late));
 
-    block_key_writes(&lab, "worker-2", false);
+    block_key_writes(&cluster, "worker-2", false);
     eventually("the rotation completes", || {
-        let status = lab.json("cluster ca status");
+        let status = cluster.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
     // Wait until every node has learned that the rotation is complete.
     eventually("every node trusts only the new root", || {
-        let late = lab.nodes().into_iter().find(|node| roots(node).len() != 1);
+        let late = cluster.nodes().into_iter().find(|node| roots(node).len() != 1);
         late.map_or(Ok(()), Err)
     });
-    for node in managers(&lab) {
-        let (leaf, intermediate) = presented(&lab, &node, "h2");
+    for node in managers(&cluster) {
+        let (leaf, intermediate) = presented(&cluster, &node, "h2");
         assert_eq!(intermediate, None, "{node}");
         assert!(
             verifies(&new, None, &leaf) && !verifies(&old, None, &leaf),
@@ -196,17 +203,17 @@ fn openssl_verifies_each_rotation_phase() {
         );
         // Re-enrollment uses another ALPN protocol, which still presents the cross-certificate from the old
         // root.
-        let (leaf, intermediate) = presented(&lab, &node, "bulkhead-enroll");
+        let (leaf, intermediate) = presented(&cluster, &node, "bulkhead-enroll");
         assert!(verifies(&old, intermediate.as_deref(), &leaf), "{node}");
     }
-    let manager = key_file_of(&lab, "manager-1").credentials;
+    let manager = key_file_of(&cluster, "manager-1").credentials;
     let server = (
-        pem(&lab, "server.pem", "CERTIFICATE", manager.certificate.der()),
-        pem(&lab, "server-key.pem", "PRIVATE KEY", manager.key.pkcs8()),
+        pem(&cluster, "server.pem", "CERTIFICATE", manager.certificate.der()),
+        pem(&cluster, "server-key.pem", "PRIVATE KEY", manager.key.pkcs8()),
     );
-    let address = format!("{}.250:7443", lab.network());
+    let address = format!("{}.250:7443", cluster.network());
     for node in ["worker-1", "worker-2"] {
-        let credentials = key_file_of(&lab, node).credentials;
+        let credentials = key_file_of(&cluster, node).credentials;
         for (root, trusted) in [(&new, true), (&old, false)] {
             let accepted = accepts_client(&address, root, (&server.0, &server.1), credentials.clone());
             assert_eq!(accepted, trusted, "{node} by {root}");
@@ -215,8 +222,8 @@ fn openssl_verifies_each_rotation_phase() {
 }
 
 /// Makes a worker's key directory unwritable for its non-root user, or writable again.
-pub(crate) fn block_key_writes(lab: &TestCluster, node: &str, held: bool) {
-    let directory = lab.data(node).join("worker");
+pub(crate) fn block_key_writes(cluster: &TestCluster, node: &str, held: bool) {
+    let directory = cluster.data(node).join("worker");
     let key = std::fs::metadata(directory.join("node.key")).expect("a key file");
     let owner_uid = if held { 0 } else { key.uid() };
     std::os::unix::fs::chown(&directory, Some(owner_uid), None).expect("root can change the owner");
@@ -225,9 +232,9 @@ pub(crate) fn block_key_writes(lab: &TestCluster, node: &str, held: bool) {
 }
 
 /// Waits until the rotation is in `phase` and is waiting for exactly these nodes.
-pub(crate) fn until_lagging(lab: &TestCluster, phase: &str, nodes: &[&str]) {
+pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) {
     eventually(&format!("phase {phase} waits for {nodes:?}"), || {
-        let status = lab.json("cluster ca status");
+        let status = cluster.json("cluster ca status");
         let all = status["nodes"].as_array().expect("a list");
         let lags = |node: &&Value| node["waited_for"] == true && node["lags"] != "";
         let lagging: Vec<String> = all.iter().filter(lags).map(|node| text(node, "name")).collect();
@@ -242,60 +249,63 @@ fn rotation_can_be_canceled_and_can_use_a_custom_root() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    let first = issuer(&lab);
-    lab.run("cluster ca cancel")
+    let cluster = TestCluster::up(3, 1);
+    let first = issuer(&cluster);
+    cluster
+        .run("cluster ca cancel")
         .assert_error(10, "BH-E0063")
         .assert_contains("no root rotation");
 
-    block_key_writes(&lab, "worker-1", true);
-    lab.ok("cluster ca rotate -d");
-    until_lagging(&lab, "bundle", &["worker-1"]);
-    lab.run("cluster ca rotate")
+    block_key_writes(&cluster, "worker-1", true);
+    cluster.ok("cluster ca rotate -d");
+    until_lagging(&cluster, "bundle", &["worker-1"]);
+    cluster
+        .run("cluster ca rotate")
         .assert_error(10, "BH-E0063")
         .assert_contains("cluster ca cancel");
-    lab.ok("cluster ca cancel");
-    let status = lab.json("cluster ca status");
-    assert!(status["phase"].is_null() && issuer(&lab) == first, "{status}");
+    cluster.ok("cluster ca cancel");
+    let status = cluster.json("cluster ca status");
+    assert!(status["phase"].is_null() && issuer(&cluster) == first, "{status}");
     eventually("every node trusts only the old root again", || {
-        let late = lab
+        let late = cluster
             .nodes()
             .into_iter()
-            .find(|node| key_file_of(&lab, node).credentials.bundle.roots().len() != 1);
+            .find(|node| key_file_of(&cluster, node).credentials.bundle.roots().len() != 1);
         late.map_or(Ok(()), Err)
     });
-    block_key_writes(&lab, "worker-1", false);
+    block_key_writes(&cluster, "worker-1", false);
 
-    invalid_roots_are_rejected(&lab);
-    make_root(&lab, "own", VALID_ROOT);
-    let own = rotate_to(&lab, "own");
+    invalid_roots_are_rejected(&cluster);
+    make_root(&cluster, "own", VALID_ROOT);
+    let own = rotate_to(&cluster, "own");
     assert_ne!(own, first);
     // Rotate away from the custom root and back to it, with the same key.
-    lab.ok("cluster ca rotate");
-    assert_ne!(issuer(&lab), own);
-    assert_eq!(rotate_to(&lab, "own"), own);
-    lab.run("cluster ca rotate --ca-cert own.pem --ca-key own-key.pem")
+    cluster.ok("cluster ca rotate");
+    assert_ne!(issuer(&cluster), own);
+    assert_eq!(rotate_to(&cluster, "own"), own);
+    cluster
+        .run("cluster ca rotate --ca-cert own.pem --ca-key own-key.pem")
         .assert_error(1, "BH-E0092")
         .assert_contains("already");
-    lab.until_all_ready();
-    lab.secret("after", b"value");
+    cluster.until_all_ready();
+    cluster.secret("after", b"value");
 }
 
 /// Rotates to a custom root and returns its ID.
-fn rotate_to(lab: &TestCluster, name: &str) -> String {
-    lab.ok(&format!(
+fn rotate_to(cluster: &TestCluster, name: &str) -> String {
+    cluster.ok(&format!(
         "cluster ca rotate --ca-cert {name}.pem --ca-key {name}-key.pem"
     ));
-    until_presented(lab, name);
-    issuer(lab)
+    until_presented(cluster, name);
+    issuer(cluster)
 }
 
 /// Waits until each manager presents a certificate of this root, and of no other.
-pub(crate) fn until_presented(lab: &TestCluster, name: &str) {
-    let root = format!("{}/{name}.pem", lab.directory().display());
-    for node in managers(lab) {
+pub(crate) fn until_presented(cluster: &TestCluster, name: &str) {
+    let root = format!("{}/{name}.pem", cluster.directory().display());
+    for node in managers(cluster) {
         eventually(&format!("{node} presents a certificate of {name} alone"), || {
-            let (leaf, intermediate) = presented(lab, &node, "h2");
+            let (leaf, intermediate) = presented(cluster, &node, "h2");
             (intermediate.is_none() && verifies(&root, None, &leaf))
                 .then_some(())
                 .ok_or_else(String::new)
@@ -326,10 +336,10 @@ pub(crate) const VALID_ROOT: RootParams = RootParams {
 };
 
 /// Writes NAME.pem and NAME-key.pem.
-pub(crate) fn make_root(lab: &TestCluster, name: &str, recipe: RootParams) {
-    let cluster = text(&lab.json("cluster status"), "cluster_id");
-    let subject = format!("/O={}/CN=our {name}", recipe.organisation.unwrap_or(&cluster));
-    let path = |name: &str| format!("{}/{name}.pem", lab.directory().display());
+pub(crate) fn make_root(cluster: &TestCluster, name: &str, recipe: RootParams) {
+    let cluster_id = text(&cluster.json("cluster status"), "cluster_id");
+    let subject = format!("/O={}/CN=our {name}", recipe.organisation.unwrap_or(&cluster_id));
+    let path = |name: &str| format!("{}/{name}.pem", cluster.directory().display());
     let (root, key) = (path(name), path(&format!("{name}-key")));
     openssl(&[
         "req",
@@ -356,9 +366,9 @@ pub(crate) fn make_root(lab: &TestCluster, name: &str, recipe: RootParams) {
     .success();
 }
 
-fn invalid_roots_are_rejected(lab: &TestCluster) {
+fn invalid_roots_are_rejected(cluster: &TestCluster) {
     let rotate = |name: &str, key: &str| {
-        lab.run(&format!(
+        cluster.run(&format!(
             "cluster ca rotate --ca-cert {name}.pem --ca-key {key}.pem"
         ))
     };
@@ -435,18 +445,18 @@ fn invalid_roots_are_rejected(lab: &TestCluster) {
         ),
     ];
     for (name, recipe, expected) in bad {
-        make_root(lab, name, recipe);
+        make_root(cluster, name, recipe);
         refused(name, expected);
     }
-    make_root(lab, "good", VALID_ROOT);
-    make_root(lab, "another", VALID_ROOT);
+    make_root(cluster, "good", VALID_ROOT);
+    make_root(cluster, "another", VALID_ROOT);
     rotate("good", "another-key")
         .assert_error(1, "BH-E0092")
         .assert_contains("does not match the certificate");
     let write = |name: &str, content: &[u8]| {
-        std::fs::write(lab.directory().join(name), content).expect("write a scratch file")
+        std::fs::write(cluster.directory().join(name), content).expect("write a scratch file")
     };
-    let read = |name: &str| std::fs::read(lab.directory().join(name)).expect("read a scratch file");
+    let read = |name: &str| std::fs::read(cluster.directory().join(name)).expect("read a scratch file");
     write("two.pem", &[read("good.pem"), read("another.pem")].concat());
     rotate("two", "good-key")
         .assert_error(1, "BH-E0092")
@@ -460,10 +470,10 @@ fn invalid_roots_are_rejected(lab: &TestCluster) {
         .assert_error(1, "BH-E0092")
         .assert_contains("no 'CERTIFICATE'");
     rotate("absent", "good-key").assert_error(1, "BH-E0010");
-    let alone = lab.run("cluster ca rotate --ca-cert good.pem");
+    let alone = cluster.run("cluster ca rotate --ca-cert good.pem");
     assert_eq!(alone.code, 2, "{}", alone.describe());
     assert!(
-        lab.json("cluster ca status")["phase"].is_null(),
+        cluster.json("cluster ca status")["phase"].is_null(),
         "no rotation started"
     );
 }

@@ -12,23 +12,23 @@ const PORT: u16 = 8080;
 #[ignore = "takes minutes: make test-rotation"]
 fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
     assert!(may_run(), "this test requires root");
-    let lab = TestCluster::up(3, 2);
-    lab.pack("web:1");
-    lab.ok(&format!(
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    cluster.ok(&format!(
         "service create -d --name web --replicas 4 --publish {PORT}:80 web:1"
     ));
-    lab.until_running("web", 4);
-    let pids = lab.pids("web");
+    cluster.until_running("web", 4);
+    let pids = cluster.pids("web");
     let load = Load::default();
     thread::scope(|scope| {
         let over = StopOnDrop(&load.over);
         for node in ["worker-1", "worker-2"] {
-            let (lab, load) = (&lab, &load);
-            scope.spawn(move || load.until_over(&load.requests, || lab.get(node, PORT, "/").map(drop)));
+            let (cluster, load) = (&cluster, &load);
+            scope.spawn(move || load.until_over(&load.requests, || cluster.get(node, PORT, "/").map(drop)));
         }
         scope.spawn(|| {
             load.until_over(&load.commands, || {
-                let stored = lab.run_with_input(
+                let stored = cluster.run_with_input(
                     &format!("secret create s{} -", load.commands.load(Relaxed)),
                     b"value",
                 );
@@ -36,8 +36,8 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
             });
         });
         for turn in 0..ROTATIONS {
-            rotate(&lab, turn);
-            assert_eq!(lab.pids("web"), pids, "a task was restarted");
+            rotate(&cluster, turn);
+            assert_eq!(cluster.pids("web"), pids, "a task was restarted");
             println!(
                 "rotation {}: {} requests and {} commands, {} failed; no task restarted",
                 turn + 1,
@@ -57,34 +57,34 @@ fn ten_rotations_under_load_fail_no_call_and_restart_no_task() {
 }
 
 /// Runs one rotation and kills the leader, alternating between the phases.
-fn rotate(lab: &TestCluster, turn: usize) {
-    let before = issuer(lab);
+fn rotate(cluster: &TestCluster, turn: usize) {
+    let before = issuer(cluster);
     // The command fails until the previously killed manager is back with a certificate from the current root.
     eventually("a rotation begins", || {
-        let begun = lab.run("cluster ca rotate -d");
+        let begun = cluster.run("cluster ca rotate -d");
         (begun.code == 0).then_some(()).ok_or_else(|| begun.describe())
     });
     let wanted = ["bundle", "issue"][turn % 2];
     // A phase may finish between polls, in which case the leader is killed in a later phase.
     eventually("the rotation is in progress", || {
-        let phase = &lab.json("cluster ca status")["phase"];
+        let phase = &cluster.json("cluster ca status")["phase"];
         (phase == wanted || phase != "bundle")
             .then_some(())
             .ok_or(phase.to_string())
     });
-    let leader = lab.leader();
-    lab.ok(&format!("dev kill {leader}"));
+    let leader = cluster.leader();
+    cluster.ok(&format!("dev kill {leader}"));
     eventually("the rotation completes under a new leader", || {
-        let status = lab.json("cluster ca status");
+        let status = cluster.json("cluster ca status");
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
-    assert_ne!(issuer(lab), before);
-    lab.ok(&format!("dev start {leader}"));
-    lab.until_all_ready();
+    assert_ne!(issuer(cluster), before);
+    cluster.ok(&format!("dev start {leader}"));
+    cluster.until_all_ready();
 }
 
-fn issuer(lab: &TestCluster) -> String {
-    text(&lab.json("cluster ca status"), "issuer")
+fn issuer(cluster: &TestCluster) -> String {
+    text(&cluster.json("cluster ca status"), "issuer")
 }
 
 #[derive(Default)]

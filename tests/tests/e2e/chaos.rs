@@ -151,12 +151,12 @@ fn scenario_runs_against_existing_test_cluster() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 1);
+    let cluster = TestCluster::up(1, 1);
     let at = |line: &str| {
-        let mut command = lab.binary("bulkhead-chaos");
+        let mut command = cluster.binary("bulkhead-chaos");
         command.args(line.split_whitespace());
         for (name, directory) in [("--state", "state"), ("--report", "report")] {
-            command.arg(name).arg(lab.directory().join(directory));
+            command.arg(name).arg(cluster.directory().join(directory));
         }
         CommandOutput::run(&mut command, b"")
     };
@@ -167,7 +167,7 @@ fn scenario_runs_against_existing_test_cluster() {
         "{}",
         unknown.describe()
     );
-    let scenario = lab.directory().join("scenario.yml");
+    let scenario = cluster.directory().join("scenario.yml");
     std::fs::write(
         &scenario,
         "name: own\nlength: 4s\nservices: [{name: web, image: probe, replicas: 2, publish: 8080}]\n\
@@ -175,14 +175,18 @@ fn scenario_runs_against_existing_test_cluster() {
          expect: {answered: 10%, restarts: 0}\n",
     )
     .expect("written");
-    let context = lab.ok("context ls -q");
+    let context = cluster.ok("context ls -q");
     let held = at(&format!("run {} --target {}", scenario.display(), context.trim()));
     assert_eq!(held.code, 0, "{}", held.describe());
     eventually("the run removed its services", || {
-        let left = lab.ok("service ls -q");
+        let left = cluster.ok("service ls -q");
         left.trim().is_empty().then_some(()).ok_or(left)
     });
-    assert_eq!(lab.ok("secret ls -q").trim(), "", "the run removed its secrets");
+    assert_eq!(
+        cluster.ok("secret ls -q").trim(),
+        "",
+        "the run removed its secrets"
+    );
     let network = at(&format!(
         "live --target {} --plan partition --minutes 0.3",
         context.trim()
@@ -200,15 +204,15 @@ fn cluster_without_fault_injection_is_rejected() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::empty();
-    let manager = SpawnedManager::manager(&lab, "own");
-    let address = format!("{}.9:7443", lab.network());
-    lab.ok(&format!(
+    let cluster = TestCluster::empty();
+    let manager = SpawnedManager::manager(&cluster, "own");
+    let address = format!("{}.9:7443", cluster.network());
+    cluster.ok(&format!(
         "cluster init --socket {} --listen {address} --advertise {address} --name own",
         manager.socket().display()
     ));
-    let context = lab.ok("context ls -q");
-    let mut command = lab.binary("bulkhead-chaos");
+    let context = cluster.ok("context ls -q");
+    let mut command = cluster.binary("bulkhead-chaos");
     command.args([
         "live",
         "--plan",
@@ -218,7 +222,7 @@ fn cluster_without_fault_injection_is_rejected() {
         "--target",
         context.trim(),
     ]);
-    command.arg("--state").arg(lab.directory().join("state"));
+    command.arg("--state").arg(cluster.directory().join("state"));
     let refused = CommandOutput::run(&mut command, b"");
     assert_eq!(refused.code, 3);
     assert!(
@@ -228,9 +232,9 @@ fn cluster_without_fault_injection_is_rejected() {
         "{}",
         refused.describe()
     );
-    let audit = lab.ok("audit");
+    let audit = cluster.ok("audit");
     assert!(
-        !audit.contains("rotate") && lab.ok("service ls -q").trim().is_empty(),
+        !audit.contains("rotate") && cluster.ok("service ls -q").trim().is_empty(),
         "the cluster must be unchanged: {audit}"
     );
 }
@@ -240,22 +244,22 @@ fn interrupted_run_reverts_its_faults() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    let scenario = lab.directory().join("scenario.yml");
+    let cluster = TestCluster::up(1, 2);
+    let scenario = cluster.directory().join("scenario.yml");
     std::fs::write(
         &scenario,
         "name: long\nlength: 5m\nservices: [{name: web, image: probe, replicas: 2}]\n\
          faults: [{at: 1s, fault: drain, target: worker-1, for: 4m}, {at: 1s, fault: pause, target: worker-2, for: 4m}]\n",
     )
     .expect("written");
-    let context = lab.ok("context ls -q");
-    let mut command = lab.binary("bulkhead-chaos");
+    let context = cluster.ok("context ls -q");
+    let mut command = cluster.binary("bulkhead-chaos");
     command
         .arg("run")
         .arg(&scenario)
         .arg("--target")
         .arg(context.trim());
-    command.arg("--state").arg(lab.directory().join("state"));
+    command.arg("--state").arg(cluster.directory().join("state"));
     let mut driver = KillOnDrop(
         command
             .stdout(Stdio::null())
@@ -263,7 +267,7 @@ fn interrupted_run_reverts_its_faults() {
             .spawn()
             .expect("it starts"),
     );
-    let availability = || lab.json("node inspect worker-1")[0]["availability"].to_string();
+    let availability = || cluster.json("node inspect worker-1")[0]["availability"].to_string();
     eventually("a worker is drained", || {
         let is = availability();
         is.contains("drain").then_some(()).ok_or(is)
@@ -272,11 +276,11 @@ fn interrupted_run_reverts_its_faults() {
     let ended = driver.0.wait().expect("it ends");
     assert_eq!(ended.code(), Some(3), "an interrupted run has no verdict");
     assert!(availability().contains("active"), "{}", availability());
-    assert_eq!(lab.ok("secret ls -q").trim(), "");
+    assert_eq!(cluster.ok("secret ls -q").trim(), "");
     eventually("the services are removed and both workers are ready", || {
         let (services, ready) = (
-            lab.ok("service ls -q"),
-            lab.ok("node ls -q --filter role=worker --filter state=ready"),
+            cluster.ok("service ls -q"),
+            cluster.ok("node ls -q --filter role=worker --filter state=ready"),
         );
         (services.trim().is_empty() && ready.lines().count() == 2)
             .then_some(())

@@ -19,47 +19,56 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 2);
-    lab.pack("web:1");
-    lab.ok("service create -d --name web --replicas 2 web:1");
-    lab.until_running("web", 2);
-    let leader = lab.leader();
-    let mut managers = lab.nodes().into_iter().filter(|node| node.starts_with("manager"));
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web --replicas 2 web:1");
+    cluster.until_running("web", 2);
+    let leader = cluster.leader();
+    let mut managers = cluster
+        .nodes()
+        .into_iter()
+        .filter(|node| node.starts_with("manager"));
     let victim = managers.find(|node| *node != leader).expect("three managers");
-    let manager_keys = key_file_of(&lab, &victim);
-    let path = lab.data("worker-2").join("worker/node.key");
+    let manager_keys = key_file_of(&cluster, &victim);
+    let path = cluster.data("worker-2").join("worker/node.key");
     let worker_keys = fs::read(&path).expect("root can read the key file");
 
     // Every node switches to a new key and uses it.
-    lab.ok("cluster ca rotate");
-    let pids = lab.pids("web");
+    cluster.ok("cluster ca rotate");
+    let pids = cluster.pids("web");
     sleep(limits::SUPERSEDED_GRACE + Duration::from_secs(1));
-    lab.until_all_ready();
-    assert_eq!(clone_alarms(&lab), [], "a rotation must not raise a clone alarm");
-    assert_eq!(lab.pids("web"), pids);
+    cluster.until_all_ready();
+    assert_eq!(
+        clone_alarms(&cluster),
+        [],
+        "a rotation must not raise a clone alarm"
+    );
+    assert_eq!(cluster.pids("web"), pids);
 
     // Restoring a worker's disk from a copy is indistinguishable from an attacker who has that copy.
-    lab.ok("dev kill worker-2");
+    cluster.ok("dev kill worker-2");
     fs::write(&path, &worker_keys).expect("root can write the key file");
-    lab.ok("dev start worker-2");
+    cluster.ok("dev start worker-2");
     eventually("the clone is in the audit log", || {
-        match clone_alarms(&lab).as_slice() {
+        match clone_alarms(&cluster).as_slice() {
             [(name, detail)] if name == "worker-2" && detail.ends_with("it is in quarantine") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    lab.until_logged("worker-2", "a newer key of this node is in use");
-    let listed = node(&lab, "worker-2");
+    cluster.until_logged("worker-2", "a newer key of this node is in use");
+    let listed = node(&cluster, "worker-2");
     assert_eq!(listed["availability"], "quarantine", "{listed}");
     assert!(listed["clone_seen"]["at"].is_string(), "{listed}");
-    lab.run("node ls")
+    cluster
+        .run("node ls")
         .assert_contains("presented a superseded key of worker-2");
-    lab.run("node update --clear-alarm worker-2")
+    cluster
+        .run("node update --clear-alarm worker-2")
         .assert_error(2, "BH-E0066");
-    lab.until_running("web", 2); // both on the other worker
+    cluster.until_running("web", 2); // both on the other worker
 
     // Present a manager's outdated key to the leader repeatedly.
-    let address = format!("{}:7443", lab.address(&leader));
+    let address = format!("{}:7443", cluster.address(&leader));
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for _ in 0..5 {
         let back = reenroll(
@@ -80,32 +89,33 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
         }
     }
     eventually("the clone is in the audit log once", || {
-        match clone_alarms(&lab).as_slice() {
+        match clone_alarms(&cluster).as_slice() {
             [_, (name, _)] if *name == victim => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    let listed = node(&lab, &victim);
+    let listed = node(&cluster, &victim);
     assert_eq!(
         (&listed["state"], &listed["availability"]),
         (&"ready".into(), &"active".into()),
         "{listed}"
     );
-    lab.run("node ls")
+    cluster
+        .run("node ls")
         .assert_contains(&format!("--clear-alarm {victim}"));
-    lab.ok(&format!("node update --clear-alarm {victim}"));
-    assert_eq!(node(&lab, &victim)["clone_seen"], Value::Null);
-    lab.secret("still", b"served");
+    cluster.ok(&format!("node update --clear-alarm {victim}"));
+    assert_eq!(node(&cluster, &victim)["clone_seen"], Value::Null);
+    cluster.secret("still", b"served");
 }
 
-fn node(lab: &TestCluster, name: &str) -> Value {
-    let mut all = lab.list("node ls").into_iter();
+fn node(cluster: &TestCluster, name: &str) -> Value {
+    let mut all = cluster.list("node ls").into_iter();
     all.find(|node| node["name"] == name).expect("it is listed")
 }
 
 /// Returns the node name and detail of each clone alarm in the audit log.
-fn clone_alarms(lab: &TestCluster) -> Vec<(String, String)> {
-    let found = lab.list("audit --filter action=clone");
+fn clone_alarms(cluster: &TestCluster) -> Vec<(String, String)> {
+    let found = cluster.list("audit --filter action=clone");
     found
         .iter()
         .map(|record| (text(&record["object"], "name"), text(record, "detail")))

@@ -18,20 +18,20 @@ fn operators_and_joins_succeed_during_connection_flood() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let address = format!("{}:7443", lab.address("manager-1"));
-    let keys = key_file(&lab, &lab.data("manager-1").join("keys"));
+    let cluster = TestCluster::up(1, 0);
+    let address = format!("{}:7443", cluster.address("manager-1"));
+    let keys = key_file(&cluster, &cluster.data("manager-1").join("keys"));
     let most = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit").1;
     setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("up to the hard limit");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let connections = runtime.block_on(open_anonymous_connections(&address, &keys.credentials.bundle));
 
-    lab.ok("node ls");
-    let join_token = lab.json("cluster join-token create --role operator");
-    let file = lab.directory().join("token");
+    cluster.ok("node ls");
+    let join_token = cluster.json("cluster join-token create --role operator");
+    let file = cluster.directory().join("token");
     std::fs::write(&file, join_token["token"].as_str().expect("a join token")).expect("write the token file");
     let file = file.display();
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "operator join --context crowd --name eve --token-file {file} {address}"
     ));
     drop(connections);

@@ -13,48 +13,48 @@ fn daemon_crashes_lose_no_acknowledged_write() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 2);
-    lab.pack("web:1");
-    lab.secret("password", b"correct horse");
-    lab.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
-    lab.until_running("web", 2);
-    until_served(&lab);
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    cluster.secret("password", b"correct horse");
+    cluster.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
+    cluster.until_running("web", 2);
+    until_served(&cluster);
 
-    kill_all_managers(&lab);
-    kill_worker_daemon(&lab);
-    kill_launcher(&lab);
+    kill_all_managers(&cluster);
+    kill_worker_daemon(&cluster);
+    kill_launcher(&cluster);
 }
 
 /// `kill -9` of all managers while secrets are written.
-fn kill_all_managers(lab: &TestCluster) {
-    let cluster = lab.json("cluster status")["cluster_id"].clone();
-    let tasks = lab.pids("web");
+fn kill_all_managers(cluster: &TestCluster) {
+    let cluster_id = cluster.json("cluster status")["cluster_id"].clone();
+    let tasks = cluster.pids("web");
     let over = AtomicBool::new(false);
     let acknowledged = std::thread::scope(|scope| {
         let writers: Vec<_> = (0..3)
             .map(|writer| {
                 scope.spawn({
                     let over = &over;
-                    move || write_secrets(lab, writer, over)
+                    move || write_secrets(cluster, writer, over)
                 })
             })
             .collect();
         eventually("writes are in progress", || {
-            let count = lab.list("secret ls").len();
+            let count = cluster.list("secret ls").len();
             (count > 6).then_some(()).ok_or(format!("{count} secrets"))
         });
-        lab.ok(&format!("dev kill {MANAGERS}"));
-        lab.ok(&format!("dev start {MANAGERS}"));
+        cluster.ok(&format!("dev kill {MANAGERS}"));
+        cluster.ok(&format!("dev start {MANAGERS}"));
         over.store(true, Ordering::Relaxed);
         let lists = writers
             .into_iter()
             .flat_map(|writer| writer.join().expect("a writer"));
         lists.collect::<Vec<String>>()
     });
-    lab.until_all_ready();
+    cluster.until_all_ready();
 
-    assert_eq!(lab.json("cluster status")["cluster_id"], cluster);
-    let kept: Vec<String> = lab.ok("secret ls -q").lines().map(str::to_owned).collect();
+    assert_eq!(cluster.json("cluster status")["cluster_id"], cluster_id);
+    let kept: Vec<String> = cluster.ok("secret ls -q").lines().map(str::to_owned).collect();
     assert!(acknowledged.len() >= 6, "{acknowledged:?}");
     for id in &acknowledged {
         assert!(
@@ -62,16 +62,16 @@ fn kill_all_managers(lab: &TestCluster) {
             "the secret {id} was acknowledged and is not in {kept:?}"
         );
     }
-    assert_eq!(lab.json("service inspect web")[0]["spec"]["replicas"], 2);
-    until_served(lab);
-    assert_eq!(lab.pids("web"), tasks, "no task was replaced");
+    assert_eq!(cluster.json("service inspect web")[0]["spec"]["replicas"], 2);
+    until_served(cluster);
+    assert_eq!(cluster.pids("web"), tasks, "no task was replaced");
 }
 
 /// Writes secrets in a loop, and returns the IDs of the acknowledged ones.
-fn write_secrets(lab: &TestCluster, writer: usize, over: &AtomicBool) -> Vec<String> {
+fn write_secrets(cluster: &TestCluster, writer: usize, over: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
-        let output = lab.run_with_input(&format!("secret create s-{writer}-{number} -"), b"value");
+        let output = cluster.run_with_input(&format!("secret create s-{writer}-{number} -"), b"value");
         match output.code {
             0 => acknowledged.push(output.out.trim().to_owned()),
             9 => {} // the outcome is unknown, or no manager responded
@@ -85,41 +85,41 @@ fn write_secrets(lab: &TestCluster, writer: usize, over: &AtomicBool) -> Vec<Str
 }
 
 /// Kills the worker daemon. Its unit restarts it, and the task keeps running.
-fn kill_worker_daemon(lab: &TestCluster) {
-    let tasks = lab.pids("web");
-    let before = lab.pid("worker-1", "bulkhead-worker");
-    lab.ok("dev kill --agent-only worker-1");
+fn kill_worker_daemon(cluster: &TestCluster) {
+    let tasks = cluster.pids("web");
+    let before = cluster.pid("worker-1", "bulkhead-worker");
+    cluster.ok("dev kill --agent-only worker-1");
     eventually("a new worker process runs", || {
-        let now = lab.pid("worker-1", "bulkhead-worker");
+        let now = cluster.pid("worker-1", "bulkhead-worker");
         (now != before).then_some(()).ok_or("the old one".into())
     });
-    assert_same_tasks(lab, &tasks);
+    assert_same_tasks(cluster, &tasks);
 }
 
 /// Kills the launcher, which also stops its worker daemon. Their successors adopt the task.
-fn kill_launcher(lab: &TestCluster) {
-    let tasks = lab.pids("web");
-    let before = lab.pid("worker-1", "bulkhead-launcher");
+fn kill_launcher(cluster: &TestCluster) {
+    let tasks = cluster.pids("web");
+    let before = cluster.pid("worker-1", "bulkhead-launcher");
     kill(Pid::from_raw(before), Signal::SIGKILL).expect("the launcher of this test");
     eventually("another launcher runs", || {
-        let now = lab.pid("worker-1", "bulkhead-launcher");
+        let now = cluster.pid("worker-1", "bulkhead-launcher");
         (now != before).then_some(()).ok_or("the old one".into())
     });
-    assert_same_tasks(lab, &tasks);
+    assert_same_tasks(cluster, &tasks);
 }
 
-fn assert_same_tasks(lab: &TestCluster, tasks: &std::collections::BTreeMap<String, u64>) {
-    lab.until("worker-1", "ready");
-    lab.until_running("web", 2);
-    until_served(lab);
-    assert_eq!(&lab.pids("web"), tasks, "the tasks were adopted");
+fn assert_same_tasks(cluster: &TestCluster, tasks: &std::collections::BTreeMap<String, u64>) {
+    cluster.until("worker-1", "ready");
+    cluster.until_running("web", 2);
+    until_served(cluster);
+    assert_eq!(&cluster.pids("web"), tasks, "the tasks were adopted");
 }
 
 /// Waits until both workers serve the secret.
-fn until_served(lab: &TestCluster) {
+fn until_served(cluster: &TestCluster) {
     for worker in ["worker-1", "worker-2"] {
         eventually(&format!("{worker} responds"), || {
-            let value = lab.get(worker, 8080, "/secret/password")?;
+            let value = cluster.get(worker, 8080, "/secret/password")?;
             (value == "correct horse").then_some(()).ok_or(value)
         });
     }

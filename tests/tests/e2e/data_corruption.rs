@@ -18,23 +18,23 @@ fn corrupt_or_shared_data_directory_is_never_used() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    lab.secret("kept", b"value");
-    second_process_is_rejected(&lab);
-    corrupt_log_causes_rejoin(&lab);
-    missing_store_causes_rejoin(&lab);
-    missing_store_without_quorum_stops_manager(&lab);
-    restored_data_directory_is_detected(&lab);
-    corrupt_key_file_stops_manager(&lab);
-    all_logs_corrupt_stops_cluster(&lab);
+    let cluster = TestCluster::up(3, 1);
+    cluster.secret("kept", b"value");
+    second_process_is_rejected(&cluster);
+    corrupt_log_causes_rejoin(&cluster);
+    missing_store_causes_rejoin(&cluster);
+    missing_store_without_quorum_stops_manager(&cluster);
+    restored_data_directory_is_detected(&cluster);
+    corrupt_key_file_stops_manager(&cluster);
+    all_logs_corrupt_stops_cluster(&cluster);
 }
 
-fn second_process_is_rejected(lab: &TestCluster) {
+fn second_process_is_rejected(cluster: &TestCluster) {
     let of = |program: &str, node: &str| {
-        let mut command: Command = lab.binary(program);
-        command.arg("--data").arg(lab.data(node));
+        let mut command: Command = cluster.binary(program);
+        command.arg("--data").arg(cluster.data(node));
         if program == "bulkhead-manager" {
-            let owner = fs::metadata(lab.data(node))
+            let owner = fs::metadata(cluster.data(node))
                 .expect("stat the data directory")
                 .uid();
             command.uid(owner).gid(owner);
@@ -45,86 +45,89 @@ fn second_process_is_rejected(lab: &TestCluster) {
     assert_eq!(manager.code, 75, "{}", manager.describe());
     let launcher = of("bulkhead-launcher", "worker-1").assert_contains("another launcher");
     assert_ne!(launcher.code, 0, "{}", launcher.describe());
-    let mut command = lab.binary("bulkhead-launcher");
-    command.arg("--data").arg(lab.data("worker-1")).arg("--forget");
+    let mut command = cluster.binary("bulkhead-launcher");
+    command
+        .arg("--data")
+        .arg(cluster.data("worker-1"))
+        .arg("--forget");
     let forget = CommandOutput::run(&mut command, b"");
     assert_ne!(forget.code, 0, "{}", forget.describe());
-    lab.until_all_ready();
+    cluster.until_all_ready();
 }
 
-fn corrupt_log_causes_rejoin(lab: &TestCluster) {
-    let victim = follower(lab, &[]);
-    let before = member(lab, &victim);
-    lab.ok(&format!("dev kill {victim}"));
+fn corrupt_log_causes_rejoin(cluster: &TestCluster) {
+    let victim = follower(cluster, &[]);
+    let before = member(cluster, &victim);
+    cluster.ok(&format!("dev kill {victim}"));
     // Each block starts a frame. The second frame was acknowledged long ago and is followed by others, so
     // this is not a torn tail.
-    flip_a_bit(&segment(&lab.data(&victim).join("raft")), BLOCK_BYTES + 60);
-    lab.ok(&format!("dev start {victim}"));
-    let after = wait_for_rejoin(lab, &victim, before);
+    flip_a_bit(&segment(&cluster.data(&victim).join("raft")), BLOCK_BYTES + 60);
+    cluster.ok(&format!("dev start {victim}"));
+    let after = wait_for_rejoin(cluster, &victim, before);
     assert!(
-        lab.data(&victim).join("raft-damaged").exists(),
+        cluster.data(&victim).join("raft-damaged").exists(),
         "the corrupt store is moved aside"
     );
-    let audit = lab.ok("audit --format json");
+    let audit = cluster.ok("audit --format json");
     let expected = format!("its store was lost: member {before} is {after} now");
     assert!(audit.contains(&expected), "{audit}");
-    assert_serves(lab, "after-log");
+    assert_serves(cluster, "after-log");
 }
 
-fn missing_store_causes_rejoin(lab: &TestCluster) {
-    let victim = follower(lab, &[]);
-    let before = member(lab, &victim);
-    lab.ok(&format!("dev kill {victim}"));
-    fs::remove_dir_all(lab.data(&victim).join("raft")).expect("its store");
-    lab.ok(&format!("dev start {victim}"));
-    wait_for_rejoin(lab, &victim, before);
-    assert_serves(lab, "after-wipe");
+fn missing_store_causes_rejoin(cluster: &TestCluster) {
+    let victim = follower(cluster, &[]);
+    let before = member(cluster, &victim);
+    cluster.ok(&format!("dev kill {victim}"));
+    fs::remove_dir_all(cluster.data(&victim).join("raft")).expect("its store");
+    cluster.ok(&format!("dev start {victim}"));
+    wait_for_rejoin(cluster, &victim, before);
+    assert_serves(cluster, "after-wipe");
 }
 
-fn missing_store_without_quorum_stops_manager(lab: &TestCluster) {
-    let leader = lab.leader();
-    let victim = follower(lab, &[]);
-    let other = follower(lab, &[&victim]);
-    let before = member(lab, &victim);
+fn missing_store_without_quorum_stops_manager(cluster: &TestCluster) {
+    let leader = cluster.leader();
+    let victim = follower(cluster, &[]);
+    let other = follower(cluster, &[&victim]);
+    let before = member(cluster, &victim);
     for node in [&victim, &other] {
-        lab.ok(&format!("dev kill {node}"));
+        cluster.ok(&format!("dev kill {node}"));
     }
-    fs::remove_dir_all(lab.data(&victim).join("raft")).expect("its store");
+    fs::remove_dir_all(cluster.data(&victim).join("raft")).expect("its store");
     assert_start_fails(
-        lab,
+        cluster,
         &victim,
         &["is missing", "bring a majority of the managers up without it"],
     );
     assert!(
-        !lab.data(&victim).join("raft/store").exists(),
+        !cluster.data(&victim).join("raft/store").exists(),
         "no new store was created"
     );
-    lab.ok(&format!("dev start {other}"));
+    cluster.ok(&format!("dev start {other}"));
     eventually("the other managers regain a quorum", || {
-        let output = lab.run("secret ls");
+        let output = cluster.run("secret ls");
         (output.code == 0).then_some(()).ok_or(output.describe())
     });
-    lab.ok(&format!("dev start {victim}"));
-    wait_for_rejoin(lab, &victim, before);
-    assert!(lab.nodes().contains(&leader));
-    assert_serves(lab, "after-all");
+    cluster.ok(&format!("dev start {victim}"));
+    wait_for_rejoin(cluster, &victim, before);
+    assert!(cluster.nodes().contains(&leader));
+    assert_serves(cluster, "after-all");
 }
 
 /// Restores the whole data directory from an older copy. Undetected, the manager would vote and lead without
 /// the writes it has acknowledged since.
-fn restored_data_directory_is_detected(lab: &TestCluster) {
-    let leader = lab.leader();
-    let victim = follower(lab, &[]);
-    let before = member(lab, &victim);
-    let (data, copy) = (lab.data(&victim), lab.directory().join("copy"));
-    lab.ok(&format!("dev kill {victim}"));
+fn restored_data_directory_is_detected(cluster: &TestCluster) {
+    let leader = cluster.leader();
+    let victim = follower(cluster, &[]);
+    let before = member(cluster, &victim);
+    let (data, copy) = (cluster.data(&victim), cluster.directory().join("copy"));
+    cluster.ok(&format!("dev kill {victim}"));
     copy_dir(&data, &copy);
-    lab.ok(&format!("dev start {victim}"));
-    lab.until_all_ready();
-    assert_serves(lab, "after-the-copy");
+    cluster.ok(&format!("dev start {victim}"));
+    cluster.until_all_ready();
+    assert_serves(cluster, "after-the-copy");
     // Wait until both followers have the write, and the leader has passed each one's watermark to the other.
     eventually("both followers know each other's watermarks", || {
-        let status = lab.json("cluster status");
+        let status = cluster.json("cluster status");
         let last = status["index"].as_u64();
         let matched =
             |member: &serde_json::Value| member["leader"] == true || member["matched"].as_u64() >= last;
@@ -135,41 +138,41 @@ fn restored_data_directory_is_detected(lab: &TestCluster) {
     });
     // The leader persists the others' watermarks every second. After its restart, it must know that the copy
     // is older.
-    let now = lab.directory().join("now");
+    let now = cluster.directory().join("now");
     fs::write(&now, "").expect("a file");
-    assert_serves(lab, "after-that");
+    assert_serves(cluster, "after-that");
     let time = |file: &Path| {
         fs::metadata(file)
             .and_then(|metadata| metadata.modified())
             .expect("its time")
     };
     eventually("the leader has persisted the watermarks", || {
-        let written = time(&lab.data(&leader).join("members"));
+        let written = time(&cluster.data(&leader).join("members"));
         (written > time(&now)).then_some(()).ok_or(format!("{written:?}"))
     });
     for node in [&leader, &victim] {
-        lab.ok(&format!("dev kill {node}"));
+        cluster.ok(&format!("dev kill {node}"));
     }
     fs::remove_dir_all(&data).expect("remove the data directory");
     copy_dir(&copy, &data);
     // Together with the other follower, it would form a majority.
     assert_start_fails(
-        lab,
+        cluster,
         &victim,
         &[
             "restored from a copy",
             "bring a majority of the managers up without it",
         ],
     );
-    lab.ok(&format!("dev start {leader}"));
+    cluster.ok(&format!("dev start {leader}"));
     eventually("the other managers regain a quorum", || {
-        let output = lab.run("secret ls");
+        let output = cluster.run("secret ls");
         (output.code == 0).then_some(()).ok_or(output.describe())
     });
-    lab.ok(&format!("dev start {victim}"));
-    wait_for_rejoin(lab, &victim, before);
+    cluster.ok(&format!("dev start {victim}"));
+    wait_for_rejoin(cluster, &victim, before);
     for name in ["after-the-copy", "after-that"] {
-        assert!(lab.ok("secret ls").contains(name), "{name}");
+        assert!(cluster.ok("secret ls").contains(name), "{name}");
     }
 }
 
@@ -179,12 +182,12 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 /// Returns a manager's Raft member ID.
-fn member(lab: &TestCluster, manager: &str) -> u64 {
-    find_member(lab, manager).unwrap_or_else(|| panic!("{manager} is not a member"))
+fn member(cluster: &TestCluster, manager: &str) -> u64 {
+    find_member(cluster, manager).unwrap_or_else(|| panic!("{manager} is not a member"))
 }
 
-fn find_member(lab: &TestCluster, manager: &str) -> Option<u64> {
-    let status = lab.json("cluster status");
+fn find_member(cluster: &TestCluster, manager: &str) -> Option<u64> {
+    let status = cluster.json("cluster status");
     let managers = status["members"].as_array().cloned().unwrap_or_default();
     let found = managers
         .into_iter()
@@ -193,22 +196,22 @@ fn find_member(lab: &TestCluster, manager: &str) -> Option<u64> {
 }
 
 /// Waits until a manager is a voter with a new member ID and all nodes are ready. Returns that ID.
-fn wait_for_rejoin(lab: &TestCluster, manager: &str, before: u64) -> u64 {
+fn wait_for_rejoin(cluster: &TestCluster, manager: &str, before: u64) -> u64 {
     let after = eventually(&format!("{manager} votes as a new member"), || {
-        let now = find_member(lab, manager);
+        let now = find_member(cluster, manager);
         now.filter(|now| *now > before)
             .ok_or(format!("{now:?}, was {before}"))
     });
-    lab.until_all_ready();
+    cluster.until_all_ready();
     after
 }
 
-fn corrupt_key_file_stops_manager(lab: &TestCluster) {
-    let victim = follower(lab, &[]);
-    lab.ok(&format!("dev kill {victim}"));
-    flip_a_bit(&lab.data(&victim).join("keys"), 120);
+fn corrupt_key_file_stops_manager(cluster: &TestCluster) {
+    let victim = follower(cluster, &[]);
+    cluster.ok(&format!("dev kill {victim}"));
+    flip_a_bit(&cluster.data(&victim).join("keys"), 120);
     assert_start_fails(
-        lab,
+        cluster,
         &victim,
         &["corrupt", "restore it from a copy, or join again"],
     );
@@ -216,42 +219,48 @@ fn corrupt_key_file_stops_manager(lab: &TestCluster) {
 
 /// Corrupts the two remaining managers' logs at different offsets. Neither can confirm what is missing, so
 /// neither serves.
-fn all_logs_corrupt_stops_cluster(lab: &TestCluster) {
+fn all_logs_corrupt_stops_cluster(cluster: &TestCluster) {
     for number in 1..=3 {
-        assert_serves(lab, &format!("before-the-damage-{number}"));
+        assert_serves(cluster, &format!("before-the-damage-{number}"));
     }
-    let managers = lab.nodes().into_iter().filter(|node| node.starts_with("manager"));
+    let managers = cluster
+        .nodes()
+        .into_iter()
+        .filter(|node| node.starts_with("manager"));
     let left: Vec<String> = managers
-        .filter(|node| lab.status(node)["state"] == "ready")
+        .filter(|node| cluster.status(node)["state"] == "ready")
         .collect();
     assert_eq!(left.len(), 2, "{left:?}");
     for node in &left {
-        lab.ok(&format!("dev kill {node}"));
+        cluster.ok(&format!("dev kill {node}"));
     }
     for (node, frame) in left.iter().zip(1..) {
-        flip_a_bit(&segment(&lab.data(node).join("raft")), frame * BLOCK_BYTES + 60);
+        flip_a_bit(
+            &segment(&cluster.data(node).join("raft")),
+            frame * BLOCK_BYTES + 60,
+        );
         assert_start_fails(
-            lab,
+            cluster,
             node,
             &["is corrupt", "bring a majority of the managers up without it"],
         );
     }
-    let output = lab.run("secret ls");
+    let output = cluster.run("secret ls");
     assert_ne!(output.code, 0, "{}", output.describe());
 }
 
 /// Starts a corrupt manager, and checks that it exits with 65, logs what to do, and is not restarted.
-fn assert_start_fails(lab: &TestCluster, victim: &str, words: &[&str]) {
-    let seen = lab.log(victim).len();
+fn assert_start_fails(cluster: &TestCluster, victim: &str, words: &[&str]) {
+    let seen = cluster.log(victim).len();
     // The command may or may not see the manager respond before it exits.
-    lab.run(&format!("dev start {victim}"));
+    cluster.run(&format!("dev start {victim}"));
     eventually(&format!("{victim} stops permanently"), || {
-        let status = lab.status(victim);
+        let status = cluster.status(victim);
         (status["state"] == "killed")
             .then_some(())
             .ok_or(status.to_string())
     });
-    let log = lab.log(victim)[seen..].to_owned();
+    let log = cluster.log(victim)[seen..].to_owned();
     assert!(log.contains("exit status: 65"), "{log}");
     for words in words {
         assert!(
@@ -261,15 +270,18 @@ fn assert_start_fails(lab: &TestCluster, victim: &str, words: &[&str]) {
     }
 }
 
-fn assert_serves(lab: &TestCluster, name: &str) {
-    lab.secret(name, b"value");
-    assert!(lab.ok("secret ls").contains("kept"));
+fn assert_serves(cluster: &TestCluster, name: &str) {
+    cluster.secret(name, b"value");
+    assert!(cluster.ok("secret ls").contains("kept"));
 }
 
 /// Returns a follower that is not in `but`.
-fn follower(lab: &TestCluster, but: &[&str]) -> String {
-    let leader = lab.leader();
-    let managers = lab.nodes().into_iter().filter(|node| node.starts_with("manager"));
+fn follower(cluster: &TestCluster, but: &[&str]) -> String {
+    let leader = cluster.leader();
+    let managers = cluster
+        .nodes()
+        .into_iter()
+        .filter(|node| node.starts_with("manager"));
     let mut others = managers.filter(|node| *node != leader && !but.contains(&node.as_str()));
     others.next().expect("another manager")
 }

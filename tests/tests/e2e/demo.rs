@@ -11,13 +11,13 @@ fn demo_succeeds_and_leaks_nothing() {
         return;
     }
     // Dropping this checks for leaks.
-    let lab = TestCluster::empty();
+    let cluster = TestCluster::empty();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/demo.sh");
     let output = Command::new("bash")
         .arg(script)
         .env("BULKHEAD_BIN", bin_dir())
-        .env("DEMO_SUBNET", lab.network())
-        .env("TMPDIR", lab.directory())
+        .env("DEMO_SUBNET", cluster.network())
+        .env("TMPDIR", cluster.directory())
         .env_remove("KEEP")
         .output()
         .expect("bash starts");
@@ -25,7 +25,7 @@ fn demo_succeeds_and_leaks_nothing() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}\n{errors}");
     assert!(text.contains("The tour is over."), "{text}");
-    let left = std::fs::read_dir(lab.directory())
+    let left = std::fs::read_dir(cluster.directory())
         .expect("list the directory")
         .flatten();
     let left: Vec<PathBuf> = left.map(|entry| entry.path()).collect();

@@ -11,24 +11,24 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 2);
-    lab.pack("web:1");
-    lab.secret("password", b"correct horse");
-    lab.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
-    assert_serves(&lab);
-    backup_requires_recovery_key(&lab);
-    lab.ok("cluster backup create -o before.backup");
-    lab.secret("later", b"not in the backup");
-    backup_is_inspected_offline(&lab);
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    cluster.secret("password", b"correct horse");
+    cluster.ok("service create -d --name web --replicas 2 --secret password --publish 8080:80 web:1");
+    assert_serves(&cluster);
+    backup_requires_recovery_key(&cluster);
+    cluster.ok("cluster backup create -o before.backup");
+    cluster.secret("later", b"not in the backup");
+    backup_is_inspected_offline(&cluster);
 
     for manager in ["manager-1", "manager-2", "manager-3"] {
-        lab.ok(&format!("dev kill {manager}"));
-        empty_dir(&lab.data(manager));
+        cluster.ok(&format!("dev kill {manager}"));
+        empty_dir(&cluster.data(manager));
     }
-    let (tasks, seen) = (lab.processes(), lab.log("worker-1").len());
-    lab.ok("dev start manager-1");
-    invalid_restore_changes_nothing(&lab);
-    let restored = lab.run(&restore(&lab, "before.backup", "recovery.key"));
+    let (tasks, seen) = (cluster.processes(), cluster.log("worker-1").len());
+    cluster.ok("dev start manager-1");
+    invalid_restore_changes_nothing(&cluster);
+    let restored = cluster.run(&restore(&cluster, "before.backup", "recovery.key"));
     assert_eq!(restored.code, 0, "{}", restored.describe());
     let restored =
         restored.assert_contains("permanently removed: the managers manager-1, manager-2, manager-3");
@@ -36,45 +36,45 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
 
     // The workers rejoin automatically, and their tasks never stopped.
     eventually("the workers are ready", || {
-        let ready = lab.ok("node ls -q --filter role=worker --filter state=ready");
+        let ready = cluster.ok("node ls -q --filter role=worker --filter state=ready");
         (ready.lines().count() == 2)
             .then_some(())
-            .ok_or_else(|| lab.ok("node ls"))
+            .ok_or_else(|| cluster.ok("node ls"))
     });
-    assert_serves(&lab);
+    assert_serves(&cluster);
     assert!(
-        tasks.is_subset(&lab.processes()),
+        tasks.is_subset(&cluster.processes()),
         "no task was restarted: {}",
-        &lab.log("worker-1")[seen..]
+        &cluster.log("worker-1")[seen..]
     );
-    let secrets = lab.ok("secret ls");
+    let secrets = cluster.ok("secret ls");
     assert!(
         secrets.contains("password") && !secrets.contains("later"),
         "{secrets}"
     );
-    let status = lab.json("cluster status");
+    let status = cluster.json("cluster status");
     assert_eq!(
         (status["epoch"].as_u64(), status["can_lose"].as_u64()),
         (Some(2), Some(0))
     );
     assert_eq!(
-        lab.list("cluster join-token ls").len(),
+        cluster.list("cluster join-token ls").len(),
         0,
         "join tokens are revoked"
     );
 
     // A newly started task also gets the secret.
-    let (_, victim) = lab.pids("web").pop_first().expect("a task");
+    let (_, victim) = cluster.pids("web").pop_first().expect("a task");
     kill(victim);
     eventually("the task is restarted", || {
-        let pids = lab.pids("web");
+        let pids = cluster.pids("web");
         let again = pids.len() == 2 && !pids.values().any(|pid| *pid == victim);
         again.then_some(()).ok_or(format!("{pids:?}"))
     });
-    assert_serves(&lab);
-    root_rotates_after_restore(&lab);
-    another_manager_joins(&lab);
-    lab.ok("cluster backup create -o after.backup");
+    assert_serves(&cluster);
+    root_rotates_after_restore(&cluster);
+    another_manager_joins(&cluster);
+    cluster.ok("cluster backup create -o after.backup");
 }
 
 /// The wiped worker becomes a new node. It inherits none of the old node's assignments, and the old tasks
@@ -84,89 +84,95 @@ fn wiped_worker_rejoins_as_new_node() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
-    lab.secret("password", b"correct horse");
-    lab.ok("service create -d --name web --replicas 2 --secret password web:1");
-    lab.until_running("web", 2);
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.secret("password", b"correct horse");
+    cluster.ok("service create -d --name web --replicas 2 --secret password web:1");
+    cluster.until_running("web", 2);
     let node = |name: &str| {
-        let nodes = lab.list("node ls");
+        let nodes = cluster.list("node ls");
         let found = nodes.into_iter().find(|node| node["name"] == name);
         found.unwrap_or_else(|| panic!("no node {name}"))
     };
     let before = text(&node("worker-1"), "id");
-    lab.ok("dev kill worker-1");
-    empty_dir(&lab.data("worker-1"));
-    lab.ok("dev start worker-1");
-    let join_token = lab.ok("cluster join-token create --role worker --quiet");
-    fs::write(lab.directory().join("token"), join_token).expect("written");
-    lab.ok(&format!(
+    cluster.ok("dev kill worker-1");
+    empty_dir(&cluster.data("worker-1"));
+    cluster.ok("dev start worker-1");
+    let join_token = cluster.ok("cluster join-token create --role worker --quiet");
+    fs::write(cluster.directory().join("token"), join_token).expect("written");
+    cluster.ok(&format!(
         "--socket {} cluster join --token-file token --name worker-1 {}:7443",
-        lab.socket("worker-1").display(),
-        lab.address("manager-1"),
+        cluster.socket("worker-1").display(),
+        cluster.address("manager-1"),
     ));
     // The old node keeps the name until it is removed.
     let after = text(&node("worker-1-2"), "id");
     assert_ne!(after, before);
     eventually("the old node is down, and both tasks run elsewhere", || {
-        let tasks = lab.running("web");
+        let tasks = cluster.running("web");
         let away = tasks.iter().all(|task| task["node"] != "worker-1");
         let down = node("worker-1")["state"] == "down";
         let done = away && down && tasks.len() == 2;
         done.then_some(())
-            .ok_or(format!("{tasks:?} {}", lab.ok("node ls")))
+            .ok_or(format!("{tasks:?} {}", cluster.ok("node ls")))
     });
-    lab.ok("service scale -d web=4");
+    cluster.ok("service scale -d web=4");
     eventually("the new node runs tasks, with their secret", || {
-        let tasks = lab.running("web");
+        let tasks = cluster.running("web");
         let here = tasks.iter().any(|task| task["node"] == "worker-1-2");
         (here && tasks.len() == 4)
             .then_some(())
             .ok_or(format!("{tasks:?}"))
     });
-    lab.ok("node rm --yes worker-1");
-    assert!(!lab.ok("node ls -q").contains(&before));
+    cluster.ok("node rm --yes worker-1");
+    assert!(!cluster.ok("node ls -q").contains(&before));
 }
 
-fn assert_serves(lab: &TestCluster) {
+fn assert_serves(cluster: &TestCluster) {
     for worker in ["worker-1", "worker-2"] {
         eventually(&format!("{worker} responds with the secret"), || {
-            let value = lab.get(worker, 8080, "/secret/password")?;
+            let value = cluster.get(worker, 8080, "/secret/password")?;
             (value == "correct horse").then_some(()).ok_or(value)
         });
     }
 }
 
-fn backup_requires_recovery_key(lab: &TestCluster) {
-    lab.run("cluster recovery-key show").assert_error(1, "BH-E0113");
-    let refused = lab
+fn backup_requires_recovery_key(cluster: &TestCluster) {
+    cluster
+        .run("cluster recovery-key show")
+        .assert_error(1, "BH-E0113");
+    let refused = cluster
         .run("cluster backup create -o none.backup")
         .assert_error(1, "BH-E0113");
     refused.assert_contains("cluster recovery-key create");
-    assert!(!lab.directory().join("none.backup").exists());
+    assert!(!cluster.directory().join("none.backup").exists());
     // Setting the key gives access to every secret, so it is allowed only on a manager's local socket, not
     // for operators.
-    lab.run("cluster recovery-key create -o mine.key")
+    cluster
+        .run("cluster recovery-key create -o mine.key")
         .assert_error(2, "BH-E0002");
-    let socket = format!("--socket {}", lab.socket("manager-1").display());
-    let fingerprint = lab.ok(&format!("{socket} cluster recovery-key create -o recovery.key"));
-    assert!(lab.ok("cluster recovery-key show").starts_with(&fingerprint));
-    let mode = fs::metadata(lab.directory().join("recovery.key"))
+    let socket = format!("--socket {}", cluster.socket("manager-1").display());
+    let fingerprint = cluster.ok(&format!("{socket} cluster recovery-key create -o recovery.key"));
+    assert!(cluster.ok("cluster recovery-key show").starts_with(&fingerprint));
+    let mode = fs::metadata(cluster.directory().join("recovery.key"))
         .expect("written")
         .mode();
     assert_eq!(mode & 0o777, 0o600);
     // Neither the file nor the cluster's key can be replaced by accident.
-    lab.run(&format!("{socket} cluster recovery-key create -o recovery.key"))
+    cluster
+        .run(&format!("{socket} cluster recovery-key create -o recovery.key"))
         .assert_error(1, "BH-E0011");
-    lab.run(&format!("{socket} cluster recovery-key create -o another.key"))
+    cluster
+        .run(&format!("{socket} cluster recovery-key create -o another.key"))
         .assert_error(10, "BH-E0063");
-    assert!(!lab.directory().join("another.key").exists());
+    assert!(!cluster.directory().join("another.key").exists());
 }
 
-fn backup_is_inspected_offline(lab: &TestCluster) {
-    lab.run("cluster backup create -o before.backup")
+fn backup_is_inspected_offline(cluster: &TestCluster) {
+    cluster
+        .run("cluster backup create -o before.backup")
         .assert_error(1, "BH-E0011");
-    let inspected = lab.json("cluster backup inspect before.backup");
+    let inspected = cluster.json("cluster backup inspect before.backup");
     assert_eq!(
         (inspected["epoch"].as_u64(), inspected["images"].as_bool()),
         (Some(1), Some(false))
@@ -175,20 +181,20 @@ fn backup_is_inspected_offline(lab: &TestCluster) {
         (inspected["verified"].as_bool(), &inspected["objects"]),
         (Some(false), &serde_json::Value::Null)
     );
-    let verified = lab.json("cluster backup verify before.backup --recovery-key recovery.key");
+    let verified = cluster.json("cluster backup verify before.backup --recovery-key recovery.key");
     let objects = &verified["objects"];
     assert_eq!(
         (objects["secrets"].as_u64(), objects["workers"].as_u64()),
         (Some(1), Some(2))
     );
-    let bytes = fs::read(lab.directory().join("before.backup")).expect("written");
+    let bytes = fs::read(cluster.directory().join("before.backup")).expect("written");
     for canary in [b"correct horse".as_slice(), b"password", b"worker-1"] {
         assert!(!bytes.windows(canary.len()).any(|window| window == canary));
     }
-    let write = |name: &str, bytes: &[u8]| fs::write(lab.directory().join(name), bytes).expect("written");
+    let write = |name: &str, bytes: &[u8]| fs::write(cluster.directory().join(name), bytes).expect("written");
     write("cut.backup", &bytes[..bytes.len() - 1]);
     let verify = |name: &str| {
-        lab.run(&format!(
+        cluster.run(&format!(
             "cluster backup verify {name} --recovery-key recovery.key"
         ))
     };
@@ -203,65 +209,74 @@ fn backup_is_inspected_offline(lab: &TestCluster) {
         verify("flipped.backup").assert_error(1, "BH-E0111");
     }
     verify("recovery.key").assert_error(1, "BH-E0110");
-    lab.run("cluster backup verify before.backup --recovery-key before.backup")
+    cluster
+        .run("cluster backup verify before.backup --recovery-key before.backup")
         .assert_error(2, "BH-E0002");
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "--socket {} cluster recovery-key create --replace -o other.key",
-        lab.socket("manager-1").display()
+        cluster.socket("manager-1").display()
     ));
-    lab.run("cluster backup verify before.backup --recovery-key other.key")
+    cluster
+        .run("cluster backup verify before.backup --recovery-key other.key")
         .assert_error(8, "BH-E0112");
 }
 
-fn restore(lab: &TestCluster, backup: &str, key: &str) -> String {
+fn restore(cluster: &TestCluster, backup: &str, key: &str) -> String {
     format!(
         "--context restored --socket {} cluster restore {backup} --recovery-key {key} --listen {}:7443 --name manager-1",
-        lab.socket("manager-1").display(),
-        lab.address("manager-1"),
+        cluster.socket("manager-1").display(),
+        cluster.address("manager-1"),
     )
 }
 
-fn invalid_restore_changes_nothing(lab: &TestCluster) {
-    lab.run(&restore(lab, "cut.backup", "recovery.key"))
+fn invalid_restore_changes_nothing(cluster: &TestCluster) {
+    cluster
+        .run(&restore(cluster, "cut.backup", "recovery.key"))
         .assert_error(1, "BH-E0111");
-    lab.run(&restore(lab, "flipped.backup", "recovery.key"))
+    cluster
+        .run(&restore(cluster, "flipped.backup", "recovery.key"))
         .assert_error(1, "BH-E0111");
-    lab.run(&restore(lab, "before.backup", "other.key"))
+    cluster
+        .run(&restore(cluster, "before.backup", "other.key"))
         .assert_error(8, "BH-E0112");
-    lab.run(&format!(
-        "{} --forget nobody",
-        restore(lab, "before.backup", "recovery.key")
-    ))
-    .assert_error(3, "BH-E0065")
-    .assert_contains("nobody");
-    assert!(!lab.data("manager-1").join("keys").exists());
-    let contexts = lab.ok("context ls");
+    cluster
+        .run(&format!(
+            "{} --forget nobody",
+            restore(cluster, "before.backup", "recovery.key")
+        ))
+        .assert_error(3, "BH-E0065")
+        .assert_contains("nobody");
+    assert!(!cluster.data("manager-1").join("keys").exists());
+    let contexts = cluster.ok("context ls");
     assert!(!contexts.contains("restored"), "{contexts}");
 }
 
-fn root_rotates_after_restore(lab: &TestCluster) {
-    let before = text(&lab.json("cluster backup inspect before.backup"), "cluster_id");
+fn root_rotates_after_restore(cluster: &TestCluster) {
+    let before = text(
+        &cluster.json("cluster backup inspect before.backup"),
+        "cluster_id",
+    );
     eventually("the post-restore rotation completes", || {
-        let status = lab.json("cluster ca status");
+        let status = cluster.json("cluster ca status");
         let over = status["phase"].is_null() && !status["former_until"].is_null();
         over.then_some(()).ok_or(status.to_string())
     });
-    assert_eq!(text(&lab.json("cluster status"), "cluster_id"), before);
+    assert_eq!(text(&cluster.json("cluster status"), "cluster_id"), before);
     for node in ["manager-1", "worker-1", "worker-2"] {
-        lab.until(node, "ready");
+        cluster.until(node, "ready");
     }
 }
 
-fn another_manager_joins(lab: &TestCluster) {
-    lab.ok("dev start manager-2");
-    let join_token = lab.ok("cluster join-token create --role manager --quiet");
-    fs::write(lab.directory().join("token"), join_token).expect("written");
-    let (first, second) = (lab.address("manager-1"), lab.address("manager-2"));
-    lab.ok(&format!(
+fn another_manager_joins(cluster: &TestCluster) {
+    cluster.ok("dev start manager-2");
+    let join_token = cluster.ok("cluster join-token create --role manager --quiet");
+    fs::write(cluster.directory().join("token"), join_token).expect("written");
+    let (first, second) = (cluster.address("manager-1"), cluster.address("manager-2"));
+    cluster.ok(&format!(
         "--socket {} cluster join --token-file token --listen {second}:7443 --name manager-2 {first}:7443",
-        lab.socket("manager-2").display(),
+        cluster.socket("manager-2").display(),
     ));
-    lab.until("manager-2", "ready");
+    cluster.until("manager-2", "ready");
 }
 
 /// Empties a directory. The directory itself stays, because it is owned by the daemon's user.
@@ -289,23 +304,27 @@ fn cluster_recovers_from_one_surviving_manager() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    lab.pack("web:1");
-    lab.secret("password", b"correct horse");
-    lab.ok("service create -d --name web --secret password --publish 8080:80 web:1");
+    let cluster = TestCluster::up(3, 1);
+    cluster.pack("web:1");
+    cluster.secret("password", b"correct horse");
+    cluster.ok("service create -d --name web --secret password --publish 8080:80 web:1");
     let pids = eventually("the task runs", || {
-        let pids = lab.pids("web");
+        let pids = cluster.pids("web");
         (pids.len() == 1).then_some(pids).ok_or(String::new())
     });
-    let recover = format!("--socket {} cluster recover", lab.socket("manager-1").display());
-    lab.run(&format!("{recover} -y"))
+    let recover = format!(
+        "--socket {} cluster recover",
+        cluster.socket("manager-1").display()
+    );
+    cluster
+        .run(&format!("{recover} -y"))
         .assert_error(1, "BH-E0068")
         .assert_contains("no recovery is needed");
-    lab.secret("newest", b"acknowledged");
-    lab.ok("dev kill manager-2");
-    lab.ok("dev kill manager-3");
+    cluster.secret("newest", b"acknowledged");
+    cluster.ok("dev kill manager-2");
+    cluster.ok("dev kill manager-3");
     eventually("the quorum is lost for a while", || {
-        let preview = lab.run(&format!("{recover} --dry-run"));
+        let preview = cluster.run(&format!("{recover} --dry-run"));
         match preview.code {
             0 => Ok(preview.assert_contains("permanently removed: the managers manager-2, manager-3")),
             _ => Err(preview.describe()),
@@ -313,44 +332,44 @@ fn cluster_recovers_from_one_surviving_manager() {
     });
     // The worker backs off: after five rounds over all three managers, it waits for seconds.
     eventually("the worker has backed off", || {
-        let tries = lab.log("worker-1").matches("the session closed").count();
+        let tries = cluster.log("worker-1").matches("the session closed").count();
         (tries >= 15).then_some(()).ok_or(format!("{tries} times"))
     });
-    lab.run(&recover).assert_error(2, "BH-E0130");
+    cluster.run(&recover).assert_error(2, "BH-E0130");
     assert_eq!(
-        lab.status("manager-1")["state"],
+        cluster.status("manager-1")["state"],
         "not ready",
         "nothing was done yet"
     );
-    let recovered = lab.run(&format!("{recover} -y"));
+    let recovered = cluster.run(&format!("{recover} -y"));
     assert_eq!(recovered.code, 0, "{}", recovered.describe());
     recovered.assert_contains("at epoch 2");
 
     // Operators, workers, tasks and all acknowledged writes are unchanged.
-    lab.until("worker-1", "ready");
-    let secrets = lab.ok("secret ls");
+    cluster.until("worker-1", "ready");
+    let secrets = cluster.ok("secret ls");
     assert!(secrets.contains("newest"), "{secrets}");
-    lab.secret("after", b"value");
-    assert_eq!(lab.pids("web"), pids);
+    cluster.secret("after", b"value");
+    assert_eq!(cluster.pids("web"), pids);
     assert_eq!(
-        lab.get("worker-1", 8080, "/secret/password").as_deref(),
+        cluster.get("worker-1", 8080, "/secret/password").as_deref(),
         Ok("correct horse")
     );
-    let data = lab.data("manager-1");
+    let data = cluster.data("manager-1");
     assert!(!data.join("raft").exists() && data.join("raft-2").is_dir());
 
     // A manager that restarts with its old state is denied. With an empty data directory, it can join again.
-    lab.ok("dev start manager-2");
-    lab.until_logged("manager-1", "denied");
-    assert_eq!(lab.status("manager-2")["state"], "not ready");
-    let members = lab.json("cluster status")["members"].as_array().map(Vec::len);
+    cluster.ok("dev start manager-2");
+    cluster.until_logged("manager-1", "denied");
+    assert_eq!(cluster.status("manager-2")["state"], "not ready");
+    let members = cluster.json("cluster status")["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(1));
-    lab.ok("dev kill manager-2");
-    empty_dir(&lab.data("manager-2"));
-    another_manager_joins(&lab);
+    cluster.ok("dev kill manager-2");
+    empty_dir(&cluster.data("manager-2"));
+    another_manager_joins(&cluster);
     // The recovered state survives a crash.
-    lab.ok("dev kill manager-1");
-    lab.ok("dev start manager-1");
-    lab.until("manager-1", "ready");
-    assert!(lab.ok("secret ls").contains("after"));
+    cluster.ok("dev kill manager-1");
+    cluster.ok("dev start manager-1");
+    cluster.until("manager-1", "ready");
+    assert!(cluster.ok("secret ls").contains("after"));
 }

@@ -24,11 +24,11 @@ fn documented_commands_run() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut files = vec![root.join("README.md")];
     files.extend(documents(&root.join("docs")));
-    let lab = TestCluster::empty();
+    let cluster = TestCluster::empty();
     let mut run = 0;
     for (at, file) in files.iter().enumerate() {
         let text = std::fs::read_to_string(file).expect("a document");
-        let directory = lab.directory().join(format!("blocks-{at}"));
+        let directory = cluster.directory().join(format!("blocks-{at}"));
         for (line, block) in blocks(&text) {
             let name = format!("{}:{line}", file.strip_prefix(&root).expect("below it").display());
             if let Some(needs) = block
@@ -46,16 +46,16 @@ fn documented_commands_run() {
                 .create(&directory)
                 .expect("create the directory");
             eprintln!("{name}: runs");
-            run_block(&lab, &directory, &name, &block);
+            run_block(&cluster, &directory, &name, &block);
             run += 1;
         }
     }
     assert!(run > 1, "the README alone has more than one block");
 }
 
-fn run_block(lab: &TestCluster, directory: &Path, name: &str, block: &str) {
-    let script = format!("set -euo pipefail\n{}", block.replace(NETWORK, lab.network()));
-    let mut command = lab.binary("bulkhead");
+fn run_block(cluster: &TestCluster, directory: &Path, name: &str, block: &str) {
+    let script = format!("set -euo pipefail\n{}", block.replace(NETWORK, cluster.network()));
+    let mut command = cluster.binary("bulkhead");
     let environment: Vec<_> = command
         .get_envs()
         .filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned())))

@@ -4,18 +4,18 @@ use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
 use serde_json::json;
 
 /// Adds a manager to a worker's node.
-fn add_manager(lab: &TestCluster, node: &str) -> SpawnedManager {
-    let manager = SpawnedManager::manager(lab, "second-role");
-    let token = lab.ok(&format!(
+fn add_manager(cluster: &TestCluster, node: &str) -> SpawnedManager {
+    let manager = SpawnedManager::manager(cluster, "second-role");
+    let token = cluster.ok(&format!(
         "cluster join-token create --role manager --add-to-node {node} -q"
     ));
     // The command names no manager: the addresses are in the token.
     let join = format!(
         "cluster join --socket {} --token-file - --listen {}.201:7443",
         manager.socket().display(),
-        lab.network()
+        cluster.network()
     );
-    lab.run_with_input(&join, token.as_bytes()).success();
+    cluster.run_with_input(&join, token.as_bytes()).success();
     manager
 }
 
@@ -24,18 +24,18 @@ fn worker_only_removal_keeps_the_manager_with_its_name_and_labels() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(2, 1);
-    lab.ok("node update --label-add disk=ssd worker-1");
-    let _manager = add_manager(&lab, "worker-1");
+    let cluster = TestCluster::up(2, 1);
+    cluster.ok("node update --label-add disk=ssd worker-1");
+    let _manager = add_manager(&cluster, "worker-1");
     // The node has both roles, so no token can attach another machine to it.
     for role in ["manager", "worker"] {
         let command = format!("cluster join-token create --role {role} --add-to-node worker-1 -q");
-        lab.run(&command).assert_error(2, "BH-E0002");
+        cluster.run(&command).assert_error(2, "BH-E0002");
     }
 
-    lab.ok("node quarantine -y --worker-only worker-1");
-    lab.ok("node rm -y --force --worker-only worker-1");
-    let node = lab.json("node inspect worker-1")[0].clone();
+    cluster.ok("node quarantine -y --worker-only worker-1");
+    cluster.ok("node rm -y --force --worker-only worker-1");
+    let node = cluster.json("node inspect worker-1")[0].clone();
     assert_eq!(node["roles"], json!(["manager"]));
     assert_eq!(node["labels"]["disk"], "ssd");
     assert_eq!(node["voter"], true);
@@ -46,39 +46,41 @@ fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(2, 2);
-    let _manager = add_manager(&lab, "worker-1");
-    let roles = || lab.json("node inspect worker-1")[0]["roles"].clone();
+    let cluster = TestCluster::up(2, 2);
+    let _manager = add_manager(&cluster, "worker-1");
+    let roles = || cluster.json("node inspect worker-1")[0]["roles"].clone();
     assert_eq!(roles(), json!(["manager", "worker"]));
-    assert_eq!(lab.list("node ls").len(), 4);
+    assert_eq!(cluster.list("node ls").len(), 4);
 
-    lab.ok("node update --label-add disk=ssd worker-1");
-    lab.pack("web:1");
-    lab.ok("service create --name web --replicas 2 --constraint node.role==manager --constraint node.labels.disk==ssd web:1");
-    lab.ok("service create --name other --replicas 2 --constraint node.role==worker web:1");
+    cluster.ok("node update --label-add disk=ssd worker-1");
+    cluster.pack("web:1");
+    cluster.ok("service create --name web --replicas 2 --constraint node.role==manager --constraint node.labels.disk==ssd web:1");
+    cluster.ok("service create --name other --replicas 2 --constraint node.role==worker web:1");
     for (service, node) in [("web", "worker-1"), ("other", "worker-2")] {
-        let tasks = lab.until_running(service, 2);
+        let tasks = cluster.until_running(service, 2);
         assert!(tasks.iter().all(|task| text(task, "node") == node), "{tasks:?}");
     }
 
-    lab.ok("node demote --clean worker-1");
+    cluster.ok("node demote --clean worker-1");
     assert_eq!(roles(), json!(["standby", "worker"]));
-    lab.until_running("web", 0);
-    lab.ok("node promote worker-1");
-    lab.until_running("web", 2);
+    cluster.until_running("web", 0);
+    cluster.ok("node promote worker-1");
+    cluster.until_running("web", 2);
 
     eventually("the manager is reachable", || {
-        let node = lab.json("node inspect worker-1")[0].clone();
+        let node = cluster.json("node inspect worker-1")[0].clone();
         (node["manager"]["state"] == "ready")
             .then_some(())
             .ok_or(node.to_string())
     });
-    lab.run("node rm -y --clean worker-1").assert_error(1, "BH-E0064");
-    lab.ok("node drain worker-1");
-    lab.ok("node rm -y --clean worker-1");
-    assert_eq!(lab.list("node ls").len(), 3);
+    cluster
+        .run("node rm -y --clean worker-1")
+        .assert_error(1, "BH-E0064");
+    cluster.ok("node drain worker-1");
+    cluster.ok("node rm -y --clean worker-1");
+    assert_eq!(cluster.list("node ls").len(), 3);
     assert_eq!(
-        lab.json("cluster status")["members"].as_array().map(Vec::len),
+        cluster.json("cluster status")["members"].as_array().map(Vec::len),
         Some(2)
     );
 }

@@ -7,49 +7,62 @@ fn exec_and_cp_work_through_any_manager() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(2, 1);
-    lab.pack("web:1");
-    lab.ok("service create --name web --env COLOR=blue --entrypoint /bin/bulkhead-probe web:1 -- sleep");
+    let cluster = TestCluster::up(2, 1);
+    cluster.pack("web:1");
+    cluster.ok("service create --name web --env COLOR=blue --entrypoint /bin/bulkhead-probe web:1 -- sleep");
     // The worker has its session with one manager, and the other manager forwards to that one.
     for manager in ["manager-1", "manager-2"] {
-        let socket = lab.data(manager).join("manager.sock");
+        let socket = cluster.data(manager).join("manager.sock");
         let exec = format!("--socket {} exec", socket.display());
         let input: Vec<u8> = (0..3_000_000_u32).map(|n| b'a' + (n % 23) as u8).collect();
-        let copied = lab.run_with_input(&format!("{exec} web -- /bin/bulkhead-probe copy"), &input);
+        let copied = cluster.run_with_input(&format!("{exec} web -- /bin/bulkhead-probe copy"), &input);
         assert_eq!(copied.success().as_bytes(), input);
-        let variables = lab.ok(&format!("{exec} -e SIZE=7 web.1 /bin/bulkhead-probe env"));
+        let variables = cluster.ok(&format!("{exec} -e SIZE=7 web.1 /bin/bulkhead-probe env"));
         assert!(
             variables.contains("COLOR=blue") && variables.contains("SIZE=7"),
             "{variables}"
         );
-        assert_eq!(lab.run(&format!("{exec} web /bin/bulkhead-probe exit 7")).code, 7);
+        assert_eq!(
+            cluster
+                .run(&format!("{exec} web /bin/bulkhead-probe exit 7"))
+                .code,
+            7
+        );
     }
-    lab.run("exec web nothing")
+    cluster
+        .run("exec web nothing")
         .assert_error(1, "BH-E0107")
         .assert_contains("nothing");
-    lab.run("exec web.2 /bin/bulkhead-probe env")
+    cluster
+        .run("exec web.2 /bin/bulkhead-probe env")
         .assert_error(1, "BH-E0106");
-    lab.run("exec -t web /bin/bulkhead-probe env")
+    cluster
+        .run("exec -t web /bin/bulkhead-probe env")
         .assert_error(2, "BH-E0002")
         .assert_contains("is not a terminal");
 
     // Files are copied in, owned by the task's user, and copied out again.
-    let (there, back) = (lab.directory().join("there"), lab.directory().join("back"));
+    let (there, back) = (
+        cluster.directory().join("there"),
+        cluster.directory().join("back"),
+    );
     std::fs::create_dir(&there).expect("create the source directory");
     std::fs::write(there.join("file"), "content").expect("write the source file");
-    lab.ok(&format!("cp {} web:/tmp/new", there.display()));
-    lab.ok(&format!("cp web:/tmp/new {}", back.display()));
+    cluster.ok(&format!("cp {} web:/tmp/new", there.display()));
+    cluster.ok(&format!("cp web:/tmp/new {}", back.display()));
     assert_eq!(
         std::fs::read(back.join("file")).expect("read the copied file"),
         b"content"
     );
-    lab.run(&format!("cp {} web:/etc/new", there.display()))
+    cluster
+        .run(&format!("cp {} web:/etc/new", there.display()))
         .assert_error(1, "BH-E0010");
-    lab.run(&format!("cp web:/nothing {}", there.display()))
+    cluster
+        .run(&format!("cp web:/nothing {}", there.display()))
         .assert_error(1, "BH-E0010");
 
     eventually("the exec is in the audit log", || {
-        let log = lab.ok("audit");
+        let log = cluster.ok("audit");
         let recorded =
             log.contains("exec") && log.contains("/bin/bulkhead-probe in task web.1 on node worker-1");
         recorded.then_some(()).ok_or(log)
@@ -61,14 +74,15 @@ fn service_runs_once_health_check_passes() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 1);
-    lab.pack("web:1");
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
     let check = |port: u16| format!("--health-http {port}/ --health-interval 500ms --health-retries 2");
-    lab.ok(&format!("service create --name well {} web:1", check(80)));
+    cluster.ok(&format!("service create --name well {} web:1", check(80)));
     // Nothing listens on port 81.
-    lab.run(&format!("service create --name ill {} web:1", check(81)))
+    cluster
+        .run(&format!("service create --name ill {} web:1", check(81)))
         .assert_error(4, "BH-E0105")
         .assert_contains("its health check failed");
-    lab.ok("service update --no-healthcheck ill");
-    lab.until_running("ill", 1);
+    cluster.ok("service update --no-healthcheck ill");
+    cluster.until_running("ill", 1);
 }

@@ -18,10 +18,10 @@ struct Signer(Child);
 
 impl Signer {
     /// Starts the signer with the key of `root`, and waits until it listens.
-    fn start(lab: &TestCluster, address: &str, root: &str, more: &[&str]) -> Self {
-        let log = lab.directory().join("signer.log");
+    fn start(cluster: &TestCluster, address: &str, root: &str, more: &[&str]) -> Self {
+        let log = cluster.directory().join("signer.log");
         let file = File::create(&log).expect("create the log file");
-        let mut command = lab.binary("bulkhead-example-signer");
+        let mut command = cluster.binary("bulkhead-example-signer");
         command
             .args(["--listen", address, "--trust", "cluster.pem"])
             .args([
@@ -53,8 +53,8 @@ impl Drop for Signer {
 }
 
 /// Creates the signer's TLS certificate and its CA, as described in docs/reference/external-signer.md.
-fn create_server_cert(lab: &TestCluster, ip: &str) {
-    let path = |name: &str| format!("{}/{name}", lab.directory().display());
+fn create_server_cert(cluster: &TestCluster, ip: &str) {
+    let path = |name: &str| format!("{}/{name}", cluster.directory().display());
     let key = [
         "-newkey",
         "ec",
@@ -91,14 +91,14 @@ fn create_server_cert(lab: &TestCluster, ip: &str) {
     openssl(&[&["req", "-x509", "-days", "30"][..], &key, &server].concat()).success();
 }
 
-fn status(lab: &TestCluster) -> Value {
-    lab.json("cluster ca status")
+fn status(cluster: &TestCluster) -> Value {
+    cluster.json("cluster ca status")
 }
 
 /// Waits until the responding manager reports the signer as failing or as working, according to `fails`.
-fn until_signer(lab: &TestCluster, fails: bool) {
+fn until_signer(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
-        let status = status(lab);
+        let status = status(cluster);
         let signer = &status["signers"][0];
         let known = match fails {
             true => !signer["failing_since"].is_null(),
@@ -113,73 +113,75 @@ fn external_root_signs_and_signer_outage_is_tolerated() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    let ip = format!("{}.251", lab.network());
+    let cluster = TestCluster::up(3, 1);
+    let ip = format!("{}.251", cluster.network());
     let address = format!("{ip}:8443");
-    create_server_cert(&lab, &ip);
-    make_root(&lab, "outside", VALID_ROOT);
-    make_root(&lab, "other", VALID_ROOT);
+    create_server_cert(&cluster, &ip);
+    make_root(&cluster, "outside", VALID_ROOT);
+    make_root(&cluster, "other", VALID_ROOT);
     let kept_roots = || {
-        let roots = lab.ok("cluster ca roots");
-        std::fs::write(lab.directory().join("cluster.pem"), roots + "\n").expect("write the roots file");
+        let roots = cluster.ok("cluster ca roots");
+        std::fs::write(cluster.directory().join("cluster.pem"), roots + "\n").expect("write the roots file");
     };
     kept_roots();
     let there = format!("--external-signer https://{address}/sign --external-signer-ca server-ca.pem");
-    let rotate = |more: &str| lab.run(&format!("cluster ca rotate --ca-cert outside.pem {there} {more}"));
-    let first = issuer(&lab);
+    let rotate = |more: &str| cluster.run(&format!("cluster ca rotate --ca-cert outside.pem {there} {more}"));
+    let first = issuer(&cluster);
 
     // The rotation does not start until the signer has proved that it holds the key.
     rotate("")
         .assert_error(1, "BH-E0096")
         .assert_contains("cannot connect to the signer");
     {
-        let _other = Signer::start(&lab, &address, "other", &[]);
+        let _other = Signer::start(&cluster, &address, "other", &[]);
         rotate("")
             .assert_error(1, "BH-E0096")
             .assert_contains("another root");
     }
     let http = "--external-signer http://signer.example:1 --external-signer-ca server-ca.pem";
-    let plain = lab.run(&format!("cluster ca rotate --ca-cert outside.pem {http}"));
+    let plain = cluster.run(&format!("cluster ca rotate --ca-cert outside.pem {http}"));
     assert_eq!(plain.code, 2, "{}", plain.describe());
-    assert!(status(&lab)["phase"].is_null() && issuer(&lab) == first);
+    assert!(status(&cluster)["phase"].is_null() && issuer(&cluster) == first);
 
-    let signer = Signer::start(&lab, &address, "outside", &[]);
+    let signer = Signer::start(&cluster, &address, "outside", &[]);
     rotate("").success();
-    until_presented(&lab, "outside");
-    let outside = issuer(&lab);
+    until_presented(&cluster, "outside");
+    let outside = issuer(&cluster);
     assert_ne!(outside, first);
-    until_signer(&lab, false);
-    nodes_join(&lab);
+    until_signer(&cluster, false);
+    nodes_join(&cluster);
 
     // Without the signer, no certificate is issued and the status reports the failure. Everything else keeps
     // working.
     drop(signer);
-    lab.run("operator issue late -o late.pem")
+    cluster
+        .run("operator issue late -o late.pem")
         .assert_error(1, "BH-E0096")
         .assert_contains("cannot connect to the signer");
-    until_signer(&lab, true);
-    assert!(lab.ok("cluster status").contains("is failing (first failure"));
-    lab.secret("meanwhile", b"value");
+    until_signer(&cluster, true);
+    assert!(cluster.ok("cluster status").contains("is failing (first failure"));
+    cluster.secret("meanwhile", b"value");
     kept_roots();
-    let signer = Signer::start(&lab, &address, "outside", &[]);
-    until_signer(&lab, false);
-    lab.ok("operator issue late -o late.pem");
-    lab.ok(&format!("cluster ca move-signer {}", there.replace("/sign", "/")));
+    let signer = Signer::start(&cluster, &address, "outside", &[]);
+    until_signer(&cluster, false);
+    cluster.ok("operator issue late -o late.pem");
+    cluster.ok(&format!("cluster ca move-signer {}", there.replace("/sign", "/")));
 
     // Rotate back to an internal root. The signer cross-signs it only with --allow-cross.
-    lab.run("cluster ca rotate")
+    cluster
+        .run("cluster ca rotate")
         .assert_error(1, "BH-E0096")
         .assert_contains("--compromised");
     drop(signer);
-    let signer = Signer::start(&lab, &address, "outside", &["--allow-cross"]);
-    lab.ok("cluster ca rotate");
-    let inside = issuer(&lab);
+    let signer = Signer::start(&cluster, &address, "outside", &["--allow-cross"]);
+    cluster.ok("cluster ca rotate");
+    let inside = issuer(&cluster);
     assert!(inside != outside && inside != first);
-    assert_eq!(status(&lab)["signers"], serde_json::json!([]));
+    assert_eq!(status(&cluster)["signers"], serde_json::json!([]));
     drop(signer);
     kept_roots();
-    waits_for_its_signer(&lab, &address);
-    drop(lab);
+    waits_for_its_signer(&cluster, &address);
+    drop(cluster);
 }
 
 /// With a signer that signs only for workers, the rotation can never complete. It is canceled in the issue
@@ -189,21 +191,21 @@ fn rotation_stuck_on_signer_can_be_canceled() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    let (ip, first) = (format!("{}.251", lab.network()), issuer(&lab));
+    let cluster = TestCluster::up(3, 1);
+    let (ip, first) = (format!("{}.251", cluster.network()), issuer(&cluster));
     let address = format!("{ip}:8443");
-    create_server_cert(&lab, &ip);
-    make_root(&lab, "half", VALID_ROOT);
+    create_server_cert(&cluster, &ip);
+    make_root(&cluster, "half", VALID_ROOT);
     std::fs::write(
-        lab.directory().join("cluster.pem"),
-        lab.ok("cluster ca roots") + "\n",
+        cluster.directory().join("cluster.pem"),
+        cluster.ok("cluster ca roots") + "\n",
     )
     .expect("write the roots file");
-    let _signer = Signer::start(&lab, &address, "half", &["--only", "worker"]);
+    let _signer = Signer::start(&cluster, &address, "half", &["--only", "worker"]);
     let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
-    lab.ok(&format!("cluster ca rotate -d --ca-cert half.pem {there}"));
+    cluster.ok(&format!("cluster ca rotate -d --ca-cert half.pem {there}"));
     eventually("only the worker has renewed", || {
-        let status = status(&lab);
+        let status = status(&cluster);
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let renewed: Vec<String> = nodes
             .iter()
@@ -214,32 +216,35 @@ fn rotation_stuck_on_signer_can_be_canceled() {
             .then_some(())
             .ok_or(status.to_string())
     });
-    lab.ok("cluster ca cancel");
-    assert_eq!(issuer(&lab), first);
-    let worker = |lab: &TestCluster| key_file_of(lab, "worker-1").credentials;
+    cluster.ok("cluster ca cancel");
+    assert_eq!(issuer(&cluster), first);
+    let worker = |cluster: &TestCluster| key_file_of(cluster, "worker-1").credentials;
     eventually("the worker has a certificate of the old root again", || {
-        let credentials = worker(&lab);
+        let credentials = worker(&cluster);
         let root = &credentials.bundle.roots()[0];
         let back = credentials.bundle.roots().len() == 1 && root.is_issuer_of(&credentials.certificate);
         back.then_some(()).ok_or_else(String::new)
     });
-    lab.until_all_ready();
-    lab.secret("after", b"value");
+    cluster.until_all_ready();
+    cluster.secret("after", b"value");
 }
 
 /// Joins and removes a manager, whose certificate the signer issues.
-fn nodes_join(lab: &TestCluster) {
-    let joiner = SpawnedManager::manager(lab, "joiner");
-    let join_token: PathBuf = lab.directory().join("token");
-    std::fs::write(&join_token, lab.ok("cluster join-token create -q --role manager"))
-        .expect("write the token file");
-    let own = format!("{}.202:7443", lab.network());
-    lab.ok(&format!(
+fn nodes_join(cluster: &TestCluster) {
+    let joiner = SpawnedManager::manager(cluster, "joiner");
+    let join_token: PathBuf = cluster.directory().join("token");
+    std::fs::write(
+        &join_token,
+        cluster.ok("cluster join-token create -q --role manager"),
+    )
+    .expect("write the token file");
+    let own = format!("{}.202:7443", cluster.network());
+    cluster.ok(&format!(
         "cluster join --socket {} --token-file token --listen {own} --advertise {own} {}:7443",
         joiner.socket().display(),
-        lab.address("manager-1")
+        cluster.address("manager-1")
     ));
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "cluster leave --yes --socket {}",
         joiner.socket().display()
     ));
@@ -247,17 +252,18 @@ fn nodes_join(lab: &TestCluster) {
 
 /// Checks that a rotation pauses and reports why if its signer is down before the issue phase, and resumes
 /// when the signer is back.
-fn waits_for_its_signer(lab: &TestCluster, address: &str) {
+fn waits_for_its_signer(cluster: &TestCluster, address: &str) {
     let there = format!("--external-signer https://{address}/ --external-signer-ca server-ca.pem");
-    let signer = Signer::start(lab, address, "other", &[]);
-    block_key_writes(lab, "worker-1", true);
-    lab.ok(&format!("cluster ca rotate -d --ca-cert other.pem {there}"));
-    until_lagging(lab, "bundle", &["worker-1"]);
+    let signer = Signer::start(cluster, address, "other", &[]);
+    block_key_writes(cluster, "worker-1", true);
+    cluster.ok(&format!("cluster ca rotate -d --ca-cert other.pem {there}"));
+    until_lagging(cluster, "bundle", &["worker-1"]);
     drop(signer);
     // Each manager detects the failure on its own, whichever is the leader.
-    let managers = managers(lab);
+    let managers = managers(cluster);
     let failures = |manager: &String| {
-        lab.log(manager)
+        cluster
+            .log(manager)
             .matches("the external signer failed to sign")
             .count()
     };
@@ -268,9 +274,9 @@ fn waits_for_its_signer(lab: &TestCluster, address: &str) {
             (now > before).then_some(()).ok_or(format!("{now} failures"))
         });
     }
-    block_key_writes(lab, "worker-1", false);
+    block_key_writes(cluster, "worker-1", false);
     eventually("the rotation waits only for the signer", || {
-        let status = status(lab);
+        let status = status(cluster);
         let nodes = status["nodes"].as_array().expect("a list");
         let ready = nodes
             .iter()
@@ -282,10 +288,10 @@ fn waits_for_its_signer(lab: &TestCluster, address: &str) {
             .then_some(())
             .ok_or(status.to_string())
     });
-    let _signer = Signer::start(lab, address, "other", &[]);
+    let _signer = Signer::start(cluster, address, "other", &[]);
     eventually("the rotation completes once the signer is back", || {
-        let status = status(lab);
+        let status = status(cluster);
         status["phase"].is_null().then_some(()).ok_or(status.to_string())
     });
-    until_presented(lab, "other");
+    until_presented(cluster, "other");
 }

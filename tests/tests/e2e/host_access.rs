@@ -33,29 +33,31 @@ fn host_resources_follow_priority_and_logs_are_forwarded() {
         return;
     }
     let (port, taken) = receiver();
-    let lab = TestCluster::empty();
-    let offers = lab.directory().join("allowlist");
+    let cluster = TestCluster::empty();
+    let offers = cluster.directory().join("allowlist");
     std::fs::write(&offers, "seat=1\nnetwork\n").expect("write the allowlist");
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "dev up --managers 1 --workers 2 --allowlist {} --send-logs syslog+tcp://127.0.0.1:{port}",
         offers.display()
     ));
-    lab.pack("web:1");
-    lab.ok("service create -d --name low --replicas 2 --resource seat=1 --priority -1 web:1");
-    lab.until_running("low", 2);
-    lab.run("service create --name alike --resource seat=1 --priority -1 --wait-timeout 1s web:1")
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name low --replicas 2 --resource seat=1 --priority -1 web:1");
+    cluster.until_running("low", 2);
+    cluster
+        .run("service create --name alike --resource seat=1 --priority -1 --wait-timeout 1s web:1")
         .assert_error(4, "BH-E0100")
         .assert_contains("seat: 1 requested, 0 free");
-    lab.ok("service rm alike");
-    lab.ok("service create --name high --resource seat=1 --mode job web:1 -- /bin/bulkhead-probe lines 8 3");
-    let ended = lab.list("service ps low --filter desired=shutdown");
+    cluster.ok("service rm alike");
+    cluster
+        .ok("service create --name high --resource seat=1 --mode job web:1 -- /bin/bulkhead-probe lines 8 3");
+    let ended = cluster.list("service ps low --filter desired=shutdown");
     assert!(
         ended
             .iter()
             .any(|task| text(task, "reason").contains("preempted by high")),
         "{ended:?}"
     );
-    lab.until_running("low", 2);
+    cluster.until_running("low", 2);
 
     let seen = |words: &str| {
         taken
@@ -70,9 +72,9 @@ fn host_resources_follow_priority_and_logs_are_forwarded() {
     });
     // A restarted worker does not resend the lines that it has already forwarded.
     for worker in ["worker-1", "worker-2"] {
-        lab.ok(&format!("dev kill {worker} --agent-only"));
+        cluster.ok(&format!("dev kill {worker} --agent-only"));
     }
-    lab.ok("service create --name last --resource seat=1 --priority 1 --mode job web:1 -- /bin/bulkhead-probe lines 8 1");
+    cluster.ok("service create --name last --resource seat=1 --priority 1 --mode job web:1 -- /bin/bulkhead-probe lines 8 1");
     eventually("the next log is forwarded", || {
         (seen(" last.1 ") > 0)
             .then_some(())
@@ -80,12 +82,13 @@ fn host_resources_follow_priority_and_logs_are_forwarded() {
     });
     assert_eq!(seen(" high.1 "), 3);
 
-    lab.run("service create --name beside --host-network web:1")
+    cluster
+        .run("service create --name beside --host-network web:1")
         .assert_error(8, "BH-E0045")
         .assert_contains("bulkhead grant create host-network --service beside");
-    lab.ok("grant create host-network --service beside");
-    lab.ok("service create --name beside --host-network --mode job web:1 -- /bin/bulkhead-probe inspect");
-    let inside = lab.ok("service logs beside");
+    cluster.ok("grant create host-network --service beside");
+    cluster.ok("service create --name beside --host-network --mode job web:1 -- /bin/bulkhead-probe inspect");
+    let inside = cluster.ok("service logs beside");
     assert!(
         !inside.contains(r#""interfaces":["lo"]"#) && inside.contains("interfaces"),
         "{inside}"

@@ -13,25 +13,25 @@ fn image_from_another_tool_runs() {
     if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
         return;
     }
-    let lab = TestCluster::up(1, 1);
-    let layout = lab.directory().join("layout");
-    build(lab.directory(), &layout);
-    lab.ok(&format!("image load {} -t busybox:1", layout.display()));
+    let cluster = TestCluster::up(1, 1);
+    let layout = cluster.directory().join("layout");
+    build(cluster.directory(), &layout);
+    cluster.ok(&format!("image load {} -t busybox:1", layout.display()));
     // Uses the entrypoint and environment that umoci wrote.
-    lab.ok("service create -d --name web --publish 8080:8000 busybox:1");
+    cluster.ok("service create -d --name web --publish 8080:8000 busybox:1");
     let page = eventually("the service responds", || {
-        lab.get("worker-1", 8080, "/index.html")
+        cluster.get("worker-1", 8080, "/index.html")
     });
     assert_eq!(page, "made by another tool\n");
 
-    lab.ok("service create -d --name says --restart-condition none --entrypoint /say busybox:1");
+    cluster.ok("service create -d --name says --restart-condition none --entrypoint /say busybox:1");
     eventually("the log shows that the task ran", || {
-        let log = lab.ok("service logs says");
+        let log = cluster.ok("service logs says");
         log.contains("hello from sh as 65532").then_some(()).ok_or(log)
     });
 
     if installed("skopeo") {
-        let tar = lab.directory().join("copied.tar");
+        let tar = cluster.directory().join("copied.tar");
         let copy = [
             "copy",
             "--insecure-policy",
@@ -41,11 +41,11 @@ fn image_from_another_tool_runs() {
         run(Command::new("skopeo")
             .args(copy)
             .arg(to)
-            .env("TMPDIR", lab.directory()));
-        lab.ok(&format!("image load {}", tar.display()));
-        lab.ok("service update --image busybox:2 web");
+            .env("TMPDIR", cluster.directory()));
+        cluster.ok(&format!("image load {}", tar.display()));
+        cluster.ok("service update --image busybox:2 web");
         assert_eq!(
-            lab.get("worker-1", 8080, "/index.html").as_deref(),
+            cluster.get("worker-1", 8080, "/index.html").as_deref(),
             Ok("made by another tool\n")
         );
     }

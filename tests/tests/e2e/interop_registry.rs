@@ -66,13 +66,13 @@ fn image_is_pulled_from_private_registry() {
     if !may_run() || !PROGRAMS.iter().all(|program| installed(program)) {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    let address = format!("{}.200:5000", lab.network());
-    let directory = lab.directory().join("registry");
+    let cluster = TestCluster::up(3, 1);
+    let address = format!("{}.200:5000", cluster.network());
+    let directory = cluster.directory().join("registry");
     fs::create_dir(&directory).expect("create the registry directory");
     let _registry = registry(&directory, &address);
-    let layout = lab.directory().join("layout");
-    build(lab.directory(), &layout);
+    let layout = cluster.directory().join("layout");
+    build(cluster.directory(), &layout);
     // The registry uses TLS, so a plaintext request gets status 400.
     eventually("the registry responds", || {
         get(&address, "/v2/").or_else(|response| match response.contains("400") {
@@ -90,42 +90,51 @@ fn image_is_pulled_from_private_registry() {
         &from,
         &to,
     ];
-    run(Command::new("skopeo").args(push).env("TMPDIR", lab.directory()));
+    run(Command::new("skopeo")
+        .args(push)
+        .env("TMPDIR", cluster.directory()));
 
     let image = format!("{address}/shop/web:1");
     let ca = directory.join("ca.pem");
     let login = format!("registry login {address} -u me --ca {}", ca.display());
-    lab.run(&format!("image pull {image}"))
+    cluster
+        .run(&format!("image pull {image}"))
         .assert_error(1, "BH-E0070")
         .assert_contains("--ca FILE");
-    lab.run_with_input(&login, b"wrong\n").assert_error(8, "BH-E0071");
-    lab.run_with_input(&login, b"secret\n").success();
-    lab.ok(&format!(
+    cluster
+        .run_with_input(&login, b"wrong\n")
+        .assert_error(8, "BH-E0071");
+    cluster.run_with_input(&login, b"secret\n").success();
+    cluster.ok(&format!(
         "service create -d --name web --publish 8080:8000 {image}"
     ));
     let page = eventually("the service responds", || {
-        lab.get("worker-1", 8080, "/index.html")
+        cluster.get("worker-1", 8080, "/index.html")
     });
     assert_eq!(page, "made by another tool\n");
     // Push the image under another name. Its digest must not change.
     let copy = format!("{address}/shop/copy:2");
-    let pushed = lab.ok(&format!("image push {image} {copy}"));
-    let digest = |name: &str| text(&lab.json(&format!("image inspect {name}"))[0], "digest");
+    let pushed = cluster.ok(&format!("image push {image} {copy}"));
+    let digest = |name: &str| text(&cluster.json(&format!("image inspect {name}"))[0], "digest");
     assert_eq!(pushed.trim(), format!("{copy}@{}", digest(&image)));
-    lab.ok(&format!("image pull {copy}"));
+    cluster.ok(&format!("image pull {copy}"));
     assert_eq!(digest(&copy), digest(&image));
-    lab.ok("image prune -y");
-    assert_eq!(lab.list("image ls").len(), 1, "only the image in use remains");
-    let listing = lab.ok("registry ls --format json") + &lab.ok("secret ls --format json");
+    cluster.ok("image prune -y");
+    assert_eq!(cluster.list("image ls").len(), 1, "only the image in use remains");
+    let listing = cluster.ok("registry ls --format json") + &cluster.ok("secret ls --format json");
     assert!(
         listing.contains("registry-login-") && !listing.contains("secret\\n"),
         "{listing}"
     );
-    let secret = &lab.list("secret ls")[0];
+    let secret = &cluster.list("secret ls")[0];
     let named = bulkhead_tests::text(secret, "name");
-    lab.run(&format!("secret rm {named}"))
+    cluster
+        .run(&format!("secret rm {named}"))
         .assert_error(1, "BH-E0064")
         .assert_contains("the login for registry");
-    lab.ok(&format!("registry logout {address}"));
-    assert!(lab.list("secret ls").is_empty(), "logout removes the password");
+    cluster.ok(&format!("registry logout {address}"));
+    assert!(
+        cluster.list("secret ls").is_empty(),
+        "logout removes the password"
+    );
 }

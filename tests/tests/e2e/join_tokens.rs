@@ -10,42 +10,45 @@ fn invalid_join_token_is_rejected_with_a_reason() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let joiner = SpawnedManager::manager(&lab, "joiner");
-    let lab = JoinTokens {
-        lab: &lab,
+    let cluster = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
+    let tokens = JoinTokens {
+        cluster: &cluster,
         joiner: &joiner,
     };
-    let nodes = lab.lab.ok("node ls -q");
+    let nodes = cluster.ok("node ls -q");
 
-    let join_token = lab.create("--role operator");
+    let join_token = tokens.create("--role operator");
     for (mistyped, code) in [
         (join_token[..join_token.len() - 3].to_owned(), "BH-E0080"),
         (join_token.replace("BULKHEAD", "BULLHEAD"), "BH-E0080"),
         (with_other_secret(&join_token), "BH-E0081"),
         (with_other_digest(&join_token), "BH-E0085"),
     ] {
-        lab.operator(&mistyped).assert_error(8, code);
+        tokens.operator(&mistyped).assert_error(8, code);
     }
-    lab.as_manager(&lab.create("--role worker"))
+    tokens
+        .as_manager(&tokens.create("--role worker"))
         .assert_error(8, "BH-E0084");
-    lab.operator(&lab.create("--role manager"))
+    tokens
+        .operator(&tokens.create("--role manager"))
         .assert_error(8, "BH-E0084");
 
     // None of the failed attempts consumed the token.
-    lab.operator(&join_token).success();
-    lab.lab.ok("context rm -y by-token");
-    lab.operator(&join_token).assert_error(8, "BH-E0083");
+    tokens.operator(&join_token).success();
+    cluster.ok("context rm -y by-token");
+    tokens.operator(&join_token).assert_error(8, "BH-E0083");
 
-    let revoked = lab.created("--role operator");
-    lab.lab
-        .ok(&format!("cluster join-token revoke {}", text(&revoked, "id")));
-    lab.operator(&text(&revoked, "token")).assert_error(8, "BH-E0081");
-    expired_token_is_rejected(&lab);
+    let revoked = tokens.created("--role operator");
+    cluster.ok(&format!("cluster join-token revoke {}", text(&revoked, "id")));
+    tokens
+        .operator(&text(&revoked, "token"))
+        .assert_error(8, "BH-E0081");
+    expired_token_is_rejected(&tokens);
 
-    assert_eq!(lab.lab.ok("node ls -q"), nodes, "no node joined");
-    let log = format!("{}{}", lab.lab.log("manager-1"), joiner.log());
-    let secrets = lab.secrets();
+    assert_eq!(cluster.ok("node ls -q"), nodes, "no node joined");
+    let log = format!("{}{}", cluster.log("manager-1"), joiner.log());
+    let secrets = tokens.secrets();
     assert!(secrets.len() == 5, "{}", secrets.len());
     assert!(
         !secrets.iter().any(|secret| log.contains(secret)),
@@ -59,19 +62,19 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let stranger = SpawnedManager::manager(&lab, "stranger");
-    let address = format!("{}.201:7443", lab.network());
+    let cluster = TestCluster::up(1, 0);
+    let stranger = SpawnedManager::manager(&cluster, "stranger");
+    let address = format!("{}.201:7443", cluster.network());
     let socket = stranger.socket();
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "cluster init --context other --socket {} --listen {address} --advertise {address} --name stranger",
         socket.display()
     ));
-    lab.ok("context use dev");
+    cluster.ok("context use dev");
 
-    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
     let ours = JoinTokens {
-        lab: &lab,
+        cluster: &cluster,
         joiner: &joiner,
     };
     let join_token = ours.create("--role operator");
@@ -85,9 +88,11 @@ fn foreign_cluster_gets_no_token_and_its_operator_no_access() {
     ours.operator(&join_token).success();
 
     // The other cluster's operator gets no information from ours.
-    let managers = lab.directory().join("config/bulkhead/contexts/other/managers");
-    std::fs::write(&managers, format!("{}:7443\n", lab.address("manager-1"))).expect("write the context");
-    let refused = lab.run("--context other node ls");
+    let managers = cluster
+        .directory()
+        .join("config/bulkhead/contexts/other/managers");
+    std::fs::write(&managers, format!("{}:7443\n", cluster.address("manager-1"))).expect("write the context");
+    let refused = cluster.run("--context other node ls");
     assert!([8, 9].contains(&refused.code), "{}", refused.describe());
     assert!(!refused.out.contains("manager-1"), "{}", refused.describe());
 }
@@ -97,55 +102,55 @@ fn pending_approval_survives_restarts() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let cluster = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
     let ours = JoinTokens {
-        lab: &lab,
+        cluster: &cluster,
         joiner: &joiner,
     };
     let join_token = ours.create("--role manager --approve --for-node second --uses 1");
     std::thread::scope(|scope| {
         let joining = scope.spawn(|| ours.as_manager(&join_token));
-        let waiting = until_waiting(&lab, "second");
+        let waiting = until_waiting(&cluster, "second");
         let key = text(&waiting, "key_id");
         // Both sides show the same key ID.
-        lab.run("node ls").assert_contains(&key);
+        cluster.run("node ls").assert_contains(&key);
         eventually("the joining manager reports that it awaits approval", || {
-            let status = lab.run(&format!("health --socket {}", joiner.socket().display()));
+            let status = cluster.run(&format!("health --socket {}", joiner.socket().display()));
             let reported = status.err.contains("node approve second") && status.err.contains(&key);
             reported.then_some(()).ok_or(status.describe())
         });
-        lab.run("node reject nobody").assert_error(3, "BH-E0060");
-        lab.ok("node reject second");
+        cluster.run("node reject nobody").assert_error(3, "BH-E0060");
+        cluster.ok("node reject second");
         let refused = joining.join().expect("a thread");
         refused
             .assert_error(8, "BH-E0095")
             .assert_contains("waiting for 'bulkhead node approve second'");
     });
-    assert_eq!(lab.list("node ls").len(), 1, "no node joined");
+    assert_eq!(cluster.list("node ls").len(), 1, "no node joined");
 
     let join_token = ours.create("--role manager --approve");
     std::thread::scope(|scope| {
         let joining = scope.spawn(|| ours.as_manager(&join_token));
-        let waiting = lab.list("node ls --filter state=waiting");
+        let waiting = cluster.list("node ls --filter state=waiting");
         assert!(waiting.len() < 2, "{waiting:?}");
-        let name = text(&until_waiting(&lab, ""), "name");
+        let name = text(&until_waiting(&cluster, ""), "name");
         // Both sides persist the pending join.
-        lab.ok("dev kill manager-1 --agent-only");
-        let before = until_waiting(&lab, &name);
-        joiner.restart(&lab);
+        cluster.ok("dev kill manager-1 --agent-only");
+        let before = until_waiting(&cluster, &name);
+        joiner.restart(&cluster);
         joining.join().expect("a thread");
         assert_eq!(
-            text(&until_waiting(&lab, &name), "key_id"),
+            text(&until_waiting(&cluster, &name), "key_id"),
             text(&before, "key_id")
         );
-        lab.ok(&format!("node approve {name}"));
+        cluster.ok(&format!("node approve {name}"));
         eventually("the new manager is ready", || {
-            let nodes = lab.list(&format!("node ls --filter name={name} --filter state=ready"));
+            let nodes = cluster.list(&format!("node ls --filter name={name} --filter state=ready"));
             (nodes.len() == 1).then_some(()).ok_or_else(|| joiner.log())
         });
         assert!(
-            !lab.directory().join("joiner/joining").exists(),
+            !cluster.directory().join("joiner/joining").exists(),
             "the pending join state is removed"
         );
     });
@@ -156,10 +161,13 @@ fn token_argument_is_accepted_and_scrubbed() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let join_token = text(&lab.json("cluster join-token create --role operator"), "token");
-    let address = format!("{}:7443", lab.address("manager-1"));
-    let output = lab.run(&format!(
+    let cluster = TestCluster::up(1, 0);
+    let join_token = text(
+        &cluster.json("cluster join-token create --role operator"),
+        "token",
+    );
+    let address = format!("{}:7443", cluster.address("manager-1"));
+    let output = cluster.run(&format!(
         "operator join --context by-line --name eve {address} --token {join_token}"
     ));
     assert!(
@@ -168,25 +176,25 @@ fn token_argument_is_accepted_and_scrubbed() {
         output.describe()
     );
     assert_token_not_echoed(output, &join_token).success();
-    lab.ok("context use dev");
+    cluster.ok("context use dev");
 
     // A join that awaits approval runs long enough to inspect its command line.
-    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
     let join_token = text(
-        &lab.json("cluster join-token create --role manager --approve"),
+        &cluster.json("cluster join-token create --role manager --approve"),
         "token",
     );
-    let own = format!("{}.202:7443", lab.network());
+    let own = format!("{}.202:7443", cluster.network());
     let line = format!(
         "cluster join --socket {} --token {join_token} --listen {own} --advertise {own} {address}",
         joiner.socket().display()
     );
-    let mut child = lab
+    let mut child = cluster
         .command(&line)
         .stderr(std::process::Stdio::null())
         .spawn()
         .expect("it starts");
-    until_waiting(&lab, "");
+    until_waiting(&cluster, "");
     let cmdline = std::fs::read(format!("/proc/{}/cmdline", child.id())).expect("it runs");
     let cmdline = String::from_utf8_lossy(&cmdline).replace('\0', " ");
     child.kill().expect("it runs");
@@ -202,17 +210,21 @@ fn revoke_all_works_and_guessing_blocks_no_valid_token() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 0);
-    let joiner = SpawnedManager::manager(&lab, "joiner");
+    let cluster = TestCluster::up(1, 0);
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
     let ours = JoinTokens {
-        lab: &lab,
+        cluster: &cluster,
         joiner: &joiner,
     };
     let join_tokens = [(); 3].map(|()| ours.create("--role operator"));
-    lab.run("cluster join-token revoke --all")
+    cluster
+        .run("cluster join-token revoke --all")
         .assert_error(2, "BH-E0130");
-    assert_eq!(lab.ok("cluster join-token revoke --all -y").lines().count(), 3);
-    assert!(lab.list("cluster join-token ls").is_empty());
+    assert_eq!(
+        cluster.ok("cluster join-token revoke --all -y").lines().count(),
+        3
+    );
+    assert!(cluster.list("cluster join-token ls").is_empty());
     for join_token in &join_tokens {
         ours.operator(join_token).assert_error(8, "BH-E0081");
     }
@@ -225,9 +237,9 @@ fn revoke_all_works_and_guessing_blocks_no_valid_token() {
 }
 
 /// Waits for the single node that awaits approval, and returns it. It must have `name`, unless that is empty.
-fn until_waiting(lab: &TestCluster, name: &str) -> Value {
+fn until_waiting(cluster: &TestCluster, name: &str) -> Value {
     eventually("a node awaits approval", || {
-        let waiting = lab.list("node ls --filter state=waiting");
+        let waiting = cluster.list("node ls --filter state=waiting");
         match waiting.as_slice() {
             [one] if name.is_empty() || text(one, "name") == name => Ok(one.clone()),
             other => Err(format!("{other:?}")),
@@ -237,7 +249,7 @@ fn until_waiting(lab: &TestCluster, name: &str) -> Value {
 
 /// A fixture that creates join tokens and uses them as an operator or with a joining manager.
 struct JoinTokens<'a> {
-    lab: &'a TestCluster,
+    cluster: &'a TestCluster,
     joiner: &'a SpawnedManager,
 }
 
@@ -248,7 +260,7 @@ impl JoinTokens<'_> {
 
     /// Creates a join token, and returns it with its ID and expiry.
     fn created(&self, flags: &str) -> Value {
-        let created = self.lab.json(&format!("cluster join-token create {flags}"));
+        let created = self.cluster.json(&format!("cluster join-token create {flags}"));
         let join_token = text(&created, "token");
         let kept = format!(
             "{}{join_token}\n",
@@ -259,7 +271,7 @@ impl JoinTokens<'_> {
     }
 
     fn all(&self) -> PathBuf {
-        self.lab.directory().join("tokens")
+        self.cluster.directory().join("tokens")
     }
 
     /// Returns the secret part of every token created so far.
@@ -271,7 +283,7 @@ impl JoinTokens<'_> {
     }
 
     fn operator(&self, join_token: &str) -> CommandOutput {
-        self.operator_at(join_token, &format!("{}:7443", self.lab.address("manager-1")))
+        self.operator_at(join_token, &format!("{}:7443", self.cluster.address("manager-1")))
     }
 
     fn operator_at(&self, join_token: &str, address: &str) -> CommandOutput {
@@ -280,28 +292,28 @@ impl JoinTokens<'_> {
             "operator join --context by-token --name eve --token-file {} {address}",
             file.display()
         );
-        let output = self.lab.run(&line);
-        self.lab.ok("context use dev");
+        let output = self.cluster.run(&line);
+        self.cluster.ok("context use dev");
         assert_token_not_echoed(output, join_token)
     }
 
     fn as_manager(&self, join_token: &str) -> CommandOutput {
-        self.as_manager_at(join_token, &format!("{}:7443", self.lab.address("manager-1")))
+        self.as_manager_at(join_token, &format!("{}:7443", self.cluster.address("manager-1")))
     }
 
     fn as_manager_at(&self, join_token: &str, address: &str) -> CommandOutput {
-        let own = format!("{}.202:7443", self.lab.network());
+        let own = format!("{}.202:7443", self.cluster.network());
         let (socket, file) = (self.joiner.socket(), self.file(join_token));
         let line = format!(
             "cluster join --socket {} --token-file {} --listen {own} --advertise {own} {address}",
             socket.display(),
             file.display()
         );
-        assert_token_not_echoed(self.lab.run(&line), join_token)
+        assert_token_not_echoed(self.cluster.run(&line), join_token)
     }
 
     fn file(&self, join_token: &str) -> PathBuf {
-        let path: &Path = self.lab.directory();
+        let path: &Path = self.cluster.directory();
         let path = path.join("token");
         std::fs::write(&path, join_token).expect("write the token file");
         path

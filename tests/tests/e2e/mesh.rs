@@ -13,24 +13,24 @@ use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, t
 use crate::openssl::openssl;
 
 /// Has a replica of `web` send an HTTP request to `target`, and returns the result.
-fn call(lab: &TestCluster, target: &str) -> String {
-    query_web(lab, &format!("/call/{target}"))
+fn call(cluster: &TestCluster, target: &str) -> String {
+    query_web(cluster, &format!("/call/{target}"))
 }
 
 /// Like [`call`], with a UDP datagram.
-fn send_udp(lab: &TestCluster, target: &str) -> String {
-    query_web(lab, &format!("/say/{target}"))
+fn send_udp(cluster: &TestCluster, target: &str) -> String {
+    query_web(cluster, &format!("/say/{target}"))
 }
 
-fn query_web(lab: &TestCluster, path: &str) -> String {
-    let node = text(&lab.list("service ps web")[0], "node");
-    let response = lab.get(&node, 8080, path);
+fn query_web(cluster: &TestCluster, path: &str) -> String {
+    let node = text(&cluster.list("service ps web")[0], "node");
+    let response = cluster.get(&node, 8080, path);
     response.map_or_else(|error| error, |body| body.trim().to_owned())
 }
 
-fn wait_for_response(lab: &TestCluster, target: &str, expected: &str) {
+fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
     eventually(&format!("{target} responds with '{expected}'"), || {
-        let response = call(lab, target);
+        let response = call(cluster, target);
         (response == expected).then_some(()).ok_or(response)
     });
 }
@@ -40,30 +40,30 @@ fn connections_require_upstream_permission() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
-    let ids: Vec<String> = lab
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    let ids: Vec<String> = cluster
         .list("node ls")
         .iter()
         .filter(|node| text(node, "role") == "worker")
         .map(|node| text(node, "id"))
         .collect();
     // Create the client first: names must resolve before their services run.
-    lab.ok(&format!(
+    cluster.ok(&format!(
         "service create -d --name web --publish 8080:80 --upstream near,far:80,shut,nobody --constraint node.id=={} web:1",
         ids[0]
     ));
-    lab.until_running("web", 1);
-    assert_eq!(call(&lab, "near:80/health"), "connection refused");
+    cluster.until_running("web", 1);
+    assert_eq!(call(&cluster, "near:80/health"), "connection refused");
     for (name, node, lets) in [("near", 0, "web"), ("far", 1, "web"), ("shut", 1, "other")] {
-        lab.ok(&format!(
+        cluster.ok(&format!(
             "service create -d --name {name} --allow-from {lets} --constraint node.id=={} web:1",
             ids[node]
         ));
-        lab.until_running(name, 1);
+        cluster.until_running(name, 1);
     }
-    wait_for_response(&lab, "near:80/health", "ok");
-    wait_for_response(&lab, "far:80/health", "ok");
+    wait_for_response(&cluster, "near:80/health", "ok");
+    wait_for_response(&cluster, "far:80/health", "ok");
     for (target, why) in [
         ("far:81/health", "a port that the client did not declare"),
         ("near:81/health", "a port without a listener"),
@@ -71,37 +71,37 @@ fn connections_require_upstream_permission() {
         ("nobody:80/health", "a service that does not exist"),
         ("10.72.9.9:80/health", "an unassigned address"),
     ] {
-        let response = call(&lab, target);
+        let response = call(&cluster, target);
         assert!(
             response == "connection refused" || response == "connection reset",
             "{why}: {response}"
         );
     }
     // The upstream application sees the client's own address.
-    let (near, far) = (call(&lab, "near:80/caller"), call(&lab, "far:80/caller"));
+    let (near, far) = (call(&cluster, "near:80/caller"), call(&cluster, "far:80/caller"));
     assert!(near == far && near.starts_with("10."), "{near} and {far}");
     for target in ["near:80/hi", "far:80/hi"] {
-        assert_eq!(send_udp(&lab, target), format!("hi from {near}"), "{target}");
+        assert_eq!(send_udp(&cluster, target), format!("hi from {near}"), "{target}");
     }
     // IPv6 behaves the same. The address is the AAAA record of `far`.
-    let twin = query_web(&lab, "/ask/far");
+    let twin = query_web(&cluster, "/ask/far");
     assert!(twin.starts_with("fd62:756c:6b68::"), "{twin}");
-    assert_eq!(call(&lab, &format!("{twin}:80/caller")), near);
+    assert_eq!(call(&cluster, &format!("{twin}:80/caller")), near);
     assert_eq!(
-        send_udp(&lab, &format!("{twin}:80/hi")),
+        send_udp(&cluster, &format!("{twin}:80/hi")),
         format!("hi from {near}")
     );
-    let other = call(&lab, "2001:db8::1:80/health");
+    let other = call(&cluster, "2001:db8::1:80/health");
     assert_eq!(other, "connection refused", "an undeclared external destination");
-    assert_eq!(send_udp(&lab, "shut:80/hi"), "connection refused");
+    assert_eq!(send_udp(&cluster, "shut:80/hi"), "connection refused");
 
     // The policy can change without restarting any task.
-    let before = lab.pids("far");
-    lab.ok("service update -d --allow-from-rm web far");
-    wait_for_response(&lab, "far:80/health", "connection refused");
-    lab.ok("service update -d --allow-from-add web far");
-    wait_for_response(&lab, "far:80/health", "ok");
-    assert_eq!(lab.pids("far"), before);
+    let before = cluster.pids("far");
+    cluster.ok("service update -d --allow-from-rm web far");
+    wait_for_response(&cluster, "far:80/health", "connection refused");
+    cluster.ok("service update -d --allow-from-add web far");
+    wait_for_response(&cluster, "far:80/health", "ok");
+    assert_eq!(cluster.pids("far"), before);
 }
 
 /// `near` runs on the same node as `api`, `far` on another one.
@@ -110,31 +110,31 @@ fn each_request_is_authorized_by_upstream_policy() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
-    lab.ok("service create -d --name api web:1");
-    let node = text(&lab.until_running("api", 1)[0], "node");
-    let nodes = lab.list("node ls");
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name api web:1");
+    let node = text(&cluster.until_running("api", 1)[0], "node");
+    let nodes = cluster.list("node ls");
     let id = nodes
         .iter()
         .find(|entry| text(entry, "name") == node)
         .map(|entry| text(entry, "id"));
     let id = id.expect("its node is listed");
-    let policy = lab.directory().join("policy.json");
+    let policy = cluster.directory().join("policy.json");
     let permissions = r#"[
         {"permission": {"method": "GET", "resource": "/health"}, "allow": ["near", "far"]},
         {"permission": {"method": "DELETE", "resource": "/user/.*"}, "allow": ["near"]}
     ]"#;
     std::fs::write(&policy, permissions).expect("a file");
-    lab.ok(&format!("policy set api {}", policy.display()));
+    cluster.ok(&format!("policy set api {}", policy.display()));
     for (name, port, same) in [("near", 8080, "=="), ("far", 8081, "!=")] {
-        lab.ok(&format!(
+        cluster.ok(&format!(
             "service create -d --name {name} --publish {port}:80 --upstream api,db --constraint node.id{same}{id} web:1"
         ));
-        lab.until_running(name, 1);
+        cluster.until_running(name, 1);
     }
     let heard = |port, method: &str, target: &str| {
-        let answer = lab.request(method, &node, port, &format!("/call/{target}"));
+        let answer = cluster.request(method, &node, port, &format!("/call/{target}"));
         answer.map_or_else(|error| error, |answer| answer.trim().to_owned())
     };
     let until = |port, method: &str, path: &str, expected: &str| {
@@ -159,9 +159,9 @@ fn each_request_is_authorized_by_upstream_policy() {
     ] {
         until(port, method, path, expected);
     }
-    assert_eq!(lab.run("policy why far api DELETE /user/7").code, 8);
-    assert_eq!(lab.run("policy why near api DELETE /user/7").code, 0);
-    assert!(lab.ok("service explain far").contains("to GET /health only"));
+    assert_eq!(cluster.run("policy why far api DELETE /user/7").code, 8);
+    assert_eq!(cluster.run("policy why near api DELETE /user/7").code, 0);
+    assert!(cluster.ok("service explain far").contains("to GET /health only"));
 
     // Denials appear in the traffic statistics, including connections that never left the task.
     assert_eq!(heard(8080, "GET", "203.0.113.5:443"), "connection refused");
@@ -172,7 +172,7 @@ fn each_request_is_authorized_by_upstream_policy() {
         });
         found.map(|row| (row["passed"].as_u64(), row["refused"].as_u64()))
     };
-    let calls = lab.list("traffic");
+    let calls = cluster.list("traffic");
     assert_eq!(
         of(&calls, "far", "api", "DELETE /user/*"),
         Some((Some(0), Some(1))),
@@ -190,16 +190,16 @@ fn each_request_is_authorized_by_upstream_policy() {
     );
 
     // Audit mode denies nothing, and the suggested policy allows all observed traffic.
-    lab.ok("policy set api --audit");
+    cluster.ok("policy set api --audit");
     until(8081, "DELETE", "/user/7", "nothing here");
-    let suggested = lab.ok("policy suggest api");
+    let suggested = cluster.ok("policy suggest api");
     assert!(
         suggested.contains(
             r#"{"permission":{"method":"DELETE","resource":"/user/[^/]+"},"allow":["far","near"]}"#
         ),
         "{suggested}"
     );
-    lab.ok("policy rm api");
+    cluster.ok("policy rm api");
     until(8081, "GET", "/health", "connection refused");
 }
 
@@ -208,10 +208,10 @@ fn published_port_responds_on_every_worker() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
-    lab.ok("service create -d --name web --publish 8080:80 --publish 5300-5301:80-81/udp web:1");
-    let node = text(&lab.until_running("web", 1)[0], "node");
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web --publish 8080:80 --publish 5300-5301:80-81/udp web:1");
+    let node = text(&cluster.until_running("web", 1)[0], "node");
     let other = if node == "worker-1" {
         "worker-2"
     } else {
@@ -219,7 +219,7 @@ fn published_port_responds_on_every_worker() {
     };
     let answers = |node: &str, path: &str, expected: &str| {
         eventually(&format!("{node} responds with '{expected}'"), || {
-            let response = lab.get(node, 8080, path)?;
+            let response = cluster.get(node, 8080, path)?;
             (response.trim() == expected).then_some(()).ok_or(response)
         });
     };
@@ -228,7 +228,7 @@ fn published_port_responds_on_every_worker() {
     // An ingress client never appears as 127.0.0.1, which applications may trust. Other client addresses are
     // tested from another machine.
     for node in ["worker-1", "worker-2"] {
-        let client_address = lab.get(node, 8080, "/caller").expect("an answer");
+        let client_address = cluster.get(node, 8080, "/caller").expect("an answer");
         assert!(client_address.starts_with("10."), "{client_address}");
     }
 
@@ -237,14 +237,16 @@ fn published_port_responds_on_every_worker() {
         socket
             .set_read_timeout(Some(Duration::from_secs(5)))
             .expect("a time");
-        socket.connect((&*lab.address(node), 5300)).expect("an address");
+        socket
+            .connect((&*cluster.address(node), 5300))
+            .expect("an address");
         socket.send(b"hi").expect("sent");
         let mut response = [0; 64];
         let length = socket.recv(&mut response).expect("an answer");
         assert!(response[..length].starts_with(b"hi from 10."), "{node}");
     }
 
-    let taken = lab.run("service create -d --name shop --publish 8080:80 web:1");
+    let taken = cluster.run("service create -d --name shop --publish 8080:80 web:1");
     assert!(
         taken
             .describe()
@@ -254,13 +256,13 @@ fn published_port_responds_on_every_worker() {
     );
 
     // A rolling update drops no request, on any node.
-    lab.ok("service update --replicas 3 web");
-    lab.ok("service update -d --env-add A=1 web");
-    let updated = || lab.ok("service inspect web").contains("completed");
+    cluster.ok("service update --replicas 3 web");
+    cluster.ok("service update -d --env-add A=1 web");
+    let updated = || cluster.ok("service inspect web").contains("completed");
     let mut sent = 0;
     while !updated() || sent < 100 {
         for node in ["worker-1", "worker-2"] {
-            let response = lab.get(node, 8080, "/health");
+            let response = cluster.get(node, 8080, "/health");
             assert_eq!(
                 response.as_deref().map(str::trim),
                 Ok("ok"),
@@ -270,24 +272,24 @@ fn published_port_responds_on_every_worker() {
         }
     }
     // The proxy keeps running without the worker daemon, and is restarted if it exits.
-    let proxy = lab.pid(other, "bulkhead-proxy");
-    lab.ok(&format!("dev kill --agent-only {other}"));
+    let proxy = cluster.pid(other, "bulkhead-proxy");
+    cluster.ok(&format!("dev kill --agent-only {other}"));
     for _ in 0..50 {
-        let response = lab.get(other, 8080, "/health");
+        let response = cluster.get(other, 8080, "/health");
         assert_eq!(response.as_deref().map(str::trim), Ok("ok"));
     }
-    lab.until(other, "ready");
-    assert_eq!(lab.pid(other, "bulkhead-proxy"), proxy);
+    cluster.until(other, "ready");
+    assert_eq!(cluster.pid(other, "bulkhead-proxy"), proxy);
     kill(Pid::from_raw(proxy), Signal::SIGKILL).expect("the proxy of this test");
     answers(other, "/health", "ok");
-    assert_ne!(lab.pid(other, "bulkhead-proxy"), proxy);
+    assert_ne!(cluster.pid(other, "bulkhead-proxy"), proxy);
 
-    proxy_terminates_tls(&lab);
+    proxy_terminates_tls(&cluster);
 
-    lab.ok("service update --replicas 0 web");
+    cluster.ok("service update --replicas 0 web");
     for node in ["worker-1", "worker-2"] {
         eventually("the port closes with the last replica", || {
-            let response = lab.get(node, 8080, "/health").err().unwrap_or_default();
+            let response = cluster.get(node, 8080, "/health").err().unwrap_or_default();
             response.contains("refused").then_some(()).ok_or(response)
         });
     }
@@ -295,8 +297,8 @@ fn published_port_responds_on_every_worker() {
 
 /// Checks that every node terminates TLS with the site's certificate for an ordinary client, and that the
 /// application receives plaintext.
-fn proxy_terminates_tls(lab: &TestCluster) {
-    let path = |name: &str| lab.directory().join(name).display().to_string();
+fn proxy_terminates_tls(cluster: &TestCluster) {
+    let path = |name: &str| cluster.directory().join(name).display().to_string();
     let (certificate, key, site) = (path("site.crt"), path("site.key"), path("site.pem"));
     let generated = openssl(&[
         "req",
@@ -316,10 +318,10 @@ fn proxy_terminates_tls(lab: &TestCluster) {
     assert_eq!(generated.code, 0, "{}", generated.describe());
     let read = |path: &str| std::fs::read_to_string(path).expect("openssl created the file");
     std::fs::write(&site, read(&certificate) + &read(&key)).expect("a file");
-    lab.ok(&format!("secret create site {site}"));
-    lab.ok("service update --publish-add 8443:80 --secret-add site,tls=8443 web");
+    cluster.ok(&format!("secret create site {site}"));
+    cluster.ok("service update --publish-add 8443:80 --secret-add site,tls=8443 web");
     let request_over_tls = |node: &str| {
-        let address = format!("{}:8443", lab.address(node));
+        let address = format!("{}:8443", cluster.address(node));
         let words = [
             "s_client",
             "-quiet",
@@ -345,12 +347,12 @@ fn proxy_terminates_tls(lab: &TestCluster) {
         eventually(&format!("{node} serves the site over TLS"), || {
             request_over_tls(node)
         });
-        let plain = lab.get(node, 8443, "/health");
+        let plain = cluster.get(node, 8443, "/health");
         assert!(plain.is_err(), "the TLS port must not serve plaintext: {plain:?}");
     }
     // A replica that is shutting down keeps its certificate until it has stopped.
-    lab.ok("service update -d --env-add B=2 web");
-    let updated = || lab.ok("service inspect web").contains("completed");
+    cluster.ok("service update -d --env-add B=2 web");
+    let updated = || cluster.ok("service inspect web").contains("completed");
     let mut sent = 0;
     while !updated() || sent < 20 {
         for node in nodes {
@@ -368,9 +370,9 @@ struct ExternalHost {
 }
 
 impl ExternalHost {
-    fn create(lab: &TestCluster) -> Self {
+    fn create(cluster: &TestCluster) -> Self {
         // The N of the cluster's network 127.N.0, which is unique to this cluster.
-        let number = lab.network().split('.').nth(1).expect("a number").to_owned();
+        let number = cluster.network().split('.').nth(1).expect("a number").to_owned();
         let ip = |line: &str| {
             let done = Command::new("ip").args(line.split(' ')).status().expect("ip");
             assert!(done.success(), "ip {line}");
@@ -420,17 +422,17 @@ fn egress_is_limited_to_declared_destinations() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 1);
-    lab.pack("web:1");
-    let host = ExternalHost::create(&lab);
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let host = ExternalHost::create(&cluster);
     let at = &host.address;
-    let own = lab.address("worker-1");
-    lab.ok(&format!(
+    let own = cluster.address("worker-1");
+    cluster.ok(&format!(
         "service create -d --name web --publish 8080:80 --egress {at}:80,*:81 web:1"
     ));
-    lab.until_running("web", 1);
-    wait_for_response(&lab, &format!("{at}:80/health"), "ok");
-    assert!(send_udp(&lab, &format!("{at}:80/hi")).starts_with("hi from 198.18."));
+    cluster.until_running("web", 1);
+    wait_for_response(&cluster, &format!("{at}:80/health"), "ok");
+    assert!(send_udp(&cluster, &format!("{at}:80/hi")).starts_with("hi from 198.18."));
     for (to, why) in [
         (format!("{at}:443/"), "an undeclared port"),
         (format!("{at}:81/"), "a port without a listener"),
@@ -438,12 +440,12 @@ fn egress_is_limited_to_declared_destinations() {
         ("169.254.169.254:81/".to_owned(), "the cloud metadata service"),
         ("localhost:8080/".to_owned(), "the task's own loopback"),
     ] {
-        let response = call(&lab, &to);
+        let response = call(&cluster, &to);
         assert!(
             response == "connection refused" || response == "connection reset",
             "{why}: {response}"
         );
     }
-    lab.ok(&format!("service update --egress-rm {at}:80 web"));
-    wait_for_response(&lab, &format!("{at}:80/health"), "connection refused");
+    cluster.ok(&format!("service update --egress-rm {at}:80 web"));
+    wait_for_response(&cluster, &format!("{at}:80/health"), "connection refused");
 }

@@ -23,42 +23,42 @@ fn traffic_is_tls_1_3_and_rpcs_are_limited_by_role() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 1);
-    rpcs_are_limited_by_role(&lab);
+    let cluster = TestCluster::up(1, 1);
+    rpcs_are_limited_by_role(&cluster);
     if installed("openssl") {
-        openssl_sees_tls_1_3_and_the_profile(&lab);
+        openssl_sees_tls_1_3_and_the_profile(&cluster);
     }
 }
 
-fn manager_address(lab: &TestCluster) -> String {
-    format!("{}:7443", lab.address("manager-1"))
+fn manager_address(cluster: &TestCluster) -> String {
+    format!("{}:7443", cluster.address("manager-1"))
 }
 
-fn openssl_sees_tls_1_3_and_the_profile(lab: &TestCluster) {
-    let worker = key_file(lab, &lab.data("worker-1").join("worker/node.key"));
-    let manager = key_file(lab, &lab.data("manager-1").join("keys"));
+fn openssl_sees_tls_1_3_and_the_profile(cluster: &TestCluster) {
+    let worker = key_file(cluster, &cluster.data("worker-1").join("worker/node.key"));
+    let manager = key_file(cluster, &cluster.data("manager-1").join("keys"));
     let roots = worker.credentials.bundle.ders();
-    let root = pem(lab, "root.pem", "CERTIFICATE", &roots[0]);
+    let root = pem(cluster, "root.pem", "CERTIFICATE", &roots[0]);
     let certificate = pem(
-        lab,
+        cluster,
         "worker.pem",
         "CERTIFICATE",
         worker.credentials.certificate.der(),
     );
     let key = pem(
-        lab,
+        cluster,
         "worker-key.pem",
         "PRIVATE KEY",
         worker.credentials.key.pkcs8(),
     );
-    let (address, cluster) = (manager_address(lab), manager.subject().cluster);
+    let (address, cluster_id) = (manager_address(cluster), manager.subject().cluster);
 
     let client = |arguments: &[&str]| {
         let mut command = Command::new("openssl");
         command
             .args(["s_client", "-connect", &address, "-alpn", "h2"])
             .args(["-CAfile", &root, "-verify_return_error"])
-            .args(["-verify_hostname", &format!("manager.{cluster}")])
+            .args(["-verify_hostname", &format!("manager.{cluster_id}")])
             .args(arguments);
         CommandOutput::run(&mut command, b"Q\n")
     };
@@ -79,28 +79,34 @@ fn openssl_sees_tls_1_3_and_the_profile(lab: &TestCluster) {
     assert_ne!(other_name.code, 0, "{}", other_name.describe());
 
     let leaf = pem(
-        lab,
+        cluster,
         "manager.pem",
         "CERTIFICATE",
         manager.credentials.certificate.der(),
     );
     x509(&leaf)
         .assert_contains(&format!(
-            "O = {cluster}, OU = manager, CN = {}",
+            "O = {cluster_id}, OU = manager, CN = {}",
             manager.subject().node
         ))
-        .assert_contains(&format!("URI:spiffe://{cluster}/node/{}", manager.subject().node))
-        .assert_contains(&format!("DNS:manager.{cluster}"))
+        .assert_contains(&format!(
+            "URI:spiffe://{cluster_id}/node/{}",
+            manager.subject().node
+        ))
+        .assert_contains(&format!("DNS:manager.{cluster_id}"))
         .assert_contains("TLS Web Server Authentication")
         .assert_contains("TLS Web Client Authentication")
         .assert_contains("NIST CURVE: P-256")
         .assert_contains("CA:FALSE");
     let seen = x509(&certificate)
         .assert_contains(&format!(
-            "O = {cluster}, OU = worker, CN = {}",
+            "O = {cluster_id}, OU = worker, CN = {}",
             worker.subject().node
         ))
-        .assert_contains(&format!("URI:spiffe://{cluster}/node/{}", worker.subject().node))
+        .assert_contains(&format!(
+            "URI:spiffe://{cluster_id}/node/{}",
+            worker.subject().node
+        ))
         .assert_contains("TLS Web Client Authentication");
     assert!(
         !seen.out.contains("Server Authentication") && !seen.out.contains("DNS:"),
@@ -122,13 +128,13 @@ enum Outcome {
     Denied,
 }
 
-fn rpcs_are_limited_by_role(lab: &TestCluster) {
+fn rpcs_are_limited_by_role(cluster: &TestCluster) {
     use Outcome::{Denied, Served};
-    let of = |path: &Path| key_file(lab, path).credentials;
-    let worker = of(&lab.data("worker-1").join("worker/node.key"));
-    let manager = of(&lab.data("manager-1").join("keys"));
-    let operator = of(&lab.directory().join("config/bulkhead/contexts/dev/key"));
-    let address = manager_address(lab);
+    let of = |path: &Path| key_file(cluster, path).credentials;
+    let worker = of(&cluster.data("worker-1").join("worker/node.key"));
+    let manager = of(&cluster.data("manager-1").join("keys"));
+    let operator = of(&cluster.directory().join("config/bulkhead/contexts/dev/key"));
+    let address = manager_address(cluster);
     let as_node = |credentials: &std::sync::Arc<Credentials>| {
         let identity = Identity::new(credentials.clone()).expect("the key matches the certificate");
         tls::channel(&identity, &address, ExpectedServer::AnyManager).expect("an address")

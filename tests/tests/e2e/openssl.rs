@@ -18,8 +18,8 @@ pub(crate) fn openssl(words: &[&str]) -> CommandOutput {
 }
 
 /// Loads a daemon's key file, through a copy that the test owns.
-pub(crate) fn key_file(lab: &TestCluster, path: &Path) -> KeyFile {
-    let copy = lab.directory().join("copied.key");
+pub(crate) fn key_file(cluster: &TestCluster, path: &Path) -> KeyFile {
+    let copy = cluster.directory().join("copied.key");
     std::fs::copy(path, &copy).expect("root can read the key file");
     let file = KeyFile::load(&copy).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     std::fs::remove_file(&copy).expect("remove the copy");
@@ -27,17 +27,17 @@ pub(crate) fn key_file(lab: &TestCluster, path: &Path) -> KeyFile {
 }
 
 /// Loads a node's key file.
-pub(crate) fn key_file_of(lab: &TestCluster, node: &str) -> KeyFile {
+pub(crate) fn key_file_of(cluster: &TestCluster, node: &str) -> KeyFile {
     let file = match node.starts_with("manager") {
         true => "keys",
         false => "worker/node.key",
     };
-    key_file(lab, &lab.data(node).join(file))
+    key_file(cluster, &cluster.data(node).join(file))
 }
 
 /// Writes DER data to a PEM file and returns its path.
-pub(crate) fn pem(lab: &TestCluster, name: &str, label: &str, der: &[u8]) -> String {
-    let path: PathBuf = lab.directory().join(name);
+pub(crate) fn pem(cluster: &TestCluster, name: &str, label: &str, der: &[u8]) -> String {
+    let path: PathBuf = cluster.directory().join(name);
     let body = data_encoding::BASE64.encode(der);
     let lines: Vec<&str> = body
         .as_bytes()
@@ -61,13 +61,13 @@ pub(crate) fn x509(path: &str) -> CommandOutput {
 
 /// Saves the certificates that a manager presents for an ALPN protocol. Returns the paths of the leaf and of
 /// the intermediate, if any.
-pub(crate) fn presented(lab: &TestCluster, manager: &str, protocol: &str) -> (String, Option<String>) {
-    let address = format!("{}:7443", lab.address(manager));
+pub(crate) fn presented(cluster: &TestCluster, manager: &str, protocol: &str) -> (String, Option<String>) {
+    let address = format!("{}:7443", cluster.address(manager));
     let output = openssl(&["s_client", "-connect", &address, "-alpn", protocol, "-showcerts"]);
     let (begin, end) = ("-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----");
     let mut paths = output.out.split(begin).skip(1).enumerate().map(|(at, rest)| {
         let body = rest.split(end).next().expect("a whole certificate");
-        let path = lab.directory().join(format!("{manager}-{protocol}-{at}.pem"));
+        let path = cluster.directory().join(format!("{manager}-{protocol}-{at}.pem"));
         std::fs::write(&path, format!("{begin}{body}{end}\n")).expect("write the PEM file");
         path.display().to_string()
     });

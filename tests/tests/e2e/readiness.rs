@@ -34,14 +34,14 @@ fn node_whose_sandbox_fails_is_not_ready_and_receives_no_task() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
-    lab.ok("dev kill worker-1");
-    let obstacle = ReadOnlyMount::new(lab.data("worker-1").join("launcher/sandbox.check"));
-    lab.ok("dev start worker-1");
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("dev kill worker-1");
+    let obstacle = ReadOnlyMount::new(cluster.data("worker-1").join("launcher/sandbox.check"));
+    cluster.ok("dev start worker-1");
     let expect_state = |state: &str| {
         eventually("the node has the expected state", || {
-            let node = lab.json("node inspect worker-1")[0].clone();
+            let node = cluster.json("node inspect worker-1")[0].clone();
             if node["state"] == state {
                 Ok(node)
             } else {
@@ -52,16 +52,16 @@ fn node_whose_sandbox_fails_is_not_ready_and_receives_no_task() {
 
     let node = expect_state("not-ready");
     assert!(node.to_string().contains("data directory"), "{node}");
-    lab.ok("service create --name web --replicas 2 web:1");
-    let tasks = lab.until_running("web", 2);
+    cluster.ok("service create --name web --replicas 2 web:1");
+    let tasks = cluster.until_running("web", 2);
     assert!(
         tasks.iter().all(|task| text(task, "node") == "worker-2"),
         "{tasks:?}"
     );
-    assert_eq!(lab.list("service ps web").len(), 2);
+    assert_eq!(cluster.list("service ps web").len(), 2);
 
-    lab.ok("dev kill worker-1");
+    cluster.ok("dev kill worker-1");
     drop(obstacle);
-    lab.ok("dev start worker-1");
+    cluster.ok("dev start worker-1");
     expect_state("ready");
 }

@@ -20,25 +20,29 @@ fn offline_manager_rejects_manager_removed_meanwhile() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(4, 0);
-    let leader = lab.leader();
-    let others: Vec<String> = lab.nodes().into_iter().filter(|node| *node != leader).collect();
+    let cluster = TestCluster::up(4, 0);
+    let leader = cluster.leader();
+    let others: Vec<String> = cluster
+        .nodes()
+        .into_iter()
+        .filter(|node| *node != leader)
+        .collect();
     let [removed, away, stays] = others.as_slice() else {
         panic!("{others:?}");
     };
-    let (stolen, visited) = (key_file_of(&lab, removed), key_file_of(&lab, away));
-    lab.ok(&format!("dev kill {away}"));
-    let socket = lab.socket(&leader);
+    let (stolen, visited) = (key_file_of(&cluster, removed), key_file_of(&cluster, away));
+    cluster.ok(&format!("dev kill {away}"));
+    let socket = cluster.socket(&leader);
     eventually("the manager is removed", || {
-        let gone = lab.run(&format!(
+        let gone = cluster.run(&format!(
             "node rm -y --force {removed} --socket {}",
             socket.display()
         ));
         (gone.code == 0).then_some(()).ok_or_else(|| gone.describe())
     });
-    lab.ok(&format!("dev kill {removed}"));
+    cluster.ok(&format!("dev kill {removed}"));
 
-    let address = format!("{}:7443", lab.address(away));
+    let address = format!("{}:7443", cluster.address(away));
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let outcomes = std::thread::scope(|scope| {
         // Probe continuously from before the restart until the manager is ready, without backoff.
@@ -46,15 +50,15 @@ fn offline_manager_rejects_manager_removed_meanwhile() {
             let mut outcomes = BTreeSet::new();
             while !outcomes.contains("its state") {
                 outcomes.extend(runtime.block_on(send_raft_message(&address, &stolen, &visited)));
-                if lab.status(away)["state"] == "ready" {
+                if cluster.status(away)["state"] == "ready" {
                     outcomes.extend(runtime.block_on(send_raft_message(&address, &stolen, &visited)));
                     outcomes.insert("its state");
                 }
             }
             outcomes
         });
-        lab.ok(&format!("dev start {away}"));
-        lab.until(away, "ready");
+        cluster.ok(&format!("dev start {away}"));
+        cluster.until(away, "ready");
         visits.join().expect("a thread")
     });
     assert_eq!(
@@ -63,7 +67,11 @@ fn offline_manager_rejects_manager_removed_meanwhile() {
         "the removed manager must always be denied"
     );
     // Control: the same message from a current member is processed.
-    let control = runtime.block_on(send_raft_message(&address, &key_file_of(&lab, stays), &visited));
+    let control = runtime.block_on(send_raft_message(
+        &address,
+        &key_file_of(&cluster, stays),
+        &visited,
+    ));
     assert_eq!(control, Some("heard"));
 }
 
@@ -74,10 +82,10 @@ async fn send_raft_message(address: &str, keys: &KeyFile, to: &KeyFile) -> Optio
     let identity = Identity::new(keys.credentials.clone()).expect("the key matches the certificate");
     let expected_peer = ExpectedServer::Manager(to.subject().node, PinnedKeys::from_fn(|_, _| true));
     let channel = tls::channel(&identity, address, expected_peer).expect("an address");
-    let cluster: ClusterId = keys.subject().cluster;
+    let cluster_id: ClusterId = keys.subject().cluster;
     let message = RaftMessage {
         payload: b"no vote".as_slice().into(),
-        cluster_id: cluster.to_wire(),
+        cluster_id: cluster_id.to_wire(),
         epoch: member(to).epoch,
         from: member(keys).member.0,
         to: member(to).member.0,

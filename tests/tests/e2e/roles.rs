@@ -10,19 +10,20 @@ fn roles_change_and_no_write_fails() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::with_standbys(3, 0, 1);
-    assert_eq!(voters(&lab), names(["manager-1", "manager-2", "manager-3"]));
-    lab.run("node ls --filter role=standby")
+    let cluster = TestCluster::with_standbys(3, 0, 1);
+    assert_eq!(voters(&cluster), names(["manager-1", "manager-2", "manager-3"]));
+    cluster
+        .run("node ls --filter role=standby")
         .assert_contains("standby-1");
     let stop = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {
-        let writing = scope.spawn(|| write_until(&lab, &stop));
-        promoted_and_demoted(&lab);
+        let writing = scope.spawn(|| write_until(&cluster, &stop));
+        promoted_and_demoted(&cluster);
         stop.store(true, Ordering::Relaxed);
         writing.join().expect("a thread")
     });
     assert!(!written.is_empty());
-    let kept: BTreeSet<String> = lab
+    let kept: BTreeSet<String> = cluster
         .list("secret ls")
         .iter()
         .map(|secret| text(secret, "name"))
@@ -30,22 +31,24 @@ fn roles_change_and_no_write_fails() {
     assert_eq!(kept, written, "every acknowledged write exists");
 }
 
-fn promoted_and_demoted(lab: &TestCluster) {
-    lab.ok("node promote standby-1");
-    lab.until("standby-1", "ready");
-    assert_eq!(voters(lab).len(), 4);
-    lab.run("cluster status")
+fn promoted_and_demoted(cluster: &TestCluster) {
+    cluster.ok("node promote standby-1");
+    cluster.until("standby-1", "ready");
+    assert_eq!(voters(cluster).len(), 4);
+    cluster
+        .run("cluster status")
         .assert_contains("4 managers: a quorum is 3");
 
     // A leader transfers leadership before its demotion.
-    let leader = lab.leader();
-    lab.run(&format!("node demote {leader} --clean"))
+    let leader = cluster.leader();
+    cluster
+        .run(&format!("node demote {leader} --clean"))
         .assert_contains("no keys are rotated: the machine is trusted");
-    assert!(!voters(lab).contains(&leader));
-    assert_eq!(role(lab, &leader), "standby");
-    assert_ne!(lab.leader(), leader);
-    lab.until(&leader, "ready");
-    let data = lab.data(&leader);
+    assert!(!voters(cluster).contains(&leader));
+    assert_eq!(role(cluster, &leader), "standby");
+    assert_ne!(cluster.leader(), leader);
+    cluster.until(&leader, "ready");
+    let data = cluster.data(&leader);
     assert!(data.join("keys").exists() && !data.join("keys.standby").exists());
     assert!(
         !data.join("raft").exists() && !data.join("images").exists(),
@@ -54,14 +57,14 @@ fn promoted_and_demoted(lab: &TestCluster) {
 
     // A standby does not serve the manager API.
     let socket = data.join("manager.sock");
-    let refused = lab.run(&format!("--socket {} secret ls", socket.display()));
+    let refused = cluster.run(&format!("--socket {} secret ls", socket.display()));
     assert_ne!(refused.code, 0, "{}", refused.describe());
 
     // After promotion, it rejoins with a new member ID.
-    let before = members(lab);
-    lab.ok(&format!("node promote {leader}"));
-    lab.until(&leader, "ready");
-    assert!(members(lab).iter().max() > before.iter().max());
+    let before = members(cluster);
+    cluster.ok(&format!("node promote {leader}"));
+    cluster.until(&leader, "ready");
+    assert!(members(cluster).iter().max() > before.iter().max());
 }
 
 #[test]
@@ -69,21 +72,23 @@ fn demotion_preserves_quorum_and_promotion_waits_for_standby() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::with_standbys(2, 1, 1);
-    lab.run("cluster status")
+    let cluster = TestCluster::with_standbys(2, 1, 1);
+    cluster
+        .run("cluster status")
         .assert_contains("2 managers: a quorum is 2, so the failure of either one stops the cluster");
-    lab.run("node promote worker-1")
+    cluster
+        .run("node promote worker-1")
         .assert_error(2, "BH-E0066")
         .assert_contains("--ssh");
-    lab.run("node demote worker-1").assert_error(2, "BH-E0066");
-    lab.run("node demote standby-1").success();
+    cluster.run("node demote worker-1").assert_error(2, "BH-E0066");
+    cluster.run("node demote standby-1").success();
 
     // An offline standby learns of its promotion when it restarts.
-    lab.ok("dev kill standby-1");
-    lab.ok("node promote standby-1 --detach");
-    lab.ok("dev start standby-1");
+    cluster.ok("dev kill standby-1");
+    cluster.ok("node promote standby-1 --detach");
+    cluster.ok("dev start standby-1");
     eventually("the standby is a voter", || {
-        let voters = voters(&lab);
+        let voters = voters(&cluster);
         voters
             .contains("standby-1")
             .then_some(())
@@ -91,54 +96,56 @@ fn demotion_preserves_quorum_and_promotion_waits_for_standby() {
     });
 
     // Only two of three managers respond, so neither can be demoted.
-    lab.ok("dev kill standby-1");
-    until_listed(&lab, "standby-1", "down");
-    lab.run("node demote manager-2")
+    cluster.ok("dev kill standby-1");
+    until_listed(&cluster, "standby-1", "down");
+    cluster
+        .run("node demote manager-2")
         .assert_error(1, "BH-E0068")
         .assert_contains("only 1 of the 2 remaining managers are reachable; a quorum needs 2");
-    lab.run("node demote standby-1")
+    cluster
+        .run("node demote standby-1")
         .assert_error(1, "BH-E0104")
         .assert_contains("node rm --force standby-1");
-    assert_eq!(role(&lab, "manager-2"), "manager");
-    lab.ok("dev start standby-1");
-    until_listed(&lab, "standby-1", "ready");
-    lab.ok("node demote manager-2 --clean");
-    let socket = lab.socket("manager-2");
-    lab.ok(&format!("cluster leave -y --socket {}", socket.display()));
+    assert_eq!(role(&cluster, "manager-2"), "manager");
+    cluster.ok("dev start standby-1");
+    until_listed(&cluster, "standby-1", "ready");
+    cluster.ok("node demote manager-2 --clean");
+    let socket = cluster.socket("manager-2");
+    cluster.ok(&format!("cluster leave -y --socket {}", socket.display()));
     eventually("the node is no longer listed", || {
-        let listed = lab.list("node ls --filter name=manager-2");
+        let listed = cluster.list("node ls --filter name=manager-2");
         listed.is_empty().then_some(()).ok_or(format!("{listed:?}"))
     });
 }
 
-fn until_listed(lab: &TestCluster, node: &str, state: &str) {
+fn until_listed(cluster: &TestCluster, node: &str, state: &str) {
     eventually(&format!("{node} is listed as {state}"), || {
-        let found = lab.list(&format!("node ls --filter name={node}"));
+        let found = cluster.list(&format!("node ls --filter name={node}"));
         let is = found.first().is_some_and(|entry| entry["state"] == state);
         is.then_some(()).ok_or(format!("{found:?}"))
     });
 }
 
 /// Creates secrets until `stop` is set. Every write must succeed.
-fn write_until(lab: &TestCluster, stop: &AtomicBool) -> BTreeSet<String> {
+fn write_until(cluster: &TestCluster, stop: &AtomicBool) -> BTreeSet<String> {
     let mut written = BTreeSet::new();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("s{}", written.len());
-        lab.secret(&name, b"value");
+        cluster.secret(&name, b"value");
         written.insert(name);
     }
     written
 }
 
-fn voters(lab: &TestCluster) -> BTreeSet<String> {
-    let status = lab.json("cluster status");
+fn voters(cluster: &TestCluster) -> BTreeSet<String> {
+    let status = cluster.json("cluster status");
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let voting = members.iter().filter(|member| member["voter"] == true);
     voting.map(|member| text(member, "name")).collect()
 }
 
-fn members(lab: &TestCluster) -> BTreeSet<u64> {
-    let status = lab.json("cluster status");
+fn members(cluster: &TestCluster) -> BTreeSet<u64> {
+    let status = cluster.json("cluster status");
     let members = status["members"].as_array().cloned().unwrap_or_default();
     members
         .iter()
@@ -146,8 +153,8 @@ fn members(lab: &TestCluster) -> BTreeSet<u64> {
         .collect()
 }
 
-fn role(lab: &TestCluster, node: &str) -> String {
-    let found = lab.list(&format!("node ls --filter name={node}"));
+fn role(cluster: &TestCluster, node: &str) -> String {
+    let found = cluster.list(&format!("node ls --filter name={node}"));
     text(found.first().expect("it is listed"), "role")
 }
 

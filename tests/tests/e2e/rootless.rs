@@ -10,35 +10,35 @@ fn rootless_cluster_works_and_reports_its_limits() {
     if !may_run() || !installed("newuidmap") {
         return;
     }
-    let lab = TestCluster::up_rootless(1, 2);
-    lab.pack("web:1");
-    lab.secret("password", b"correct horse");
-    lab.ok("service create --name web --secret password --volume data:/data --publish 8080:80 web:1");
-    let node = bulkhead_tests::text(&lab.list("service ps web")[0], "node");
+    let cluster = TestCluster::up_rootless(1, 2);
+    cluster.pack("web:1");
+    cluster.secret("password", b"correct horse");
+    cluster.ok("service create --name web --secret password --volume data:/data --publish 8080:80 web:1");
+    let node = bulkhead_tests::text(&cluster.list("service ps web")[0], "node");
     assert_eq!(
-        lab.get(&node, 8080, "/secret/password"),
+        cluster.get(&node, 8080, "/secret/password"),
         Ok("correct horse".into())
     );
-    lab.ok("exec web -- /bin/bulkhead-probe keep /data one");
+    cluster.ok("exec web -- /bin/bulkhead-probe keep /data one");
 
     // After the launcher is killed, its successor adopts the task and can exec into it.
-    let before = lab.pids("web");
-    let launcher = lab.pid(&node, "bulkhead-launcher");
+    let before = cluster.pids("web");
+    let launcher = cluster.pid(&node, "bulkhead-launcher");
     kill(Pid::from_raw(launcher), Signal::SIGKILL).expect("root can kill the launcher");
     eventually("the task is adopted", || {
-        let output = lab.run("exec web -- /bin/bulkhead-probe keep /data two");
+        let output = cluster.run("exec web -- /bin/bulkhead-probe keep /data two");
         let kept = output.out.contains("one two");
         kept.then_some(()).ok_or_else(|| output.describe())
     });
-    assert_eq!(lab.pids("web"), before);
+    assert_eq!(cluster.pids("web"), before);
 
     // Kill the node with all its tasks.
-    lab.ok(&format!("dev kill {node}"));
+    cluster.ok(&format!("dev kill {node}"));
     let pid = before.values().next().expect("one task");
     assert!(!std::path::Path::new(&format!("/proc/{pid}/root/bin")).exists());
-    lab.ok(&format!("dev start {node}"));
+    cluster.ok(&format!("dev start {node}"));
     eventually("the volume's data survives", || {
-        let output = lab.run("exec web -- /bin/bulkhead-probe keep /data three");
+        let output = cluster.run("exec web -- /bin/bulkhead-probe keep /data three");
         let kept = output.out.contains("one two three");
         kept.then_some(()).ok_or_else(|| output.describe())
     });
@@ -50,8 +50,8 @@ fn rootless_cluster_works_and_reports_its_limits() {
         ),
         ("--limit-memory 64m", "the node cannot enforce a memory limit"),
     ] {
-        let refused = lab.run(&format!("service create --name asks {flags} web:1"));
+        let refused = cluster.run(&format!("service create --name asks {flags} web:1"));
         refused.assert_error(7, "BH-E0102").assert_contains(why);
-        lab.ok("service rm asks");
+        cluster.ok("service rm asks");
     }
 }

@@ -11,34 +11,34 @@ fn secret_does_not_leak_to_disks_logs_or_other_processes() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 2);
-    keys_are_never_swapped_out(&lab);
-    lab.pack("web:1");
-    lab.ok("node update worker-1 --label-add place=here");
+    let cluster = TestCluster::up(3, 2);
+    keys_are_never_swapped_out(&cluster);
+    cluster.pack("web:1");
+    cluster.ok("node update worker-1 --label-add place=here");
     let value = random_text();
     let needles = Needles::of(value.as_bytes());
-    lab.secret("canary", value.as_bytes());
-    lab.ok("service create -d --name web --secret canary --publish 8080:80 --constraint node.labels.place==here web:1");
-    lab.until_running("web", 1);
+    cluster.secret("canary", value.as_bytes());
+    cluster.ok("service create -d --name web --secret canary --publish 8080:80 --constraint node.labels.place==here web:1");
+    cluster.until_running("web", 1);
     let served = eventually("the task has the secret", || {
-        lab.get("worker-1", 8080, "/secret/canary")
+        cluster.get("worker-1", 8080, "/secret/canary")
     });
     assert_eq!(served, value);
-    assert_no_leak(&lab, &needles);
+    assert_no_leak(&cluster, &needles);
 
     // Repeat with a new leader, and with a manager that reloads its log and the key ring.
-    let leader = lab.leader();
-    lab.ok("dev kill leader");
-    lab.secret("another", b"so that the next leader wrote something");
-    lab.ok(&format!("dev start {leader}"));
-    lab.until_all_ready();
-    assert_no_leak(&lab, &needles);
+    let leader = cluster.leader();
+    cluster.ok("dev kill leader");
+    cluster.secret("another", b"so that the next leader wrote something");
+    cluster.ok(&format!("dev start {leader}"));
+    cluster.until_all_ready();
+    assert_no_leak(&cluster, &needles);
 }
 
 /// Checks that each network-facing daemon has locked memory for its keys.
-fn keys_are_never_swapped_out(lab: &TestCluster) {
+fn keys_are_never_swapped_out(cluster: &TestCluster) {
     for (node, program) in [("manager-1", "bulkhead-manager"), ("worker-1", "bulkhead-worker")] {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", lab.pid(node, program)));
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node, program)));
         let status = status.unwrap_or_else(|e| panic!("{program}: {e}"));
         let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:"));
         assert_ne!(locked.map(str::trim), Some("0 kB"), "{program}");
@@ -54,41 +54,49 @@ fn random_text() -> String {
     data_encoding::BASE32_NOPAD.encode(&bytes)
 }
 
-fn assert_no_leak(lab: &TestCluster, needles: &Needles) {
-    assert_eq!(search_files(lab.directory(), needles), [], "on a disk");
-    for node in lab.nodes() {
-        let path = lab.directory().join("printed");
-        std::fs::write(&path, lab.ok(&format!("dev logs {node}"))).expect("write a scratch file");
-        assert_eq!(search_files(lab.directory(), needles), [], "in the log of {node}");
+fn assert_no_leak(cluster: &TestCluster, needles: &Needles) {
+    assert_eq!(search_files(cluster.directory(), needles), [], "on a disk");
+    for node in cluster.nodes() {
+        let path = cluster.directory().join("printed");
+        std::fs::write(&path, cluster.ok(&format!("dev logs {node}"))).expect("write a scratch file");
+        assert_eq!(
+            search_files(cluster.directory(), needles),
+            [],
+            "in the log of {node}"
+        );
     }
-    let tasks_log = lab.ok("service logs web");
-    std::fs::write(lab.directory().join("printed"), tasks_log).expect("write a scratch file");
-    assert_eq!(search_files(lab.directory(), needles), [], "in the task's log");
+    let tasks_log = cluster.ok("service logs web");
+    std::fs::write(cluster.directory().join("printed"), tasks_log).expect("write a scratch file");
+    assert_eq!(
+        search_files(cluster.directory(), needles),
+        [],
+        "in the task's log"
+    );
 
     // A process that handles the secret may hold it briefly, in a pending response or a connection buffer.
     eventually("no unrelated process holds the secret", || {
-        let found = in_memory(lab, needles);
+        let found = in_memory(cluster, needles);
         found.is_empty().then_some(()).ok_or(format!("{found:#?}"))
     });
 }
 
 /// Searches the memory of the cluster's processes, except for the task and those that deliver the secret to
 /// it.
-fn in_memory(lab: &TestCluster, needles: &Needles) -> Vec<Finding> {
+fn in_memory(cluster: &TestCluster, needles: &Needles) -> Vec<Finding> {
     // Exclude the task's worker, and the manager of its session, whose buffer may still hold the last
     // message. See docs/explanation/threat-model.md.
-    let detail = text(&lab.status("worker-1"), "detail");
-    let dispatches = |node: &&String| node.starts_with("manager") && detail.contains(&lab.address(node));
-    let nodes = lab.nodes();
+    let detail = text(&cluster.status("worker-1"), "detail");
+    let dispatches = |node: &&String| node.starts_with("manager") && detail.contains(&cluster.address(node));
+    let nodes = cluster.nodes();
     let dispatcher = nodes
         .iter()
         .find(dispatches)
         .unwrap_or_else(|| panic!("a session: {detail}"));
     let needs = [
-        lab.pid("worker-1", "bulkhead-worker"),
-        lab.pid(dispatcher, "bulkhead-manager"),
+        cluster.pid("worker-1", "bulkhead-worker"),
+        cluster.pid(dispatcher, "bulkhead-manager"),
     ];
-    let programs: BTreeMap<i32, String> = lab
+    let programs: BTreeMap<i32, String> = cluster
         .processes()
         .into_iter()
         .filter(|pid| !needs.contains(pid))

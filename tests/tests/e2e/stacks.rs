@@ -33,9 +33,9 @@ networks:
 "#;
 
 /// Waits until the shop's `front` service gets the expected response from `target`.
-fn wait_for_response(lab: &TestCluster, target: &str, expected: &str) {
+fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
     eventually(&format!("{target} responds with '{expected}'"), || {
-        let response = lab.get("worker-1", 8080, &format!("/call/{target}"));
+        let response = cluster.get("worker-1", 8080, &format!("/call/{target}"));
         let response = response.unwrap_or_else(|error| error);
         (response.trim() == expected).then_some(()).ok_or(response)
     });
@@ -46,45 +46,46 @@ fn stacks_deploy_atomically_connect_and_roll_back() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 2);
-    lab.pack("web:1");
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
     let write =
-        |name: &str, content: &str| std::fs::write(lab.directory().join(name), content).expect("written");
+        |name: &str, content: &str| std::fs::write(cluster.directory().join(name), content).expect("written");
     write("shop.yml", SHOP);
     write("late.yml", LATE);
     write("key.txt", "one");
 
     // The network is missing, so nothing is deployed.
-    lab.run("stack deploy -c shop.yml shop")
+    cluster
+        .run("stack deploy -c shop.yml shop")
         .assert_error(3, "BH-E0065")
         .assert_contains("meeting");
-    assert_eq!(lab.ok("service ls -q"), "");
-    lab.ok("network create meeting");
-    lab.ok("stack deploy -c shop.yml shop");
-    lab.ok("stack plan -c shop.yml shop"); // a nonzero exit code would mean pending changes
-    wait_for_response(&lab, "api:80/health", "ok");
-    wait_for_response(&lab, "late_stock:80/health", "no such name");
-    lab.ok("stack deploy -c late.yml late");
-    wait_for_response(&lab, "late_stock:80/health", "ok");
-    wait_for_response(&lab, "stock.late:80/health", "ok");
+    assert_eq!(cluster.ok("service ls -q"), "");
+    cluster.ok("network create meeting");
+    cluster.ok("stack deploy -c shop.yml shop");
+    cluster.ok("stack plan -c shop.yml shop"); // a nonzero exit code would mean pending changes
+    wait_for_response(&cluster, "api:80/health", "ok");
+    wait_for_response(&cluster, "late_stock:80/health", "no such name");
+    cluster.ok("stack deploy -c late.yml late");
+    wait_for_response(&cluster, "late_stock:80/health", "ok");
+    wait_for_response(&cluster, "stock.late:80/health", "ok");
 
     // A new secret value replaces the tasks that use the old one, which is then removed.
     let has = |value: &str| {
         eventually(&format!("the secret is '{value}'"), || {
-            let key = lab.get("worker-1", 8080, "/secret/key");
+            let key = cluster.get("worker-1", 8080, "/secret/key");
             let key = key.unwrap_or_else(|error| error);
             (key.trim() == value).then_some(()).ok_or(key)
         });
     };
     has("one");
     write("key.txt", "two");
-    lab.ok("stack deploy -c shop.yml shop");
+    cluster.ok("stack deploy -c shop.yml shop");
     has("two");
     write("key.txt", "three");
-    lab.ok("secret rotate shop_key key.txt");
+    cluster.ok("secret rotate shop_key key.txt");
     has("three");
     eventually("the older values are gone", || {
-        match lab.ok("secret ls -q").lines().count() {
+        match cluster.ok("secret ls -q").lines().count() {
             1 => Ok(()),
             more => Err(format!("{more} secrets")),
         }
@@ -94,11 +95,11 @@ fn stacks_deploy_atomically_connect_and_roll_back() {
         "shop.yml",
         &SHOP.replace(r#", "serve"]"#, r#", "no-such-command"]"#),
     );
-    let answer = lab.run("stack deploy -c shop.yml shop");
+    let answer = cluster.run("stack deploy -c shop.yml shop");
     assert_eq!(answer.code, 6, "{}", answer.describe());
-    wait_for_response(&lab, "api:80/health", "ok");
-    lab.until_running("shop_api", 2);
+    wait_for_response(&cluster, "api:80/health", "ok");
+    cluster.until_running("shop_api", 2);
 
-    lab.ok("stack rm shop late");
-    assert_eq!(lab.ok("service ls -q"), "");
+    cluster.ok("stack rm shop late");
+    assert_eq!(cluster.ok("service ls -q"), "");
 }

@@ -14,11 +14,11 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(3, 1);
-    lab.ok("cluster update --election-timeout 10s --node-timeout 2m");
+    let cluster = TestCluster::up(3, 1);
+    cluster.ok("cluster update --election-timeout 10s --node-timeout 2m");
     for manager in ["manager-1", "manager-2", "manager-3"] {
         eventually("the manager restarts its replica", || {
-            let log = lab.log(manager);
+            let log = cluster.log(manager);
             let (_, after) = log
                 .split_once("to apply the election timeout")
                 .ok_or(log.clone())?;
@@ -28,15 +28,15 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
                 .ok_or(log.clone())
         });
     }
-    lab.until_all_ready();
-    lab.secret("before", b"the cluster has a leader");
-    let status = lab.json("cluster status");
-    let worker = lab.json("node inspect worker-1")[0].clone();
+    cluster.until_all_ready();
+    cluster.secret("before", b"the cluster has a leader");
+    let status = cluster.json("cluster status");
+    let worker = cluster.json("node inspect worker-1")[0].clone();
     let leader = status["leader"].as_str().expect("a leader");
 
     let stalled = [
-        lab.pid(leader, "bulkhead-manager"),
-        lab.pid("worker-1", "bulkhead-worker"),
+        cluster.pid(leader, "bulkhead-manager"),
+        cluster.pid("worker-1", "bulkhead-worker"),
     ];
     for pid in stalled {
         kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("it runs");
@@ -44,10 +44,10 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
         kill(Pid::from_raw(pid), Signal::SIGCONT).expect("it runs");
     }
 
-    lab.secret("after", b"the cluster has the same leader");
-    assert_eq!(lab.json("cluster status")["term"], status["term"]);
+    cluster.secret("after", b"the cluster has the same leader");
+    assert_eq!(cluster.json("cluster status")["term"], status["term"]);
     assert_eq!(
-        lab.json("node inspect worker-1")[0]["state_since"],
+        cluster.json("node inspect worker-1")[0]["state_since"],
         worker["state_since"]
     );
 }
@@ -57,23 +57,23 @@ fn restart_that_exceeds_the_node_timeout_keeps_the_tasks() {
     if !may_run() {
         return;
     }
-    let lab = TestCluster::up(1, 1);
-    lab.ok("cluster update --node-timeout 5s");
-    lab.pack("web:1");
-    lab.ok("service create --name web web:1");
-    let tasks = lab.pids("web");
-    let node = || lab.json("node inspect worker-1")[0].clone();
+    let cluster = TestCluster::up(1, 1);
+    cluster.ok("cluster update --node-timeout 5s");
+    cluster.pack("web:1");
+    cluster.ok("service create --name web web:1");
+    let tasks = cluster.pids("web");
+    let node = || cluster.json("node inspect worker-1")[0].clone();
     let before = node();
 
     // A stopped launcher cannot start the next worker.
-    let launcher = Pid::from_raw(lab.pid("worker-1", "bulkhead-launcher"));
-    let worker = Pid::from_raw(lab.pid("worker-1", "bulkhead-worker"));
+    let launcher = Pid::from_raw(cluster.pid("worker-1", "bulkhead-launcher"));
+    let worker = Pid::from_raw(cluster.pid("worker-1", "bulkhead-worker"));
     kill(launcher, Signal::SIGSTOP).expect("it runs");
     kill(worker, Signal::SIGTERM).expect("it runs");
     std::thread::sleep(Duration::from_secs(7));
     kill(launcher, Signal::SIGCONT).expect("it runs");
 
-    lab.until_all_ready();
+    cluster.until_all_ready();
     assert_eq!(node()["state_since"], before["state_since"]);
-    assert_eq!(lab.pids("web"), tasks);
+    assert_eq!(cluster.pids("web"), tasks);
 }

@@ -31,13 +31,13 @@ struct ProbeResult {
 
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(2_000, 50);
-    let lab = bench.lab().await?;
-    lab.pack_probe(IMAGE).await?;
-    let leader = lab.leader().await?;
-    let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
+    let cluster = bench.cluster().await?;
+    cluster.pack_probe(IMAGE).await?;
+    let leader = cluster.leader().await?;
+    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
     let found = nodes(&mut control).await?;
     let mut at = Vec::new();
-    for worker in &lab.workers {
+    for worker in &cluster.workers {
         let node = found.iter().find(|node| node.name == worker.name);
         let node = node.with_context(|| format!("node {} is not in the cluster", worker.name))?;
         at.push((
@@ -97,8 +97,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         rows.extend(to_rows(&pace, route, goals, count));
     }
     let many = bench.times(connections::CONNECTION_COUNT, 100);
-    let lab = bench.lab().await?;
-    rows.extend(connections::measure(lab, &mut control, &at, many).await?);
+    let cluster = bench.cluster().await?;
+    rows.extend(connections::measure(cluster, &mut control, &at, many).await?);
     for name in ["pace", "near", "far"] {
         remove(&mut control, name).await?;
     }

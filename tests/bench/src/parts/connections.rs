@@ -23,7 +23,7 @@ const MIB: f64 = (1 << 20) as f64;
 /// Measures the proxies' memory for idle connections from `pace` on the first node to `near` (same node) and
 /// `far` (other node).
 pub(super) async fn measure(
-    lab: &TestCluster,
+    cluster: &TestCluster,
     control: &mut Control,
     nodes: &[(String, String)],
     many: usize,
@@ -51,7 +51,7 @@ pub(super) async fn measure(
     watch.wait_for_running(groups.len(), |_| true).await?;
 
     let used = |proxies: usize| -> anyhow::Result<f64> {
-        let workers = lab.workers.iter().take(proxies);
+        let workers = cluster.workers.iter().take(proxies);
         let memory =
             workers.map(|worker| anyhow::Ok(memory(worker.pid_of("bulkhead-proxy")?)?.resident as f64));
         memory.sum()

@@ -108,11 +108,11 @@ async fn run_paced_client(
 
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let length = Duration::from_secs(bench.times(30 * 60, 30) as u64);
-    bench.lab = None;
-    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
-    let leader = lab.leader().await?;
+    bench.cluster = None;
+    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let leader = cluster.leader().await?;
     let names = Arc::default();
-    let senders: Vec<Turnover> = (connect(&lab, leader).await?.into_iter())
+    let senders: Vec<Turnover> = (connect(&cluster, leader).await?.into_iter())
         .map(|secrets| Turnover {
             secrets,
             names: Arc::clone(&names),
@@ -125,8 +125,8 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     };
     round(&senders, load).await?; // warm-up
     let ceiling = round(&senders, load).await?.per_second();
-    let before = term(&lab, leader).await?;
-    let pids = pids(&lab)?;
+    let before = term(&cluster, leader).await?;
+    let pids = pids(&cluster)?;
 
     let rate = ceiling * f64::from(LOAD_PERCENT) / 100.0;
     let period = Duration::from_secs_f64(f64::from(CLIENTS) / rate);
@@ -149,8 +149,11 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         whole.failed += part.failed;
     }
     let took = begun.elapsed();
-    ensure!(self::pids(&lab)? == pids, "a manager exited and was restarted");
-    let changes = term(&lab, lab.leader().await?).await? - before;
+    ensure!(
+        self::pids(&cluster)? == pids,
+        "a manager exited and was restarted"
+    );
+    let changes = term(&cluster, cluster.leader().await?).await? - before;
     let summary = Summary::of_times(&whole.latencies).context("no write")?;
     let per_second = whole.latencies.len() as f64 / took.as_secs_f64();
     Ok(vec![
@@ -178,11 +181,11 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-async fn term(lab: &TestCluster, manager: usize) -> anyhow::Result<u64> {
-    let mut control = lab.operator()?.control(&lab.managers[manager].address)?;
+async fn term(cluster: &TestCluster, manager: usize) -> anyhow::Result<u64> {
+    let mut control = cluster.operator()?.control(&cluster.managers[manager].address)?;
     Ok(status(&mut control).await?.term)
 }
 
-fn pids(lab: &TestCluster) -> anyhow::Result<Vec<u32>> {
-    lab.managers.iter().map(|manager| manager.pid()).collect()
+fn pids(cluster: &TestCluster) -> anyhow::Result<Vec<u32>> {
+    cluster.managers.iter().map(|manager| manager.pid()).collect()
 }

@@ -16,17 +16,17 @@ const TASKS_PER_WORKER: usize = 30;
 /// Measures the time from service creation until simulated workers report all tasks as running.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (count, runs) = (bench.times(FLEET, 30), bench.times(5, 1));
-    bench.lab = None;
-    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
-    let each: Vec<Vec<String>> = lab
+    bench.cluster = None;
+    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let each: Vec<Vec<String>> = cluster
         .managers
         .iter()
         .map(|manager| vec![manager.address.clone()])
         .collect();
-    let fleet = super::fleet(&lab, &each, count).await?;
-    lab.pack_probe(IMAGE).await?;
-    let leader = lab.leader().await?;
-    let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
+    let fleet = super::fleet(&cluster, &each, count).await?;
+    cluster.pack_probe(IMAGE).await?;
+    let leader = cluster.leader().await?;
+    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
     let tasks = fleet.len() * TASKS_PER_WORKER;
     let mut times = Vec::new();
     for _ in 0..runs {

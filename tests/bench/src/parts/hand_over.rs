@@ -28,10 +28,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Measures the longest gap between acknowledged writes at the other managers during the shutdown.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(100, 3);
-    let lab = bench.lab().await?;
+    let cluster = bench.cluster().await?;
     let mut gaps = Vec::new();
     for _ in 0..count {
-        gaps.push(hand_over(lab).await?);
+        gaps.push(hand_over(cluster).await?);
     }
     let summary = Summary::of_times(&gaps).context("at least one run")?;
     Ok(vec![
@@ -48,9 +48,9 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-async fn hand_over(lab: &mut TestCluster) -> anyhow::Result<Duration> {
-    let leader = lab.leader().await?;
-    let others = outage::connect_to_others(lab, leader).await?;
+async fn hand_over(cluster: &mut TestCluster) -> anyhow::Result<Duration> {
+    let leader = cluster.leader().await?;
+    let others = outage::connect_to_others(cluster, leader).await?;
     let over = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|at| {
@@ -59,7 +59,7 @@ async fn hand_over(lab: &mut TestCluster) -> anyhow::Result<Duration> {
         })
         .collect();
     sleep(MARGIN).await;
-    lab.managers[leader].stop().await?;
+    cluster.managers[leader].stop().await?;
     sleep(MARGIN).await;
     over.store(true, Ordering::Relaxed);
     let mut acknowledged = Vec::new();
@@ -68,7 +68,7 @@ async fn hand_over(lab: &mut TestCluster) -> anyhow::Result<Duration> {
     }
     acknowledged.sort_unstable();
     let gap = acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max();
-    outage::restart_node(lab, Role::Manager, leader).await?;
+    outage::restart_node(cluster, Role::Manager, leader).await?;
     gap.context("fewer than two writes were acknowledged")
 }
 

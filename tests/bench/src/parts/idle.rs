@@ -33,14 +33,14 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     } else {
         IDLE_TIME
     };
-    bench.lab = None;
-    let lab = bench.lab().await?;
+    bench.cluster = None;
+    let cluster = bench.cluster().await?;
     let mut managers = Vec::new();
-    for manager in &lab.managers {
+    for manager in &cluster.managers {
         managers.push(manager.pid()?);
     }
     let (mut workers, mut launchers) = (Vec::new(), Vec::new());
-    for worker in &lab.workers {
+    for worker in &cluster.workers {
         workers.push(worker.pid_of("bulkhead-worker")?);
         launchers.push(worker.pid()?);
     }

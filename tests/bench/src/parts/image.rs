@@ -29,37 +29,37 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     bench.end().await;
     let rounds = bench.times(5, 1);
     let (mut ours, mut docker, mut peak) = (Vec::new(), Vec::new(), 0);
-    let lab = TestCluster::up(&bench.place(), 1, 1).await?.0;
+    let cluster = TestCluster::up(&bench.place(), 1, 1).await?.0;
     for round in 0..rounds {
-        let archive = lab.path().join("image.tar");
+        let archive = cluster.path().join("image.tar");
         let name = format!("bench:{round}");
         write(
             &archive,
             &name,
-            &lab.config().binary("bulkhead-probe")?,
+            &cluster.config().binary("bulkhead-probe")?,
             round as u64,
         )?;
-        ours.push(run(&lab, &archive, &name, 1).await?.as_secs_f64());
+        ours.push(run(&cluster, &archive, &name, 1).await?.as_secs_f64());
         docker.extend(docker_load(&archive, &name).await.map(|took| took.as_secs_f64()));
     }
     for pid in [
-        lab.managers[0].pid()?,
-        lab.workers[0].pid()?,
-        lab.workers[0].pid_of("bulkhead-worker")?,
+        cluster.managers[0].pid()?,
+        cluster.workers[0].pid()?,
+        cluster.workers[0].pid_of("bulkhead-worker")?,
     ] {
         peak = peak.max(peak_memory(pid)?);
     }
-    drop(lab);
+    drop(cluster);
 
-    let lab = TestCluster::up(&bench.place(), 1, WORKERS).await?.0;
-    let archive = lab.path().join("image.tar");
+    let cluster = TestCluster::up(&bench.place(), 1, WORKERS).await?.0;
+    let archive = cluster.path().join("image.tar");
     write(
         &archive,
         "bench:all",
-        &lab.config().binary("bulkhead-probe")?,
+        &cluster.config().binary("bulkhead-probe")?,
         1_000,
     )?;
-    let all = run(&lab, &archive, "bench:all", WORKERS.into()).await?;
+    let all = run(&cluster, &archive, "bench:all", WORKERS.into()).await?;
 
     let ours = Summary::of(ours).context("at least one round")?;
     let docker = Summary::of(docker);
@@ -95,11 +95,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Loads the image and waits until `replicas` tasks are running. The scheduler spreads them over the workers.
-async fn run(lab: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
-    let mut control = lab.operator()?.control(&lab.managers[0].address)?;
+async fn run(cluster: &TestCluster, archive: &Path, name: &str, replicas: u32) -> anyhow::Result<Duration> {
+    let mut control = cluster.operator()?.control(&cluster.managers[0].address)?;
     let mut watch = Watch::begin(&mut control).await?;
     let start = Instant::now();
-    lab.bulkhead(&["image", "load", &archive.to_string_lossy()])
+    cluster
+        .bulkhead(&["image", "load", &archive.to_string_lossy()])
         .await?;
     let mut request = service("image", replicas, None)?;
     if let Some(spec) = &mut request.spec {

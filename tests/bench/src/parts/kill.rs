@@ -23,10 +23,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// other two managers in turn, over established connections.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(50, 3);
-    let lab = bench.lab().await?;
+    let cluster = bench.cluster().await?;
     let mut times = Vec::new();
     for _ in 0..count {
-        times.push(kill_leader(lab).await?);
+        times.push(kill_leader(cluster).await?);
     }
     let summary = Summary::of_times(&times).context("at least one run")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
@@ -44,12 +44,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     ])
 }
 
-async fn kill_leader(lab: &mut TestCluster) -> anyhow::Result<Duration> {
-    let leader = lab.leader().await?;
-    let mut others = outage::connect_to_others(lab, leader).await?;
+async fn kill_leader(cluster: &mut TestCluster) -> anyhow::Result<Duration> {
+    let leader = cluster.leader().await?;
+    let mut others = outage::connect_to_others(cluster, leader).await?;
     let write = secret(vec![0xA5; 1_024])?;
     let start = Instant::now();
-    lab.managers[leader].kill()?;
+    cluster.managers[leader].kill()?;
     let mut last = None;
     let took = 'acknowledged: loop {
         for control in &mut others {
@@ -67,6 +67,6 @@ async fn kill_leader(lab: &mut TestCluster) -> anyhow::Result<Duration> {
             );
         }
     };
-    outage::restart_node(lab, Role::Manager, leader).await?;
+    outage::restart_node(cluster, Role::Manager, leader).await?;
     Ok(took)
 }

@@ -31,15 +31,15 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// counts the workers marked down.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
-    bench.lab = None;
-    let (mut lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
-    let leader = lab.leader().await?;
-    let mut fleet = fleet_at_leader(&lab, leader, count).await?;
-    let mut control = outage::connect_to_others(&lab, leader).await?.swap_remove(0);
+    bench.cluster = None;
+    let (mut cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let leader = cluster.leader().await?;
+    let mut fleet = fleet_at_leader(&cluster, leader, count).await?;
+    let mut control = outage::connect_to_others(&cluster, leader).await?.swap_remove(0);
     let (all_back, downs) = watch_downs(&mut control).await?;
     let before: Vec<usize> = fleet.iter().map(SimulatedWorker::session_count).collect();
     let start = Instant::now();
-    lab.managers[leader].kill()?;
+    cluster.managers[leader].kill()?;
     let back = fleet.iter_mut().zip(before).map(|(node, begun)| async move {
         node.wait_for_new_session(begun).await?;
         Ok::<_, anyhow::Error>(start.elapsed())
@@ -67,15 +67,15 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 
 /// Starts workers whose sessions are with the leader.
 async fn fleet_at_leader(
-    lab: &TestCluster,
+    cluster: &TestCluster,
     leader: usize,
     count: usize,
 ) -> anyhow::Result<Vec<SimulatedWorker>> {
-    let address = |at: usize| lab.managers[at].address.clone();
-    let others: Vec<usize> = (0..lab.managers.len()).filter(|at| *at != leader).collect();
+    let address = |at: usize| cluster.managers[at].address.clone();
+    let others: Vec<usize> = (0..cluster.managers.len()).filter(|at| *at != leader).collect();
     let lists = [[others[0], others[1]], [others[1], others[0]]];
     let lists = lists.map(|[next, last]| [leader, next, last].map(address).to_vec());
-    super::fleet(lab, &lists, count).await
+    super::fleet(cluster, &lists, count).await
 }
 
 /// Counts the workers that are marked down, until the sender is dropped.

@@ -23,16 +23,16 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// established connection and the node's stream is closed.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(200, 5);
-    let lab = bench.lab().await?;
-    let addresses: Vec<String> = lab
+    let cluster = bench.cluster().await?;
+    let addresses: Vec<String> = cluster
         .managers
         .iter()
         .map(|manager| manager.address.clone())
         .collect();
     let each: Vec<Vec<String>> = addresses.iter().map(|address| vec![address.clone()]).collect();
-    let nodes = super::fleet(lab, &each, count).await?;
-    let leader = lab.leader().await?;
-    let mut control = lab.operator()?.control(&addresses[leader])?;
+    let nodes = super::fleet(cluster, &each, count).await?;
+    let leader = cluster.leader().await?;
+    let mut control = cluster.operator()?.control(&addresses[leader])?;
     let mut times = Vec::new();
     for mut node in nodes {
         let mut probes = Vec::new();

@@ -20,16 +20,16 @@ const FLEET: usize = 1_000;
 /// of the workers dead.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(FLEET, 30);
-    bench.lab = None;
-    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
-    let each: Vec<Vec<String>> = lab
+    bench.cluster = None;
+    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let each: Vec<Vec<String>> = cluster
         .managers
         .iter()
         .map(|manager| vec![manager.address.clone()])
         .collect();
-    let mut fleet = super::fleet(&lab, &each, count).await?;
+    let mut fleet = super::fleet(&cluster, &each, count).await?;
     let renewals = renewals(&fleet).await?;
-    let rotation = rotation(&lab, &mut fleet).await?;
+    let rotation = rotation(&cluster, &mut fleet).await?;
     Ok(vec![renewals, rotation])
 }
 
@@ -63,22 +63,23 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<Row> {
     .with_summary(&summary, Unit::Millis))
 }
 
-async fn rotation(lab: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyhow::Result<Row> {
+async fn rotation(cluster: &TestCluster, fleet: &mut [SimulatedWorker]) -> anyhow::Result<Row> {
     let dead = (fleet.len() / 100).max(1);
     for node in &mut fleet[..dead] {
         node.crash();
     }
     let start = Instant::now();
-    lab.bulkhead(&[
-        "cluster",
-        "ca",
-        "rotate",
-        "--deadline",
-        "2m",
-        "--progress",
-        "none",
-    ])
-    .await?;
+    cluster
+        .bulkhead(&[
+            "cluster",
+            "ca",
+            "rotate",
+            "--deadline",
+            "2m",
+            "--progress",
+            "none",
+        ])
+        .await?;
     let summary = Summary::of(vec![start.elapsed().as_secs_f64()]).context("one run")?;
     Ok(Row {
         what: format!(

@@ -12,12 +12,13 @@ use bulkhead_harness::TestCluster;
 /// own cluster, because the rotation would invalidate the operator certificate that the other benchmarks use.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(10, 2);
-    bench.lab = None;
-    let (lab, _) = TestCluster::up(&bench.place(), 3, 5).await?;
+    bench.cluster = None;
+    let (cluster, _) = TestCluster::up(&bench.place(), 3, 5).await?;
     let mut times = Vec::new();
     for _ in 0..count {
         let start = Instant::now();
-        lab.bulkhead(&["cluster", "ca", "rotate", "--progress", "none"])
+        cluster
+            .bulkhead(&["cluster", "ca", "rotate", "--progress", "none"])
             .await?;
         times.push(start.elapsed().as_secs_f64());
     }

@@ -25,12 +25,12 @@ struct Run {
 /// that node, and three managers commit.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(5, 1);
-    let lab = bench.lab().await?;
-    lab.pack_probe(IMAGE).await?;
-    run(lab, 1).await?;
+    let cluster = bench.cluster().await?;
+    cluster.pack_probe(IMAGE).await?;
+    run(cluster, 1).await?;
     let mut runs = Vec::new();
     for _ in 0..count {
-        runs.push(run(lab, TASKS).await?);
+        runs.push(run(cluster, TASKS).await?);
     }
     let took = Summary::of(runs.iter().map(|run| run.took.as_secs_f64())).context("at least one run")?;
     let per_task = |cpu: Duration| cpu.as_secs_f64() / f64::from(TASKS);
@@ -60,10 +60,10 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     Ok(vec![all.with_summary(&took, Unit::Seconds), each])
 }
 
-async fn run(lab: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
-    let leader = lab.leader().await?;
-    let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
-    let worker = &lab.workers[0];
+async fn run(cluster: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
+    let leader = cluster.leader().await?;
+    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
+    let worker = &cluster.workers[0];
     let found = nodes(&mut control).await?;
     let node = found
         .iter()
@@ -72,7 +72,7 @@ async fn run(lab: &TestCluster, replicas: u32) -> anyhow::Result<Run> {
     let node = NodeId::try_from(node.id.as_slice())?.to_string();
     let request = service("many", replicas, Some(node))?;
     let mut managers = Vec::new();
-    for manager in &lab.managers {
+    for manager in &cluster.managers {
         managers.push(manager.pid()?);
     }
     let mut watch = Watch::begin(&mut control).await?;

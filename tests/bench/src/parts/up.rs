@@ -11,9 +11,9 @@ use bulkhead_harness::TestCluster;
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let mut times = Vec::new();
     for _ in 0..bench.times(10, 2) {
-        bench.lab = None;
-        let (lab, took) = TestCluster::up(&bench.place(), 3, 2).await?;
-        bench.lab = Some(lab);
+        bench.cluster = None;
+        let (cluster, took) = TestCluster::up(&bench.place(), 3, 2).await?;
+        bench.cluster = Some(cluster);
         times.push(took.as_secs_f64());
     }
     let summary = Summary::of(times).context("at least one run")?;

@@ -24,11 +24,11 @@ const LEADER_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// tasks run elsewhere.
 pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let count = bench.times(10, 2);
-    let lab = bench.lab().await?;
-    lab.pack_probe(IMAGE).await?;
+    let cluster = bench.cluster().await?;
+    cluster.pack_probe(IMAGE).await?;
     let (mut times, mut starts) = (Vec::new(), Vec::new());
     for round in 0..count {
-        let (lost, started) = kill_worker(lab, round % 2).await?;
+        let (lost, started) = kill_worker(cluster, round % 2).await?;
         times.push(lost.as_secs_f64());
         starts.push(started);
     }
@@ -57,9 +57,9 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Kills a worker. Returns the downtime of its tasks and the time that it took to restart.
-async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Duration, Duration)> {
-    let leader = lab.leader().await?;
-    let mut control = lab.operator()?.control(&lab.managers[leader].address)?;
+async fn kill_worker(cluster: &mut TestCluster, at: usize) -> anyhow::Result<(Duration, Duration)> {
+    let leader = cluster.leader().await?;
+    let mut control = cluster.operator()?.control(&cluster.managers[leader].address)?;
     control.create_service(service("moves", TASKS, None)?).await?;
     poll_until("all tasks run", Duration::from_secs(60), async || {
         running(&mut control)
@@ -69,7 +69,7 @@ async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Durati
     .await?;
     sleep(LEADER_SETTLE_TIME).await;
 
-    let name = lab.workers[at].name.clone();
+    let name = cluster.workers[at].name.clone();
     let nodes = bulkhead_harness::nodes(&mut control).await?;
     let node = nodes
         .into_iter()
@@ -82,7 +82,7 @@ async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Durati
 
     let mut watch = Watch::begin(&mut control).await?;
     let start = Instant::now();
-    lab.workers[at].kill()?;
+    cluster.workers[at].kill()?;
     watch
         .wait_for_running(lost, |task: &Task| {
             task.node_id != node.id && !known.contains(&task.id)
@@ -90,7 +90,7 @@ async fn kill_worker(lab: &mut TestCluster, at: usize) -> anyhow::Result<(Durati
         .await?;
     let took = start.elapsed();
 
-    let started = outage::restart_node(lab, Role::Worker, at).await?;
+    let started = outage::restart_node(cluster, Role::Worker, at).await?;
     remove(&mut control, "moves").await?;
     Ok((took, started))
 }

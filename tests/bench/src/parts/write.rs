@@ -144,12 +144,12 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let floor_count = bench.times(2_000, 200);
     let directory = bench.options.directory.clone();
     // Use no workers, because their heartbeats would add noise.
-    bench.lab = None;
-    let (lab, _) = TestCluster::up(&bench.place(), 3, 0).await?;
-    let mut leader = lab.leader().await?;
-    let mut connections = connect(&lab, leader).await?;
+    bench.cluster = None;
+    let (cluster, _) = TestCluster::up(&bench.place(), 3, 0).await?;
+    let mut leader = cluster.leader().await?;
+    let mut connections = connect(&cluster, leader).await?;
     let mut servers = Vec::new();
-    for manager in &lab.managers {
+    for manager in &cluster.managers {
         servers.push(manager.pid()?);
     }
 
@@ -174,9 +174,9 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (mut trips, mut flushes) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         for (at, load) in loads.into_iter().enumerate() {
-            let now = lab.leader().await?;
+            let now = cluster.leader().await?;
             if now != leader {
-                (leader, connections) = (now, connect(&lab, now).await?);
+                (leader, connections) = (now, connect(&cluster, now).await?);
             }
             ours[at].round(&connections, load, &servers).await?;
             if let Ok((etcd, clients)) = &peer.etcd {
@@ -202,11 +202,11 @@ fn next_network(subnet: &str) -> anyhow::Result<String> {
 }
 
 /// Opens the connections to the leader.
-pub(super) async fn connect(lab: &TestCluster, leader: usize) -> anyhow::Result<Vec<Secrets>> {
-    let leader = &lab.managers[leader].address;
+pub(super) async fn connect(cluster: &TestCluster, leader: usize) -> anyhow::Result<Vec<Secrets>> {
+    let leader = &cluster.managers[leader].address;
     let mut connections = Vec::with_capacity(CONNECTIONS);
     for _ in 0..CONNECTIONS {
-        let mut control = lab.operator()?.control(leader)?;
+        let mut control = cluster.operator()?.control(leader)?;
         status(&mut control).await?;
         connections.push(Secrets(control));
     }
