@@ -132,9 +132,14 @@ test-hosts: package
 	lintian --fail-on error,warning "$(TARGET_DIR)"/package/*.deb
 	bash tests/guest/hosts.sh "$(TARGET_DIR)/package" $(PHASES)
 
+# Checks the formatting, the dependencies (see deny.toml), clippy's lints and the API documentation. Any warning from clippy or
+# rustdoc is an error.
 lint: setup
+	@bash scripts/setup.sh lint
 	cargo fmt --all --check
-	cargo clippy --locked --workspace --all-targets
+	bash scripts/cargo-deny.sh "$(TARGET_DIR)/cargo-deny" --locked check bans licenses sources
+	cargo clippy --locked --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --workspace
 
 clean:
 	cargo clean

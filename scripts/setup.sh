@@ -2,12 +2,16 @@
 # Installs the build dependencies that a Rust toolchain does not include: libseccomp's static archive and a C compiler.
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
 # for rootless clusters. `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
-# The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`.
+# The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`. `lint` adds rustfmt and clippy.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
 
 command -v cargo >/dev/null || fail "cargo not found: install a stable Rust toolchain with rustup first"
+
+if [ "${1:-}" = lint ] && ! { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; then
+    rustup component add rustfmt clippy || fail "rustfmt or clippy not found: add both to the Rust toolchain"
+fi
 
 missing=()
 command -v cc >/dev/null || missing+=(gcc libc6-dev)
