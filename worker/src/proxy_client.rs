@@ -17,7 +17,7 @@ use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
     DiscoveryResponse, FromProxy, Kind, Membership, ProxyConfig, StatsRequest, ToProxy, TrafficStats,
 };
-use bulkhead_proxy::ipc::{IpcChannel, PortErrors};
+use bulkhead_proxy::{IpcChannel, PortErrors};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;

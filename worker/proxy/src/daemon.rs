@@ -4,11 +4,12 @@
 //! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
 //! termination. It has no node key, no other secrets and no session with a manager.
 
+use crate::handover;
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
-use crate::mesh::forward_proxy::ForwardProxy;
-use crate::mesh::{self, Mesh, handover};
+use crate::mesh::{self, Mesh};
+use crate::outbound::forward_proxy::ForwardProxy;
 use anyhow::{Context as _, bail};
 use bulkhead_launcher_client::{Launcher, LauncherClient};
 use bulkhead_launcher_protocol::connection::Connection;

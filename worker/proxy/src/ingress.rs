@@ -5,11 +5,13 @@
 //! task's network namespace, so the proxy never enters one.
 
 use crate::balancer::{Backend, Balancer};
+use crate::handover::Registration;
+use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
-use crate::mesh::handover::Registration;
-use crate::mesh::inbound::ExternalClient;
-use crate::mesh::route::Origin;
-use crate::mesh::{Mesh, accept_loop, datagrams, routing_table};
+use crate::mesh::{Mesh, accept_loop};
+use crate::outbound::route::Origin;
+use crate::routing_table;
+use crate::udp;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -115,7 +117,7 @@ impl IngressProxy {
         let at = SocketAddr::new(address, port.port());
         let registration = if port.is_udp() {
             let (socket, registration) = self.mesh.listeners.bind_udp(at).await?;
-            let serving = datagrams::serve_published_port(socket, at, served, calls);
+            let serving = udp::serve_published_port(socket, at, served, calls);
             tokio::spawn(async move { closed.run_until_cancelled(serving).await });
             registration
         } else {

@@ -1,10 +1,34 @@
 //! The proxy: the process that carries the traffic of a node's tasks and published ports.
 //!
 //! It runs as its own user and holds the tasks' keys. It does not depend on the worker's crate, so it cannot use the
-//! code that handles the node's key or the tasks' secrets. The worker configures it over [`ipc`].
+//! code that handles the node's key or the tasks' secrets. The worker configures it over an [`IpcChannel`].
+//!
+//! A connection enters through `outbound` (from a local task) or `ingress` (from a published port). If its
+//! destination is on another node, it crosses a `tunnel`. It then reaches the destination task through `inbound`.
+//! `mesh` holds the state that these modules share, and `daemon` applies the worker's configuration to it.
 
+mod address;
 mod balancer;
-pub mod daemon;
+mod daemon;
+mod discovery_api;
+mod dns;
+mod handover;
+mod http;
+mod identity;
+mod inbound;
 mod ingress;
-pub mod ipc;
-pub mod mesh;
+mod ipc;
+mod mesh;
+mod outbound;
+mod routing_table;
+mod stats;
+mod tunnel;
+mod udp;
+mod workload_api;
+
+pub use address::{DNS_SERVER, of_task as task_address};
+pub use daemon::run;
+pub use inbound::connect::{ClientKind, connect};
+pub use ipc::{IpcChannel, PortErrors};
+pub use outbound::forward_proxy::ForwardProxy;
+pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};

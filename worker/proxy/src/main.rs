@@ -3,7 +3,7 @@
 
 use bulkhead_launcher_client::startup;
 use bulkhead_platform::hardening::DaemonKind;
-use bulkhead_proxy::mesh::forward_proxy::ForwardProxy;
+use bulkhead_proxy::ForwardProxy;
 use clap::Parser;
 use std::process::ExitCode;
 
@@ -30,6 +30,6 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
-        Box::pin(bulkhead_proxy::daemon::run(launcher, forward_proxy))
+        Box::pin(bulkhead_proxy::run(launcher, forward_proxy))
     })
 }

@@ -6,27 +6,17 @@
 //! destination node enforces it again. Between nodes, both tasks authenticate with their own certificates.
 //! Ingress traffic from published ports reaches tasks on other nodes through the same tunnels.
 
-pub mod address;
-mod authorize;
-pub(crate) mod datagrams;
-mod discovery_api;
-mod dns;
-mod egress;
-pub mod forward_proxy;
-pub(crate) mod handover;
-mod http;
-mod identities;
-pub mod inbound;
-mod local_task;
-pub(crate) mod route;
-pub mod routing_table;
-mod socket_pool;
-mod stats;
-mod tunnel;
-mod workload_api;
-
 use crate::balancer::Balancer;
+use crate::discovery_api::DiscoveryCache;
+use crate::handover::Listeners;
+use crate::identity::{Identities, SourceTask};
+use crate::inbound::socket_pool::SocketPool;
 use crate::ipc::WorkerClient;
+use crate::outbound::LocalTask;
+use crate::outbound::forward_proxy::ForwardProxy;
+use crate::routing_table::{RoutingTable, Target};
+use crate::stats::TrafficCounters;
+use crate::tunnel;
 use bulkhead_identity::x509::workload;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
 use bulkhead_launcher_protocol::message::{Destination, LauncherErrorCode, Request};
@@ -35,15 +25,7 @@ use bulkhead_platform::sync::lock;
 use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::wire::{ProxyConfig, TrafficStats};
 use bulkhead_proto::{ClusterId, NodeId, TaskId};
-use discovery_api::DiscoveryCache;
-use forward_proxy::ForwardProxy;
 use futures::future::join_all;
-use handover::Listeners;
-use identities::{Identities, SourceTask};
-use local_task::LocalTask;
-use routing_table::{RoutingTable, Target};
-use socket_pool::SocketPool;
-use stats::TrafficCounters;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -67,19 +49,19 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The shared state of one node's service mesh.
 pub(crate) struct Mesh {
-    runtime: LauncherClient,
+    pub(crate) runtime: LauncherClient,
     pub(crate) listeners: Listeners,
-    sockets: SocketPool,
-    identities: Identities,
+    pub(crate) sockets: SocketPool,
+    pub(crate) identities: Identities,
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
-    discovery: DiscoveryCache,
+    pub(crate) discovery: DiscoveryCache,
     /// The key ring generation, which changes when the managers have a new issuer.
     pub(crate) key_ring: watch::Sender<u32>,
     balancers: Mutex<BTreeMap<String, Arc<Mutex<Balancer>>>>,
-    pool: tunnel::TunnelPool,
-    stats: TrafficCounters,
-    forward_proxy: ForwardProxy,
+    pub(crate) pool: tunnel::TunnelPool,
+    pub(crate) stats: TrafficCounters,
+    pub(crate) forward_proxy: ForwardProxy,
 }
 
 impl Mesh {
@@ -88,7 +70,7 @@ impl Mesh {
         runtime: LauncherClient,
         cluster: ClusterId,
         worker: WorkerClient,
-        way_out: ForwardProxy,
+        forward_proxy: ForwardProxy,
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime,
@@ -101,7 +83,7 @@ impl Mesh {
             balancers: Mutex::default(),
             pool: tunnel::TunnelPool::default(),
             stats: TrafficCounters::default(),
-            forward_proxy: way_out,
+            forward_proxy,
         })
     }
 
@@ -120,7 +102,7 @@ impl Mesh {
         self.stats.snapshot()
     }
 
-    fn table(&self) -> Arc<RoutingTable> {
+    pub(crate) fn table(&self) -> Arc<RoutingTable> {
         self.table.borrow().clone()
     }
 
@@ -139,7 +121,7 @@ impl Mesh {
     }
 
     /// Returns the balancer for a target: over all replicas of the service, or over one specific task.
-    fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
+    pub(crate) fn balancer(&self, target: &Target<'_>) -> Arc<Mutex<Balancer>> {
         let Some(only) = target.backend else {
             return self.service_balancer(target.service);
         };
@@ -148,7 +130,7 @@ impl Mesh {
         Arc::new(Mutex::new(balancer))
     }
 
-    fn service_balancer(&self, service: &str) -> Arc<Mutex<Balancer>> {
+    pub(crate) fn service_balancer(&self, service: &str) -> Arc<Mutex<Balancer>> {
         lock(&self.balancers)
             .entry(service.to_owned())
             .or_default()
@@ -215,7 +197,10 @@ pub(crate) async fn run(mesh: Arc<Mesh>, node: NodeId, listen_address: SocketAdd
 
 /// Returns the identities that need a certificate: tasks that open or accept mesh connections, and the node's
 /// ingress identity if published ports route to other nodes.
-fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTask, workload::WorkloadPath> {
+pub(crate) fn required_identities(
+    table: &RoutingTable,
+    node: NodeId,
+) -> BTreeMap<SourceTask, workload::WorkloadPath> {
     let parties = table.local_tasks.iter();
     let proven = parties.filter(|(_, routes)| !routes.upstreams.is_empty() || table.accepts_inbound(routes));
     let tasks = proven.map(|(task, party)| {

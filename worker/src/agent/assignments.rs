@@ -5,7 +5,7 @@ use super::assignment::{Assignment, Image, Layer, MalformedAssignmentError, id};
 use crate::agent::secrets::Secrets;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
-use bulkhead_proxy::mesh::routing_table::{self, Services};
+use bulkhead_proxy::{Services, parse_services};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,7 +131,7 @@ impl Assignments {
             (self.services, self.wire_services) = Default::default();
         }
         if let Some(called) = update.upstreams {
-            (self.services, self.wire_services) = (routing_table::parse_services(&called), called);
+            (self.services, self.wire_services) = (parse_services(&called), called);
         }
         for task in remove {
             self.tasks.remove(&task);

@@ -12,7 +12,7 @@ use bulkhead_launcher_protocol::message::{
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_output::Message as Up;
-use bulkhead_proxy::mesh::routing_table::Services;
+use bulkhead_proxy::Services;
 use rustix::termios::tcsetwinsize;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;

@@ -27,7 +27,7 @@ use bulkhead_platform::sync::send_if_changed;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, DesiredState, VolumesRemoved};
 use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
-use bulkhead_proxy::ipc::PortErrors;
+use bulkhead_proxy::PortErrors;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use operations::{ActionError, ActionOutcome, fetch_blob, send_request, start_task, unpack};

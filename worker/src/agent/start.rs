@@ -8,8 +8,7 @@ use bulkhead_launcher_protocol::message::{
 };
 use bulkhead_proto::template::{self, Placeholder};
 use bulkhead_proto::{limits, wire};
-use bulkhead_proxy::mesh::address;
-use bulkhead_proxy::mesh::routing_table::{DISCOVERY_API, Services, TaskRoutes};
+use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
 use std::path::Path;
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
@@ -82,8 +81,8 @@ fn uses_mesh(assignment: &Assignment, services: &Services) -> bool {
 fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
     let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
     has_network(assignment, services).then(|| Network {
-        address: address::of_task(assignment.task),
-        names_at: address::DNS_SERVER,
+        address: task_address(assignment.task),
+        names_at: DNS_SERVER,
         open: routes.allowed_destinations(services),
         // Names beyond the limit are resolved through the DNS server.
         names: routes.names.into_iter().take(MAX_DESTINATIONS).collect(),

@@ -126,7 +126,7 @@ fn spawn_components(
     let blobs =
         BlobStore::open(&node.config.data.join("images"), BLOB_STORE_CAPACITY).context(DISK_ERROR_CONTEXT)?;
     let fetch = ManagerBlobFetcher::new(member.connected.subscribe());
-    let (port_errors, ports) = watch::channel(bulkhead_proxy::ipc::PortErrors::new());
+    let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
     let agent =
         Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK_ERROR_CONTEXT)?;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::ipc::WorkerClient;
-use crate::mesh::forward_proxy::ForwardProxy;
-use crate::mesh::routing_table::{RoutingTable, TaskRoutes};
+use crate::outbound::forward_proxy::ForwardProxy;
+use crate::routing_table::{RoutingTable, TaskRoutes};
 use bulkhead_launcher_client::Launcher;
 use bulkhead_launcher_protocol::message::{Reply, Request};
 use bulkhead_proto::ClusterId;

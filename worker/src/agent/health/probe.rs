@@ -8,7 +8,7 @@ use bulkhead_launcher_protocol::message::{ExecSpec, ExitCause, Request};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::HttpCheck;
 use bulkhead_proto::wire::exec_output::Message as Up;
-use bulkhead_proxy::mesh::inbound::{ClientKind, connect};
+use bulkhead_proxy::{ClientKind, connect};
 use std::io;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! The routing table: the destinations that each local task may connect to, and the sources that may connect
 //! to it. Each update from the worker replaces the whole table.
 
-use super::address;
+use crate::address;
 use crate::balancer::Backend;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{Destination, MAX_DESTINATIONS};
@@ -29,9 +29,9 @@ pub struct ServiceRoutes {
     /// The services with local tasks that may connect to it.
     pub allowed_sources: BTreeSet<String>,
     /// Its ready tasks, with the mesh addresses of their nodes. Empty if no local task connects to it.
-    pub tasks: BTreeMap<TaskId, SocketAddr>,
+    pub(crate) tasks: BTreeMap<TaskId, SocketAddr>,
     /// The services with local tasks that share a network with it, and the names by which each resolves it.
-    pub aliases: BTreeMap<String, Vec<String>>,
+    pub(crate) aliases: BTreeMap<String, Vec<String>>,
 }
 
 /// The services that have tasks on this node or are upstreams of one, by name.
@@ -55,7 +55,7 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
 }
 
 /// Returns each task's ID and the mesh address of its node, skipping malformed entries.
-pub fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (TaskId, SocketAddr)> {
+pub(crate) fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (TaskId, SocketAddr)> {
     endpoints.iter().filter_map(|task| {
         let id = TaskId::try_from(task.task_id.as_slice()).ok()?;
         Some((id, task.address.parse().ok()?))
@@ -66,20 +66,20 @@ pub fn parse_endpoints(endpoints: &[TaskEndpoint]) -> impl Iterator<Item = (Task
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskRoutes {
     /// The name of the task's service.
-    pub service: String,
+    pub(crate) service: String,
     /// The task's upstreams, including the services on its networks.
-    pub upstreams: Vec<Upstream>,
+    pub(crate) upstreams: Vec<Upstream>,
     /// The task's egress rules.
-    pub egress: Vec<Egress>,
+    pub(crate) egress: Vec<Egress>,
     /// The task's ports that are published on every worker.
-    pub published: BTreeSet<HostPort>,
+    pub(crate) published: BTreeSet<HostPort>,
     /// Whether the task may use the Workload API.
-    pub workload_api: bool,
+    pub(crate) workload_api: bool,
     /// Whether the task may use the discovery API.
     sees_cluster: bool,
     /// Certificates for terminating the TLS of external clients, by published port. `None` means that the
     /// certificate is missing, so connections are denied instead of served in plaintext.
-    pub ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
+    pub(crate) ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
     /// The host ports on which the task is published.
     host_ports: BTreeSet<u32>,
     /// The names of upstreams and egress hosts that the task has from the start, with their virtual
@@ -123,14 +123,14 @@ impl TaskRoutes {
     }
 
     /// Returns the name that has this virtual address.
-    pub fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
+    pub(crate) fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
         self.names
             .iter()
             .find_map(|(name, address)| (*address == at).then_some(name))
     }
 
     /// Returns the upstream that the task resolves by this name.
-    pub fn upstream_named(&self, name: &str) -> Option<&Upstream> {
+    pub(crate) fn upstream_named(&self, name: &str) -> Option<&Upstream> {
         self.upstreams
             .iter()
             .find(|upstream| names_of(upstream).any(|known| known == name))
@@ -198,24 +198,24 @@ fn names_of(upstream: &Upstream) -> impl Iterator<Item = &str> {
 
 /// The destination that a virtual address stands for.
 #[derive(Debug, PartialEq)]
-pub struct Target<'a> {
+pub(crate) struct Target<'a> {
     /// The destination service.
-    pub service: &'a str,
+    pub(crate) service: &'a str,
     /// The specific task, if the address is a task's and not the service's.
     pub(crate) backend: Option<Backend>,
 }
 
 /// The routing table of this node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct RoutingTable {
+pub(crate) struct RoutingTable {
     /// The services that have local tasks or are upstreams of one.
-    pub services: Services,
+    pub(crate) services: Services,
     /// The addresses of the cluster's nodes, which are never valid egress destinations.
-    pub nodes: BTreeSet<IpAddr>,
+    pub(crate) nodes: BTreeSet<IpAddr>,
     /// The routes of each local task.
-    pub local_tasks: BTreeMap<TaskId, TaskRoutes>,
+    pub(crate) local_tasks: BTreeMap<TaskId, TaskRoutes>,
     /// Whether a published port of this node routes to tasks on other nodes.
-    pub has_remote_ingress: bool,
+    pub(crate) has_remote_ingress: bool,
 }
 
 impl RoutingTable {
@@ -224,7 +224,7 @@ impl RoutingTable {
     /// Ingress certificates that are unchanged are not parsed again. They are also kept if the worker no
     /// longer has them, because it drops the secrets of a stopping task that is still serving its last
     /// clients.
-    pub fn updated(&self, config: &ProxyConfig) -> Self {
+    pub(crate) fn updated(&self, config: &ProxyConfig) -> Self {
         let mut services = config.upstreams.as_ref().map(parse_services).unwrap_or_default();
         if is_injected(Bug::KeepsOldReplicas) {
             services.extend(self.services.clone());
@@ -260,12 +260,12 @@ impl RoutingTable {
     }
 
     /// Returns the routes of a local task. Fails if the task has just exited.
-    pub fn task_routes(&self, task: TaskId) -> io::Result<&TaskRoutes> {
+    pub(crate) fn task_routes(&self, task: TaskId) -> io::Result<&TaskRoutes> {
         Ok(self.local_tasks.get(&task).ok_or(io::ErrorKind::NotConnected)?)
     }
 
     /// Returns the target that an address and port stand for, if the source task may connect to it.
-    pub fn resolve_target(&self, source: TaskId, to: SocketAddrV4) -> Option<Target<'_>> {
+    pub(crate) fn resolve_target(&self, source: TaskId, to: SocketAddrV4) -> Option<Target<'_>> {
         let routes = self.local_tasks.get(&source)?;
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
         routes.upstreams.iter().filter(on_port).find_map(|upstream| {
@@ -288,13 +288,13 @@ impl RoutingTable {
     }
 
     /// Returns whether `to` is the discovery API and the task may use it.
-    pub fn is_discovery_api(&self, source: TaskId, to: SocketAddrV4) -> bool {
+    pub(crate) fn is_discovery_api(&self, source: TaskId, to: SocketAddrV4) -> bool {
         let party = self.local_tasks.get(&source).filter(|routes| routes.sees_cluster);
         party.is_some_and(|routes| (routes.names[DISCOVERY_API.0], DISCOVERY_API.1) == (*to.ip(), to.port()))
     }
 
     /// Returns the task addresses of the upstream that the source task resolves by this name.
-    pub fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
+    pub(crate) fn tasks_of(&self, source: TaskId, name: &str) -> Vec<Ipv4Addr> {
         let party = self.local_tasks.get(&source);
         let called =
             party.and_then(|party| party.allowed_upstream(party.upstream_named(name)?, &self.services));
@@ -314,7 +314,7 @@ impl RoutingTable {
 
     /// Returns the access that a service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`], has to a port of a local task. The port is
     /// formatted by [`bulkhead_proto::policy::port_resource`].
-    pub fn access(&self, source: &str, destination: TaskId, place: &str) -> Access {
+    pub(crate) fn access(&self, source: &str, destination: TaskId, place: &str) -> Access {
         if !self.local_tasks.contains_key(&destination) {
             return Access::Denied;
         }
@@ -330,7 +330,7 @@ impl RoutingTable {
     }
 
     /// Returns the services whose inbound policy differs from that in `before`.
-    pub fn changed_policies<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn changed_policies<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let changed = |(name, service): &(&String, &ServiceRoutes)| {
             let before = before.services.get(*name);
             before.is_some_and(|before| before.inbound_policy != service.inbound_policy)
@@ -339,7 +339,7 @@ impl RoutingTable {
     }
 
     /// Returns the inbound policy of a local task's service.
-    pub fn inbound_policy(&self, destination: TaskId) -> Option<&InboundPolicy> {
+    pub(crate) fn inbound_policy(&self, destination: TaskId) -> Option<&InboundPolicy> {
         let service = &self.local_tasks.get(&destination)?.service;
         self.services.get(service).map(|routes| &routes.inbound_policy)
     }
@@ -349,7 +349,11 @@ impl RoutingTable {
     ///
     /// # Errors
     /// Fails if TLS must be terminated but no certificate is available.
-    pub fn ingress_cert(&self, destination: TaskId, port: u16) -> io::Result<Option<IngressCertificate>> {
+    pub(crate) fn ingress_cert(
+        &self,
+        destination: TaskId,
+        port: u16,
+    ) -> io::Result<Option<IngressCertificate>> {
         let Some(routes) = self.local_tasks.get(&destination) else {
             return Ok(None);
         };
@@ -362,7 +366,7 @@ impl RoutingTable {
     }
 
     /// Returns whether other nodes may open connections to this local task.
-    pub fn accepts_inbound(&self, routes: &TaskRoutes) -> bool {
+    pub(crate) fn accepts_inbound(&self, routes: &TaskRoutes) -> bool {
         let service = self.services.get(&routes.service);
         !routes.published.is_empty()
             || service.is_some_and(|service| service.inbound_policy.allows_any_service())

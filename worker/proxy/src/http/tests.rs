@@ -1,7 +1,7 @@
 use super::*;
-use crate::mesh::authorize::InboundConnection;
-use crate::mesh::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
-use crate::mesh::stats::TrafficCounters;
+use crate::inbound::authorize::InboundConnection;
+use crate::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
+use crate::stats::TrafficCounters;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::policy::{EXTERNAL_CLIENT, InboundPolicy};
 use bulkhead_proto::wire::{AccessPolicy, Permission, ServiceSpec, TrafficStats};

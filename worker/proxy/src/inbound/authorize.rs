@@ -1,9 +1,11 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
-use super::inbound::{self, ClientKind, StreamEndpoint};
-use super::routing_table::RoutingTable;
-use super::stats::{Edge, TrafficCounters};
-use super::{Mesh, datagrams, http};
+use crate::http;
+use crate::inbound::connect::{self, ClientKind, StreamEndpoint};
+use crate::mesh::Mesh;
+use crate::routing_table::RoutingTable;
+use crate::stats::{Edge, TrafficCounters};
+use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
@@ -19,20 +21,20 @@ use tokio_rustls::LazyConfigAcceptor;
 /// Authorizes traffic from one source to one port of a local task, against the service's current policy.
 #[derive(Debug, Clone)]
 pub(crate) struct Authorizer {
-    pub(super) table: watch::Receiver<Arc<RoutingTable>>,
-    pub(super) stats: TrafficCounters,
+    pub(crate) table: watch::Receiver<Arc<RoutingTable>>,
+    pub(crate) stats: TrafficCounters,
     /// The source service, or [`bulkhead_proto::policy::EXTERNAL_CLIENT`].
-    pub(super) source: String,
-    pub(super) destination: TaskId,
+    pub(crate) source: String,
+    pub(crate) destination: TaskId,
     /// The port as written in permissions, for example `tcp/80`.
-    pub(super) port_resource: String,
+    pub(crate) port_resource: String,
     /// The key under which the traffic is counted.
-    pub(super) edge: Edge,
+    pub(crate) edge: Edge,
 }
 
 impl Authorizer {
     /// Returns the source's current access level.
-    pub(super) fn access(&self) -> Access {
+    pub(crate) fn access(&self) -> Access {
         self.access_in(&self.table.borrow())
     }
 
@@ -41,7 +43,7 @@ impl Authorizer {
     }
 
     /// Returns whether the policy allows the request, ignoring audit mode.
-    pub(super) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
+    pub(crate) fn would_allow(&self, method: &str, resource: &[u8]) -> bool {
         self.would_allow_in(&self.table.borrow(), method, resource)
     }
 
@@ -51,19 +53,19 @@ impl Authorizer {
     }
 
     /// Returns whether the policy allows all traffic on the port, ignoring audit mode.
-    pub(super) fn would_allow_all(&self) -> bool {
+    pub(crate) fn would_allow_all(&self) -> bool {
         self.would_allow(policy::CONNECT, self.port_resource.as_bytes())
     }
 
     /// Waits until the policy no longer allows uninspected traffic.
-    pub(super) async fn connection_revoked(&self) {
+    pub(crate) async fn connection_revoked(&self) {
         let is_revoked =
             |table: &RoutingTable| matches!(self.access_in(table), Access::Denied | Access::Requests);
         wait_for_table(self.table.clone(), is_revoked).await;
     }
 
     /// Waits until the policy no longer allows this request.
-    pub(super) async fn request_revoked(&self, method: &str, resource: &[u8]) {
+    pub(crate) async fn request_revoked(&self, method: &str, resource: &[u8]) {
         let is_forbidden = |table: &RoutingTable| match self.access_in(table) {
             Access::Denied => true,
             Access::Any | Access::Audited => false,
@@ -74,7 +76,7 @@ impl Authorizer {
 }
 
 /// Waits until the routing table satisfies `predicate`. Never returns if the sender is dropped first.
-pub(super) async fn wait_for_table(
+pub(crate) async fn wait_for_table(
     mut table: watch::Receiver<Arc<RoutingTable>>,
     predicate: impl Fn(&RoutingTable) -> bool,
 ) {
@@ -84,7 +86,7 @@ pub(super) async fn wait_for_table(
 }
 
 /// A TCP or UDP socket in a task's network namespace.
-pub(super) trait TaskSocket: Sized {
+pub(crate) trait TaskSocket: Sized {
     /// Whether this is a UDP socket.
     const UDP: bool;
 
@@ -96,7 +98,7 @@ impl TaskSocket for TcpStream {
     const UDP: bool = false;
 
     async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
-        inbound::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
+        connect::connect(|| mesh.sockets.take(&mesh.runtime, task), task, port, client).await
     }
 }
 
@@ -104,14 +106,14 @@ impl TaskSocket for UdpSocket {
     const UDP: bool = true;
 
     async fn open(mesh: &Mesh, task: TaskId, port: u16, client: ClientKind) -> io::Result<Self> {
-        inbound::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
+        connect::connect_udp(mesh.runtime.socket(task, true).await?, task, port, client)
     }
 }
 
 impl Mesh {
     /// Opens a socket to a local task if its service's policy allows `caller`, which is a service name or
     /// `None` for an external client.
-    pub(super) async fn open_inbound<S: TaskSocket>(
+    pub(crate) async fn open_inbound<S: TaskSocket>(
         &self,
         caller: Option<&str>,
         client: ClientKind,
@@ -163,27 +165,27 @@ impl Mesh {
 /// A TCP connection or UDP socket to a task's application, with its authorizer.
 #[derive(Debug)]
 pub(crate) struct InboundConnection<S> {
-    pub(super) server: S,
-    pub(super) authorizer: Authorizer,
+    pub(crate) server: S,
+    pub(crate) authorizer: Authorizer,
     /// The certificate with which the client's TLS is terminated, if any.
-    pub(super) tls: Option<IngressCertificate>,
+    pub(crate) tls: Option<IngressCertificate>,
 }
 
 impl InboundConnection<UdpSocket> {
     /// Relays datagrams without inspecting them.
-    pub(super) async fn relay(mut self, client: &mut impl datagrams::DatagramEndpoint) -> io::Result<()> {
+    pub(crate) async fn relay(mut self, client: &mut impl udp::DatagramEndpoint) -> io::Result<()> {
         let listed = self.authorizer.would_allow_all();
         let _open = self
             .authorizer
             .stats
             .record_allowed(self.authorizer.edge.clone(), listed);
-        datagrams::relay(client, &mut self.server, self.authorizer.connection_revoked()).await
+        udp::relay(client, &mut self.server, self.authorizer.connection_revoked()).await
     }
 }
 
 impl InboundConnection<TcpStream> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
-    pub(super) async fn proxy<C: StreamEndpoint>(self, client: C) {
+    pub(crate) async fn proxy<C: StreamEndpoint>(self, client: C) {
         let Some(site) = &self.tls else {
             return self.proxy_plaintext(client).await;
         };
@@ -206,7 +208,7 @@ impl InboundConnection<TcpStream> {
             Access::Denied => client.reset(),
             Access::Any => {
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
-                inbound::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
+                connect::relay(&mut client, &mut server, authorizer.connection_revoked()).await;
             }
             Access::Audited => http::proxy_audited(client, server, authorizer).boxed().await,
             Access::Requests => http::proxy_enforced(client, server, authorizer).boxed().await,

@@ -5,9 +5,9 @@
 //! The egress rule applies to the name, whatever it resolves to, except that a name that resolves to a
 //! cluster node is denied.
 
-use super::address;
-use super::forward_proxy::ForwardProxy;
-use super::routing_table::TaskRoutes;
+use crate::address;
+use crate::outbound::forward_proxy::ForwardProxy;
+use crate::routing_table::TaskRoutes;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{self, Egress, Host};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -167,8 +167,8 @@ fn is_local_address(address: SocketAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::routing_table::Services;
     use super::*;
+    use crate::routing_table::Services;
     use bulkhead_proto::wire::{ServiceSpec, Upstream};
 
     fn routes_with_egress(rules: &[&str]) -> TaskRoutes {

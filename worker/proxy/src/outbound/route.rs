@@ -1,10 +1,12 @@
 //! Routes a connection to the least loaded replica that accepts it, on this node or another.
 
-use super::authorize::{InboundConnection, TaskSocket, wait_for_table};
-use super::inbound::{self, ClientKind, ExternalClient, StreamEndpoint as _};
-use super::tunnel::TunnelStream;
-use super::{Mesh, address, datagrams};
+use crate::address;
 use crate::balancer::{Backend, Balancer};
+use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
+use crate::inbound::connect::{self, ClientKind, ExternalClient, StreamEndpoint as _};
+use crate::mesh::Mesh;
+use crate::tunnel::TunnelStream;
+use crate::udp;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -18,14 +20,14 @@ use tokio::time::{Instant, sleep, timeout};
 /// Number of attempts per connection: one per replica, clamped to this range.
 const ATTEMPTS: std::ops::RangeInclusive<usize> = 3..=16;
 /// Timeout of one attempt. The replica's node may be unreachable while others are available.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts after an error that may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The error with which another node reports that its launcher is restarting.
-pub(super) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
+pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
 /// The source of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -61,16 +63,16 @@ impl Mesh {
         match connection {
             ReplicaConnection::Local(inbound) => inbound.proxy(client).await,
             ReplicaConnection::Remote(mut server) => {
-                inbound::relay(&mut client, &mut server, self.revoked(from)).await
+                connect::relay(&mut client, &mut server, self.revoked(from)).await
             }
         }
         Ok(())
     }
 
     /// Connects a UDP flow to a replica and relays its datagrams.
-    pub(super) async fn proxy_udp(
+    pub(crate) async fn proxy_udp(
         &self,
-        mut client: impl datagrams::DatagramEndpoint,
+        mut client: impl udp::DatagramEndpoint,
         from: Origin,
         balancer: &Mutex<Balancer>,
     ) -> io::Result<()> {
@@ -78,12 +80,7 @@ impl Mesh {
         match connection {
             ReplicaConnection::Local(inbound) => inbound.relay(&mut client).await,
             ReplicaConnection::Remote(stream) => {
-                datagrams::relay(
-                    &mut client,
-                    &mut datagrams::frame_datagrams(stream),
-                    self.revoked(from),
-                )
-                .await
+                udp::relay(&mut client, &mut udp::frame_datagrams(stream), self.revoked(from)).await
             }
         }
     }

@@ -19,7 +19,7 @@ const MAX_ANSWER_BYTES: usize = 24 * (12 + 4);
 
 /// Returns the response to a DNS query, or `None` if the message is not a valid query. `find` returns the
 /// IPv4 addresses of a lowercase name. If `has_v6` is set, AAAA queries return their IPv6 counterparts.
-pub(super) fn handle_query(
+pub(crate) fn handle_query(
     query: &[u8],
     has_v6: bool,
     find: impl Fn(&str) -> Vec<Ipv4Addr>,

@@ -18,7 +18,7 @@ const LOW_WATERMARK: usize = 4;
 
 /// Unconnected sockets by task. Clones share the pool.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSockets>>>);
+pub(crate) struct SocketPool(Arc<Mutex<BTreeMap<TaskId, IdleSockets>>>);
 
 #[derive(Debug, Default)]
 struct IdleSockets {
@@ -31,7 +31,7 @@ struct IdleSockets {
 
 impl SocketPool {
     /// Closes the sockets of removed tasks, which would otherwise keep their network namespaces alive.
-    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+    pub(crate) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
         lock(&self.0).retain(|task, _| exists(*task));
     }
 
@@ -44,7 +44,7 @@ impl SocketPool {
     }
 
     /// Takes a socket from the task's pool, or requests one if the pool is empty.
-    pub(super) async fn take(&self, runtime: &LauncherClient, task: TaskId) -> io::Result<OwnedFd> {
+    pub(crate) async fn take(&self, runtime: &LauncherClient, task: TaskId) -> io::Result<OwnedFd> {
         let ready = {
             let mut tasks = lock(&self.0);
             let idle = tasks.entry(task).or_default();

@@ -5,10 +5,10 @@
 //! The worker fetches the lists from a manager. They are cached, so each list is requested at most once per
 //! second.
 
-use super::address;
-use super::local_task::LocalTask;
-use super::routing_table::TaskRoutes;
+use crate::address;
 use crate::ipc::WorkerClient;
+use crate::outbound::LocalTask;
+use crate::routing_table::TaskRoutes;
 use bulkhead_docker_api::view::{self, Addresses};
 use bulkhead_docker_api::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
 use bulkhead_proto::TaskId;
@@ -35,7 +35,7 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections per task. A response may be large and is buffered until the
 /// application reads it.
-pub(super) const MAX_CONNECTIONS: usize = 8;
+pub(crate) const MAX_CONNECTIONS: usize = 8;
 /// Maximum number of pages per list, enough for the largest cluster.
 const MAX_PAGES: usize = 1_000;
 /// Error messages.
@@ -47,13 +47,13 @@ type FetchResult = Result<Arc<Answer>, String>;
 
 /// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
 #[derive(Debug)]
-pub(super) struct DiscoveryCache {
+pub(crate) struct DiscoveryCache {
     worker: WorkerClient,
     entries: Mutex<BTreeMap<Kind, (Instant, FetchResult)>>,
 }
 
 impl DiscoveryCache {
-    pub(super) fn new(worker: WorkerClient) -> Self {
+    pub(crate) fn new(worker: WorkerClient) -> Self {
         let known = Mutex::default();
         Self {
             worker,
@@ -179,7 +179,7 @@ impl ClusterReader for TaskClusterView<'_> {
 }
 
 /// Serves the discovery API on one connection. Each request uses the current routing table.
-pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
+pub(crate) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
     bulkhead_docker_api::serve(client, |request| handle_request(task, &permit, request)).await;
 }
 

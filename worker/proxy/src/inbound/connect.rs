@@ -1,7 +1,7 @@
 //! The last hop of a connection: connects to the application in the destination task, and copies bytes in
 //! both directions.
 
-use super::address;
+use crate::address;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::Duplex;
 use bulkhead_proto::TaskId;
@@ -194,7 +194,7 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
 
 /// Connects a UDP socket in a task's network namespace to a port of that task, so that the application sees
 /// the client's address.
-pub(super) fn connect_udp(
+pub(crate) fn connect_udp(
     socket: OwnedFd,
     task: TaskId,
     port: u16,
@@ -315,7 +315,7 @@ impl Direction {
 
 /// Copies data in both directions until both are closed or `revoked` completes. Half-closed connections are
 /// supported, and an error on one side resets both.
-pub(super) async fn relay(
+pub(crate) async fn relay(
     one: &mut impl StreamEndpoint,
     other: &mut impl StreamEndpoint,
     revoked: impl Future<Output = ()>,

@@ -2,16 +2,23 @@
 //! destination address determines whether traffic goes to the discovery API, a service or an egress
 //! destination.
 
-use super::address::{self, DNS_SERVER};
-use super::authorize::wait_for_table;
-use super::datagrams::{self, FlowTable, ReplySockets, SharedSocketClient};
-use super::egress::{self, EgressResolver};
-use super::inbound::{self, StreamEndpoint as _};
-use super::route::Origin;
-use super::stats::Edge;
-use super::{Mesh, accept_loop, discovery_api, dns, workload_api};
+mod egress;
+pub(crate) mod forward_proxy;
+pub(crate) mod route;
+
+use crate::address::{self, DNS_SERVER};
+use crate::discovery_api;
+use crate::dns;
+use crate::inbound::authorize::wait_for_table;
+use crate::inbound::connect::{self, StreamEndpoint as _};
+use crate::mesh::{Mesh, accept_loop};
+use crate::stats::Edge;
+use crate::udp::{self, FlowTable, ReplySockets, SharedSocketClient};
+use crate::workload_api;
 use bulkhead_launcher_client::register;
 use bulkhead_proto::TaskId;
+use egress::EgressResolver;
+use route::Origin;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
 use std::io;
@@ -29,16 +36,16 @@ const MAX_CONNECTIONS: usize = 10_000;
 const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, 53);
 
 /// A task on this node whose outbound traffic the proxy handles.
-pub(super) struct LocalTask {
-    pub(super) id: TaskId,
-    pub(super) mesh: Arc<Mesh>,
+pub(crate) struct LocalTask {
+    pub(crate) id: TaskId,
+    pub(crate) mesh: Arc<Mesh>,
     egress: EgressResolver,
     /// Limits the task's concurrent connections to the discovery API.
     discovery_permits: Arc<Semaphore>,
 }
 
 impl LocalTask {
-    pub(super) fn new(id: TaskId, calls: Arc<Mesh>) -> Arc<Self> {
+    pub(crate) fn new(id: TaskId, calls: Arc<Mesh>) -> Arc<Self> {
         Arc::new(Self {
             id,
             mesh: calls,
@@ -49,7 +56,7 @@ impl LocalTask {
 
     /// Serves the sockets that the launcher returned for `Request::Calls`, until one of them fails. The
     /// caller then requests new ones.
-    pub(super) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
+    pub(crate) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
         let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));
         let mut sockets = sockets.into_iter();
         let (Some(listener), Some(datagrams), Some(v4)) = (sockets.next(), sockets.next(), sockets.next())
@@ -108,7 +115,7 @@ impl LocalTask {
         match connected {
             Ok(mut server) => {
                 let _open = mesh.stats.record_allowed(edge(&host), true);
-                inbound::relay(&mut client, &mut server, std::future::pending()).await;
+                connect::relay(&mut client, &mut server, std::future::pending()).await;
             }
             Err(error) => {
                 mesh.stats.record_denied(&edge(&host), 1, "");
@@ -132,7 +139,7 @@ impl LocalTask {
                 // The successor reads the socket now. The open exchanges still deliver their responses.
                 return std::future::pending().await;
             };
-            let received = ready?.try_io(datagrams::receive);
+            let received = ready?.try_io(udp::receive);
             // Yield, so that a task that floods the socket does not starve the others.
             tokio::task::yield_now().await;
             let Ok(received) = received else { continue };
@@ -177,7 +184,7 @@ impl LocalTask {
     /// Routes one UDP flow that the task started.
     async fn route_flow(
         self: Arc<Self>,
-        mut client: impl datagrams::DatagramEndpoint,
+        mut client: impl udp::DatagramEndpoint,
         to: SocketAddrV4,
     ) -> io::Result<()> {
         let task = self.id;
@@ -195,6 +202,6 @@ impl LocalTask {
         let edge = Edge::new(&party.service, &host, to.port()).with_request("UDP".into());
         let mut server = egress::connect_udp(&host, to.port(), &table.nodes).await?;
         let _open = mesh.stats.record_allowed(edge, true);
-        datagrams::relay(&mut client, &mut server, std::future::pending()).await
+        udp::relay(&mut client, &mut server, std::future::pending()).await
     }
 }

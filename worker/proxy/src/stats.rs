@@ -1,7 +1,7 @@
 //! Statistics of the traffic that this node has allowed or denied since the proxy started: source,
 //! destination, count and duration.
 
-use super::routing_table::TaskRoutes;
+use crate::routing_table::TaskRoutes;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, Destination};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::TrafficStats;
@@ -20,19 +20,19 @@ const OVERFLOW_PATTERN: &str = "…";
 
 /// An edge in the service graph: the key under which traffic is counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Edge {
+pub(crate) struct Edge {
     /// The source service. Empty for external clients.
-    pub(super) source: String,
+    pub(crate) source: String,
     /// The destination service or egress host.
-    pub(super) destination: String,
-    pub(super) port: u16,
+    pub(crate) destination: String,
+    pub(crate) port: u16,
     /// Method and path pattern. Empty for plain connections.
-    pub(super) request: String,
+    pub(crate) request: String,
 }
 
 impl Edge {
     /// Creates the edge for connections from a service (empty for external clients) to a destination port.
-    pub(super) fn new(caller: &str, called: &str, port: u16) -> Self {
+    pub(crate) fn new(caller: &str, called: &str, port: u16) -> Self {
         Self {
             source: caller.to_owned(),
             destination: called.to_owned(),
@@ -42,7 +42,7 @@ impl Edge {
     }
 
     /// Returns this edge restricted to one request pattern.
-    pub(super) fn with_request(&self, request: String) -> Self {
+    pub(crate) fn with_request(&self, request: String) -> Self {
         Self {
             request,
             ..self.clone()
@@ -63,14 +63,14 @@ type KernelDenials = BTreeMap<(Destination, bool), u64>;
 
 /// The traffic counters of this node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct TrafficCounters {
+pub(crate) struct TrafficCounters {
     edges: Arc<Mutex<BTreeMap<Edge, EdgeCounters>>>,
     denied_by_kernel: Arc<Mutex<BTreeMap<TaskId, KernelDenials>>>,
 }
 
 /// A guard that counts a connection or request as open until it is dropped.
 #[derive(Debug)]
-pub(super) struct OpenGuard {
+pub(crate) struct OpenGuard {
     counters: TrafficCounters,
     edge: Edge,
     since: Instant,
@@ -116,7 +116,7 @@ impl TrafficCounters {
     }
 
     /// Records an allowed connection or request. `listed` is false if only audit mode let it through.
-    pub(super) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenGuard {
+    pub(crate) fn record_allowed(&self, edge: Edge, listed: bool) -> OpenGuard {
         self.update(&edge, |count| {
             count.stats.allowed += 1;
             count.stats.unlisted += u64::from(!listed);
@@ -132,14 +132,14 @@ impl TrafficCounters {
     }
 
     /// Resets a service's count of requests that only audit mode allowed, because its policy has changed.
-    pub(super) fn reset_audit_counts(&self, service: &str) {
+    pub(crate) fn reset_audit_counts(&self, service: &str) {
         let mut edges = lock(&self.edges);
         let matching = edges.iter_mut().filter(|(edge, _)| edge.destination == service);
         matching.for_each(|(_, count)| count.stats.unlisted = 0);
     }
 
     /// Records denied connections or requests. `reference` is the identifier that was returned to the client.
-    pub(super) fn record_denied(&self, edge: &Edge, denied: u64, reference: &str) {
+    pub(crate) fn record_denied(&self, edge: &Edge, denied: u64, reference: &str) {
         self.update(edge, |count| {
             count.stats.denied += denied;
             count.last_seen = Some(Instant::now());
@@ -148,7 +148,7 @@ impl TrafficCounters {
     }
 
     /// Records the kernel's cumulative denial counters for a task.
-    pub(super) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
+    pub(crate) fn record_kernel_denials(&self, task: TaskId, routes: &TaskRoutes, denials: &[DeniedTraffic]) {
         let now = denials
             .iter()
             .map(|denial| ((denial.place, denial.datagrams), denial.count));
@@ -179,12 +179,12 @@ impl TrafficCounters {
     }
 
     /// Drops the kernel counters of removed tasks. Their edges are kept.
-    pub(super) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
+    pub(crate) fn retain(&self, exists: impl Fn(TaskId) -> bool) {
         lock(&self.denied_by_kernel).retain(|task, _| exists(*task));
     }
 
     /// Returns a snapshot of all counters for the managers.
-    pub(super) fn snapshot(&self) -> Vec<TrafficStats> {
+    pub(crate) fn snapshot(&self) -> Vec<TrafficStats> {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let one = |(edge, count): (&Edge, &EdgeCounters)| TrafficStats {
             source: edge.source.clone(),
@@ -209,7 +209,7 @@ fn display_address(address: Ipv4Addr) -> String {
 
 /// Returns the pattern under which a request is counted. The client controls the request, so the pattern is
 /// truncated to fit a table row.
-pub(super) fn request_pattern(method: &str, resource: &[u8]) -> String {
+pub(crate) fn request_pattern(method: &str, resource: &[u8]) -> String {
     let whole = format!("{method} {}", policy::route_template(resource));
     whole.chars().take(limits::MAX_TRAFFIC_REQUEST_CHARS).collect()
 }

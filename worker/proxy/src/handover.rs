@@ -7,7 +7,7 @@
 //!
 //! The two proxies can be of different versions, so the messages in this module must stay compatible.
 
-use super::{Mesh, required_identities};
+use crate::mesh::{Mesh, required_identities};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::Connection;
 use bulkhead_launcher_protocol::message::Request;
@@ -47,8 +47,8 @@ pub(crate) struct Listeners {
     inherited: Mutex<BTreeMap<(SocketAddr, bool), OwnedFd>>,
     open: Mutex<Vec<Weak<OwnedFd>>>,
     /// Cancelled when a successor has taken over.
-    pub(super) draining: CancellationToken,
-    pub(super) connections: TaskTracker,
+    pub(crate) draining: CancellationToken,
+    pub(crate) connections: TaskTracker,
 }
 
 /// Keeps a listening socket open, and available to a successor.

@@ -5,11 +5,13 @@
 //! is never shared between pairs. Ingress traffic from published ports has a separate tunnel to each task and
 //! carries the client's address in a header.
 
-use super::authorize::{InboundConnection, wait_for_table};
-use super::identities::SourceTask;
-use super::inbound::{ClientKind, ExternalClient, StreamEndpoint};
-use super::route::{CONNECT_TIMEOUT, LAUNCHER_RESTARTING, Origin};
-use super::{Mesh, accept_loop, address, datagrams};
+use crate::address;
+use crate::identity::SourceTask;
+use crate::inbound::authorize::{InboundConnection, wait_for_table};
+use crate::inbound::connect::{ClientKind, ExternalClient, StreamEndpoint};
+use crate::mesh::{Mesh, accept_loop};
+use crate::outbound::route::{CONNECT_TIMEOUT, LAUNCHER_RESTARTING, Origin};
+use crate::udp;
 use bulkhead_identity::x509::workload::{self, Workload, WorkloadPath};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
@@ -74,12 +76,12 @@ struct PooledConnection {
 
 /// Tunnels to tasks on other nodes, keyed by source and destination task.
 #[derive(Default)]
-pub(super) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
+pub(crate) struct TunnelPool(Mutex<BTreeMap<(SourceTask, TaskId), PooledConnection>>);
 
 impl TunnelPool {
     /// Removes tunnels that are idle or whose source or destination task is gone. Their open streams run to
     /// completion.
-    pub(super) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
+    pub(crate) fn retain(&self, both_exist: impl Fn(SourceTask, TaskId) -> bool) {
         let mut pool = lock(&self.0);
         pool.retain(|(source, destination), entry| {
             entry.last_used.elapsed() < IDLE_TIMEOUT && both_exist(*source, *destination)
@@ -101,7 +103,7 @@ impl TunnelPool {
 
 impl Mesh {
     /// Opens a TCP or UDP stream to a port of a task on another node, whose mesh listener is at `at`.
-    pub(super) async fn open_tunnel_stream(
+    pub(crate) async fn open_tunnel_stream(
         &self,
         from: Origin,
         destination: TaskId,
@@ -194,7 +196,7 @@ fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Accepts tunnels from other nodes.
-pub(super) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
+pub(crate) async fn serve(listener: TcpListener, mesh: Arc<Mesh>) {
     let tunnel_limit = Arc::new(Semaphore::new(MAX_INBOUND_TUNNELS));
     let what = "a tunnel from another node";
     let serve = |stream: TcpStream, from: SocketAddr, handshake_permit: OwnedSemaphorePermit| {
@@ -310,7 +312,7 @@ async fn serve_stream(
     match inbound {
         Either::Left(inbound) => inbound.proxy(stream).await,
         Either::Right(inbound) => {
-            let _ = inbound.relay(&mut datagrams::frame_datagrams(stream)).await; // errors are not reported to the client
+            let _ = inbound.relay(&mut udp::frame_datagrams(stream)).await; // errors are not reported to the client
         }
     }
 }

@@ -1,11 +1,11 @@
 //! UDP forwarding from and to tasks. The first datagram between two addresses starts a *flow*, which expires
 //! when both sides have been idle for a while. All datagrams of a flow go to the same replica.
 
-use super::Mesh;
-use super::inbound::ExternalClient;
-use super::route::Origin;
-use super::tunnel::TunnelStream;
 use crate::balancer::Balancer;
+use crate::inbound::connect::ExternalClient;
+use crate::mesh::Mesh;
+use crate::outbound::route::Origin;
+use crate::tunnel::TunnelStream;
 use bytes::Bytes;
 use futures::{FutureExt as _, SinkExt, StreamExt};
 use nix::libc;
@@ -77,7 +77,7 @@ fn read_datagram<T>(read: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> i
 pub(crate) type DatagramTunnel = Framed<TunnelStream, LengthDelimitedCodec>;
 
 /// Wraps a tunnel stream in datagram framing.
-pub(super) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
+pub(crate) fn frame_datagrams(stream: TunnelStream) -> DatagramTunnel {
     let mut codec = LengthDelimitedCodec::builder();
     codec.length_field_type::<u16>().new_framed(stream)
 }
@@ -97,9 +97,9 @@ impl DatagramEndpoint for DatagramTunnel {
 type QueuedDatagram = (Bytes, OwnedSemaphorePermit);
 
 /// A client that shares its socket with other clients. Its datagrams arrive through a channel.
-pub(super) struct SharedSocketClient<A> {
-    pub(super) incoming: mpsc::Receiver<QueuedDatagram>,
-    pub(super) reply: A,
+pub(crate) struct SharedSocketClient<A> {
+    pub(crate) incoming: mpsc::Receiver<QueuedDatagram>,
+    pub(crate) reply: A,
 }
 
 impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedSocketClient<A> {
@@ -115,7 +115,7 @@ impl<A: Fn(&[u8]) + Send> DatagramEndpoint for SharedSocketClient<A> {
 }
 
 /// Relays datagrams until the flow is idle or `revoked` completes.
-pub(super) async fn relay(
+pub(crate) async fn relay(
     client: &mut impl DatagramEndpoint,
     server: &mut impl DatagramEndpoint,
     revoked: impl Future<Output = ()>,
@@ -144,14 +144,14 @@ pub(super) async fn relay(
 }
 
 /// The UDP flows of one socket, keyed by their addresses.
-pub(super) struct FlowTable<K> {
+pub(crate) struct FlowTable<K> {
     open: BTreeMap<K, mpsc::Sender<QueuedDatagram>>,
     running: JoinSet<K>,
     buffer_budget: Arc<Semaphore>,
 }
 
 impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             open: BTreeMap::new(),
             running: JoinSet::new(),
@@ -160,7 +160,7 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
     }
 
     /// Delivers a datagram to its flow, starting the flow if there is none.
-    pub(super) fn dispatch<F>(
+    pub(crate) fn dispatch<F>(
         &mut self,
         key: K,
         datagram: Bytes,
@@ -243,15 +243,15 @@ pub(crate) async fn serve_published_port(
 }
 
 /// Raw sockets that send replies with an arbitrary source address.
-pub(super) struct ReplySockets {
-    pub(super) v4: OwnedFd,
-    pub(super) v6: Option<OwnedFd>,
+pub(crate) struct ReplySockets {
+    pub(crate) v4: OwnedFd,
+    pub(crate) v6: Option<OwnedFd>,
 }
 
 impl ReplySockets {
     /// Sends an application a reply from the address that it sent to. The reply is dropped if the send buffer
     /// is full.
-    pub(super) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
+    pub(crate) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
         let (socket, packet) = match (from, to, &self.v6) {
             (SocketAddr::V4(from), SocketAddr::V4(to), _) => (&self.v4, packet_v4(from, to, datagram)),
             (SocketAddr::V6(from), SocketAddr::V6(to), Some(v6)) => (v6, packet_v6(from, to, datagram)),
@@ -267,7 +267,7 @@ impl ReplySockets {
 type SourceAndDestination = Option<(SocketAddr, SocketAddr)>;
 
 /// Receives a task's next datagram, with its source and original destination.
-pub(super) fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(Bytes, SourceAndDestination)> {
+pub(crate) fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(Bytes, SourceAndDestination)> {
     read_datagram(|buffer| receive_into(socket.as_raw_fd(), buffer))
 }
 

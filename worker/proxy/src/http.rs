@@ -4,8 +4,8 @@
 //! lifetime, so a request can never end up in another client's connection. A request is authorized as the
 //! application will interpret it, and ambiguous requests are rejected.
 
-use super::authorize::Authorizer;
-use super::stats::{self, Edge};
+use crate::inbound::authorize::Authorizer;
+use crate::stats::{self, Edge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::Duplex;
 use bulkhead_platform::sync::lock;
@@ -117,7 +117,7 @@ async fn detect_protocol<C: Duplex>(
 }
 
 /// Proxies a connection and authorizes each request, until the connection closes.
-pub(super) async fn proxy_enforced(client: impl Duplex, server: TcpStream, authorizer: Authorizer) {
+pub(crate) async fn proxy_enforced(client: impl Duplex, server: TcpStream, authorizer: Authorizer) {
     if let (client, FirstSender::Client(prefix)) = detect_protocol(client, &server, true).await {
         serve(client, &prefix, server, authorizer).await; // otherwise both are closed: in HTTP the client sends first
     }
@@ -169,7 +169,7 @@ async fn serve(client: impl Duplex, prefix: &[u8], server: TcpStream, authorizer
 }
 
 /// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
-pub(super) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, authorizer: Authorizer) {
+pub(crate) async fn proxy_audited(client: impl Duplex, mut server: TcpStream, authorizer: Authorizer) {
     let (mut client, first) = detect_protocol(client, &server, false).await;
     let _open = match first {
         FirstSender::Client(prefix) if is_http(&prefix) => {

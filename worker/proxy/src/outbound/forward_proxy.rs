@@ -67,7 +67,7 @@ impl ForwardProxy {
     }
 
     /// Connects through the proxy. Returns `None` if no proxy applies to the host.
-    pub(super) async fn connect(&self, host: &str, port: u16) -> io::Result<Option<TcpStream>> {
+    pub(crate) async fn connect(&self, host: &str, port: u16) -> io::Result<Option<TcpStream>> {
         match self.proxy_for(host)? {
             Some(proxy) => timeout(CONNECT_TIMEOUT, proxy.connect(host, port))
                 .await?

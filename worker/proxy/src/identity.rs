@@ -27,7 +27,7 @@ const PREVIOUS_ISSUER_GRACE: Duration = Duration::from_secs(60);
 type RequestLock = Arc<tokio::sync::Mutex<()>>;
 
 /// The source of a connection: a task on this node, or `None` for an external client on a published port.
-pub(super) type SourceTask = Option<TaskId>;
+pub(crate) type SourceTask = Option<TaskId>;
 
 #[derive(Debug, Clone)]
 struct CachedSvid {
@@ -46,11 +46,11 @@ struct Inner {
 
 /// The store of all workload identities on this node, shared by inbound and outbound connections.
 #[derive(Debug)]
-pub(super) struct Identities {
+pub(crate) struct Identities {
     /// The trust domain.
-    pub(super) cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// The certificates that are presented to other nodes.
-    pub(super) tasks: TaskCertResolver,
+    pub(crate) tasks: TaskCertResolver,
     worker: WorkerClient,
     proxy_requests: RequestLock,
     /// A separate lock, so that Workload API requests cannot delay the proxy's own.
@@ -59,7 +59,7 @@ pub(super) struct Identities {
 }
 
 impl Identities {
-    pub(super) fn new(cluster: ClusterId, worker: WorkerClient) -> Self {
+    pub(crate) fn new(cluster: ClusterId, worker: WorkerClient) -> Self {
         Self {
             cluster,
             worker,
@@ -70,19 +70,19 @@ impl Identities {
         }
     }
 
-    pub(super) fn svid(&self, caller: SourceTask) -> Option<Arc<Svid>> {
+    pub(crate) fn svid(&self, caller: SourceTask) -> Option<Arc<Svid>> {
         lock(&self.inner)
             .svids
             .get(&caller)
             .map(|cached| cached.svid.clone())
     }
 
-    pub(super) fn issuers(&self) -> Option<Issuers> {
+    pub(crate) fn issuers(&self) -> Option<Issuers> {
         lock(&self.inner).verifier.clone()
     }
 
     /// Marks every certificate for renewal, because the managers have a new issuer.
-    pub(super) fn schedule_renewal(&self) {
+    pub(crate) fn schedule_renewal(&self) {
         let now = Instant::now();
         lock(&self.inner)
             .svids
@@ -91,7 +91,7 @@ impl Identities {
     }
 
     /// Returns the time of the next renewal.
-    pub(super) fn next_renewal(&self) -> Option<Instant> {
+    pub(crate) fn next_renewal(&self) -> Option<Instant> {
         lock(&self.inner)
             .svids
             .values()
@@ -101,7 +101,7 @@ impl Identities {
 
     /// Obtains or renews the certificates for `wanted` and drops all others. Returns whether every entry has
     /// a certificate.
-    pub(super) async fn reconcile(&self, wanted: BTreeMap<SourceTask, WorkloadPath>) -> anyhow::Result<bool> {
+    pub(crate) async fn reconcile(&self, wanted: BTreeMap<SourceTask, WorkloadPath>) -> anyhow::Result<bool> {
         let now = Instant::now();
         let wanted_count = wanted.len();
         let missing: Vec<(SourceTask, WorkloadPath)> = {
@@ -175,7 +175,7 @@ impl Identities {
     }
 
     /// Issues a key and certificate for the task's application, for the Workload API.
-    pub(super) async fn issue_for_application(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
+    pub(crate) async fn issue_for_application(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
         let party = (Some(task), WorkloadPath::Application { service });
         let issued = self
             .certify(&[party], &self.workload_api_requests)
@@ -187,7 +187,7 @@ impl Identities {
     }
 
     /// Returns the trusted issuer certificates (DER).
-    pub(super) fn issuer_ders(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn issuer_ders(&self) -> Vec<Vec<u8>> {
         lock(&self.inner)
             .issuers
             .iter()

@@ -4,8 +4,8 @@
 //! The socket identifies the task, so clients need no credentials. The issued certificate names the service
 //! and is not accepted by any node's mesh port, so a leaked key grants only what other applications grant it.
 
-use super::accept_loop;
-use super::local_task::LocalTask;
+use crate::mesh::accept_loop;
+use crate::outbound::LocalTask;
 use bulkhead_proto::limits::WORKLOAD_CERTIFICATE_VALIDITY;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
 use bulkhead_proto::spiffe::{
@@ -37,7 +37,7 @@ const MAX_STREAMS: u32 = 16;
 struct WorkloadApiService(Arc<LocalTask>);
 
 /// Serves the Workload API for a task. If the task has no listener, waits forever.
-pub(super) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io::Result<()> {
+pub(crate) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io::Result<()> {
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
     use crate::ipc::WorkerClient;
     use crate::mesh::Mesh;
-    use crate::mesh::forward_proxy::ForwardProxy;
-    use crate::mesh::routing_table::{RoutingTable, TaskRoutes};
+    use crate::outbound::forward_proxy::ForwardProxy;
+    use crate::routing_table::{RoutingTable, TaskRoutes};
     use bulkhead_identity::x509::csr::PublicKey;
     use bulkhead_identity::x509::workload::{self, Issuer, Issuers, Workload};
     use bulkhead_launcher_client::Launcher;

@@ -23,7 +23,7 @@ pub fn of_task(task: TaskId) -> Ipv4Addr {
 
 /// Returns the address for a name that a task resolves. A name almost always has the same address everywhere,
 /// and addresses are unique within one task.
-pub fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
+pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
     let first = hash_offset(name.as_bytes());
     let mut all = (first..RANGE_SIZE)
         .chain(0..first)
@@ -33,7 +33,7 @@ pub fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
 }
 
 /// Assigns addresses to the names that a task has from the start.
-pub fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
+pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();
     let addresses = names.into_iter().map(|name| {
@@ -47,7 +47,7 @@ pub fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ip
 /// Returns the source address that a task sees for an external client, or `None` if it must be hidden. Task,
 /// service and localhost addresses are hidden because applications trust them: a database may not require a
 /// password from them.
-pub fn of_client(client: IpAddr) -> Option<IpAddr> {
+pub(crate) fn of_client(client: IpAddr) -> Option<IpAddr> {
     let client = client.to_canonical();
     let is_shown = match client {
         IpAddr::V4(client) => client != Ipv4Addr::LOCALHOST && !TASKS_AND_SERVICES.matches_address(client),
@@ -61,7 +61,7 @@ pub fn of_client(client: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns the IPv4 destination of a task's connection. An IPv6 address is mapped to its IPv4 counterpart.
-pub fn ipv4_destination(destination: SocketAddr) -> Option<SocketAddrV4> {
+pub(crate) fn ipv4_destination(destination: SocketAddr) -> Option<SocketAddrV4> {
     Some(SocketAddrV4::new(
         ipv6::to_ipv4(destination.ip())?,
         destination.port(),
