@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::args::environment::Environment;
 use crate::client::connection::Connection;
 use crate::client::context::{Contexts, DEFAULT, name as context_name};
-use crate::commands::host::Daemon;
+use crate::client::daemon::Daemon;
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind};
+use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind, Style};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
@@ -46,6 +46,16 @@ pub(crate) struct GlobalOptions {
     /// Show inspected objects as indented text instead of JSON
     #[arg(long, global = true)]
     pub(crate) pretty: bool,
+}
+
+impl GlobalOptions {
+    fn style(&self) -> Style {
+        Style {
+            format: self.format,
+            quiet: self.quiet,
+            pretty: self.pretty,
+        }
+    }
 }
 
 /// One invocation of the CLI.
@@ -163,7 +173,7 @@ impl<'a> App<'a> {
 
     /// Prints a list.
     pub(crate) fn list(&mut self, listing: Listing, filters: &Filters) -> Result<(), CliError> {
-        let text = output::listing(listing, filters, &self.global)?;
+        let text = output::listing(listing, filters, self.global.style())?;
         self.is_watching = filters.watch;
         if self.is_watching && self.environment.stdout_terminal {
             // Move the cursor home and clear the screen.
@@ -181,7 +191,7 @@ impl<'a> App<'a> {
     /// Prints inspected objects.
     pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), CliError> {
         let terminal = self.environment.stdout_terminal;
-        self.print(&output::format_inspected(values, &self.global, terminal)?)
+        self.print(&output::format_inspected(values, self.global.style(), terminal)?)
     }
 
     /// Formats an ID for a table cell.

@@ -4,6 +4,7 @@ pub mod environment;
 pub(crate) mod field;
 pub(crate) mod input;
 pub(crate) mod mount;
+pub(crate) mod parsers;
 #[doc(hidden)]
 pub mod quantity;
 pub mod redact;

@@ -1,7 +1,9 @@
-//! Connections to a cluster, and the contexts and credentials that they use.
+//! Connections to a cluster or to a local daemon, and the contexts and credentials that they use.
 
 pub(crate) mod connection;
 pub(crate) mod context;
+pub(crate) mod daemon;
+pub(crate) mod join;
 pub(crate) mod key;
 pub(crate) mod refresh;
 pub(crate) mod wait;

@@ -1,26 +1,21 @@
 //! The tree of commands, and the dispatch to their modules.
 
+pub mod complete;
 mod examples;
 
 use std::io::Write;
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bulkhead_proto::limits;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
 use crate::app::{App, GlobalOptions};
-use crate::args::field::environment_entry;
-use crate::args::quantity;
 use crate::commands::{
     audit, cluster, config, contexts, copy, dev, docker, events, exec, grant, health, host, image, network,
     node, object, operator, policy, registry, secret, service, stack, task, traffic, volume,
 };
-use crate::complete;
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
-use crate::output::text;
 
 /// The `bulkhead` command line.
 #[derive(Debug, Parser)]
@@ -157,7 +152,7 @@ pub fn run(
 }
 
 /// Builds the single-threaded runtime for a command.
-pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
+fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
     built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
 }
@@ -251,44 +246,6 @@ fn find_subcommand(path: &[String]) -> Result<clap::Command, CliError> {
     Ok(command)
 }
 
-/// Returns a flag parser for a duration within `bounds`.
-pub(crate) fn duration_in(
-    bounds: RangeInclusive<Duration>,
-) -> impl Fn(&str) -> Result<Duration, String> + Clone {
-    move |given| {
-        let duration = quantity::duration(given).map_err(|e| e.one_line())?;
-        let least = text::rough_duration(*bounds.start());
-        let most = text::rough_duration(*bounds.end());
-        match bounds.contains(&duration) {
-            true => Ok(duration),
-            false => Err(format!("must be between {least} and {most}")),
-        }
-    }
-}
-
-pub(crate) fn variable(text: &str) -> Result<String, String> {
-    environment_entry(text).map_err(|e| e.one_line())
-}
-
-pub(crate) fn image_name(text: &str) -> Result<String, String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-    let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if starts && text.len() <= limits::MAX_IMAGE_REFERENCE_CHARS && text.chars().all(plain) {
-        return Ok(text.to_owned());
-    }
-    Err("expected NAME:TAG, with at most 255 letters, digits, '.', '_', '-' and '/'".into())
-}
-
-pub(crate) fn numeric_user(text: &str) -> Result<String, String> {
-    // A task's user namespace maps only 65,536 IDs.
-    let id = |part: &str| part.bytes().all(|b| b.is_ascii_digit()) && part.parse::<u16>().is_ok();
-    let (user, group) = text.split_once(':').unwrap_or((text, text));
-    if id(user) && id(group) {
-        return Ok(text.to_owned());
-    }
-    Err("expected uid or uid:gid, each a number from 0 to 65535".into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -333,15 +290,5 @@ mod tests {
                 .expect("a page")
                 .contains(".TH")
         );
-    }
-
-    #[test]
-    fn numeric_user_must_be_in_range() {
-        for good in ["0", "65535", "1000:1000"] {
-            assert!(numeric_user(good).is_ok(), "{good}");
-        }
-        for bad in ["", "root", "65536", "4294967296", "1:", ":1", "+1", "1:2:3"] {
-            assert!(numeric_user(bad).is_err(), "{bad}");
-        }
     }
 }

@@ -9,6 +9,9 @@ use bulkhead_proto::text::printable;
 pub use bulkhead_proto::{Code, Exit};
 use tonic::Status;
 
+/// Default hint for an unreadable file.
+pub(crate) const CHECK_PATH_HINT: &str = "check the path";
+
 /// An error with a code, a location, a reason and a hint. It is never truncated when printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
@@ -79,11 +82,7 @@ pub(crate) trait CliResultExt<T>: Sized {
 
     /// Maps the error to a [`CliError`] for the unreadable file at `path`.
     fn or_unreadable(self, path: &Path) -> Result<T, CliError> {
-        self.or_cli_error(
-            Code::Unreadable,
-            path.display(),
-            crate::args::input::CHECK_PATH_HINT,
-        )
+        self.or_cli_error(Code::Unreadable, path.display(), CHECK_PATH_HINT)
     }
 }
 

@@ -4,7 +4,6 @@
 //! error carries a stable code ([`Code`]). The decision logic is pure and tested without a cluster.
 
 pub mod command;
-pub mod complete;
 
 mod app;
 pub mod args;

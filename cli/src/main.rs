@@ -12,7 +12,7 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
     zeroizing_alloc::ZeroAlloc(std::alloc::System);
 
 fn main() -> ExitCode {
-    bulkhead_cli::complete::complete_if_requested();
+    bulkhead_cli::command::complete::complete_if_requested();
     if let Err(error) = bulkhead_cli::args::redact::hide_join_token(std::env::args_os()) {
         eprintln!(
             "bulkhead: cannot re-execute to hide the join token from the command line: {error}; use \

@@ -11,7 +11,6 @@ use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
 use serde_json::Value;
 
-use crate::app::GlobalOptions;
 use crate::error::{CliError, Code};
 
 pub(crate) use progress::{Progress, ProgressKind};
@@ -27,6 +26,17 @@ pub(crate) enum Format {
     Jsonl,
     /// A template such as `{{.Name}}`; results that are not cluster objects are printed as one line of JSON
     Template(&'static str),
+}
+
+/// The global flags that select how lists and objects are printed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Style {
+    /// The value of `--format`.
+    pub(crate) format: Option<Format>,
+    /// Whether only IDs are printed.
+    pub(crate) quiet: bool,
+    /// Whether inspected objects are printed as indented text.
+    pub(crate) pretty: bool,
 }
 
 /// Parses `--format`.
@@ -87,11 +97,7 @@ pub(crate) struct Listing {
 }
 
 /// Filters, sorts and formats a list.
-pub(crate) fn listing(
-    listing: Listing,
-    filters: &Filters,
-    style: &GlobalOptions,
-) -> Result<String, CliError> {
+pub(crate) fn listing(listing: Listing, filters: &Filters, style: Style) -> Result<String, CliError> {
     for (key, _) in &filters.filters {
         if key != "label" && !listing.keys.contains(&key.as_str()) {
             let reason = format!("unknown filter key '{key}'");
@@ -151,11 +157,7 @@ fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
 }
 
 /// Formats inspected objects: as a tree on a terminal, and as JSON otherwise.
-pub(crate) fn format_inspected(
-    values: &[Value],
-    style: &GlobalOptions,
-    terminal: bool,
-) -> Result<String, CliError> {
+pub(crate) fn format_inspected(values: &[Value], style: Style, terminal: bool) -> Result<String, CliError> {
     let human_readable = style.pretty || terminal;
     let default = if human_readable {
         Format::Table
@@ -251,8 +253,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn plain() -> GlobalOptions {
-        GlobalOptions::default()
+    fn plain() -> Style {
+        Style::default()
     }
 
     fn nodes() -> Listing {
@@ -268,7 +270,7 @@ mod tests {
         }
     }
 
-    fn render(filters: &[&str], style: &GlobalOptions) -> Result<String, Code> {
+    fn render(filters: &[&str], style: Style) -> Result<String, Code> {
         let filters = filters.iter().map(|f| filter(f).expect("a pair")).collect();
         let filters = Filters {
             filters,
@@ -280,7 +282,7 @@ mod tests {
     #[test]
     fn table_is_aligned_without_trailing_space() {
         let want = "ID  NAME      STATE\naa  server-1  ready\nab  w2        ready\n";
-        assert_eq!(render(&[], &plain()).as_deref(), Ok(want));
+        assert_eq!(render(&[], plain()).as_deref(), Ok(want));
     }
 
     #[test]
@@ -292,7 +294,7 @@ mod tests {
 
     #[test]
     fn filters_select_rows_and_reject_unknown_keys() {
-        let quiet = &GlobalOptions {
+        let quiet = Style {
             quiet: true,
             ..plain()
         };
@@ -311,13 +313,13 @@ mod tests {
 
     #[test]
     fn json_is_one_document_and_jsonl_a_line_each() {
-        let json = &GlobalOptions {
+        let json = Style {
             format: Some(Format::Json),
             ..plain()
         };
         let parsed: Value = serde_json::from_str(&render(&[], json).expect("rows")).expect("one document");
         assert_eq!(parsed[1]["name"], "w2");
-        let lines = &GlobalOptions {
+        let lines = Style {
             format: Some(Format::Jsonl),
             ..plain()
         };
@@ -334,7 +336,7 @@ mod tests {
         let value = [
             json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k": "v\u{1b}" } }),
         ];
-        let shown = |terminal| format_inspected(&value, &plain(), terminal).expect("no template");
+        let shown = |terminal| format_inspected(&value, plain(), terminal).expect("no template");
         assert!(shown(false).starts_with("[\n"));
         let want = "id: x\nlist:\n  - a: 1\n    b: 2\n  - s\nmap:\n  k: v\\u{1b}\n";
         assert_eq!(shown(true), want);

@@ -7,10 +7,7 @@ use std::path::Path;
 use bulkhead_proto::limits::CHUNK_BYTES;
 use zeroize::Zeroizing;
 
-use crate::error::{CliError, CliResultExt as _, Code};
-
-/// Default hint for an unreadable file.
-pub(crate) const CHECK_PATH_HINT: &str = "check the path";
+use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 
 /// The content of an input and the name of its source.
 pub(crate) struct Input {

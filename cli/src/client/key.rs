@@ -13,7 +13,7 @@ use bulkhead_proto::{ClusterId, Role};
 use tokio::sync::mpsc;
 
 use crate::client::context::{Context, unwritable};
-use crate::commands::cluster::JoinChecklist;
+use crate::client::join::JoinChecklist;
 use crate::error::{CliError, Code};
 use crate::output::{Progress, text};
 

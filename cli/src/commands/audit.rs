@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::args::quantity::{Since, since};
-use crate::commands::node::hex;
 use crate::error::CliError;
+use crate::output::text::hex;
 use crate::output::{Filters, Listing, Row, text};
 
 /// Flags of `audit`.

@@ -2,7 +2,7 @@
 
 mod backup;
 mod ca;
-pub(crate) mod join;
+mod join;
 pub(crate) mod join_token;
 mod key_ring;
 mod lock;
@@ -21,14 +21,13 @@ use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveReque
 use clap::{Args, Subcommand};
 
 use crate::app::App;
+use crate::args::parsers::duration_in;
 use crate::client::connection::{Connection, READ_LOG, call_once};
-use crate::command::duration_in;
-use crate::commands::health;
-use crate::commands::host::{self, Daemon};
+use crate::client::daemon::{self, Daemon};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
-pub(crate) use join::{JoinChecklist, JoinTokenArgs, read_join_token};
+pub(crate) use join::{JoinTokenArgs, read_join_token};
 pub(crate) use join_token::JoinToken;
 
 /// Timeout for `cluster init`, which generates two keys, commits once and opens a listener. A slow disk
@@ -174,7 +173,7 @@ impl InitArgs {
 
 async fn init(options: InitArgs, app: &mut App<'_>) -> Result<(), CliError> {
     if options.if_needed {
-        let status = health::status(&mut app.connect_daemon()?.local()).await?;
+        let status = daemon::local_status(&app.connect_daemon()?).await?;
         if status.phase() == Phase::Member {
             let name = status.name;
             app.info(&format!("{name} is already in a cluster; nothing was created"));
@@ -246,9 +245,9 @@ pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Res
 /// Connects to the manager at `--socket`, which must not be in a cluster yet.
 async fn connect_empty_manager(app: &App<'_>, subject: &str, help: &str) -> Result<Connection, CliError> {
     let manager = app.connect_daemon()?;
-    let before = health::status(&mut manager.local()).await?;
+    let before = daemon::local_status(&manager).await?;
     if before.phase() != Phase::Uninitialized {
-        let reason = format!("the manager is {}", health::phase(&before));
+        let reason = format!("the manager is {}", daemon::phase_name(&before));
         return Err(CliError::new(Code::AlreadyMember, subject, reason, help));
     }
     Ok(manager)
@@ -290,7 +289,7 @@ async fn leave(force: bool, app: &mut App<'_>) -> Result<(), CliError> {
     let mut daemons = Vec::new();
     if app.global.socket.is_none() && app.global.context.is_none() {
         if !force {
-            host::check_may_leave().await?;
+            daemon::check_may_leave().await?;
         }
         // The worker leaves first, because it may need the local manager to notify the cluster.
         for daemon in [Daemon::Worker, Daemon::Manager] {

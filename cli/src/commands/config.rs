@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::args::field;
+use crate::args::parsers::file_name;
 use crate::client::connection::{Connection, Control};
-use crate::commands::secret::{VALUE_HEADERS, file_name, read_bounded, value_cells};
+use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
 use crate::output::{Filters, text};

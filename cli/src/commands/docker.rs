@@ -223,7 +223,7 @@ async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Value, A
     Ok(json!({
         "Descriptor": {
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "digest": format!("sha256:{}", crate::commands::node::hex(&image.manifest_digest)),
+            "digest": format!("sha256:{}", crate::output::text::hex(&image.manifest_digest)),
             "size": image.manifest_size,
         },
         "Platforms": [],

@@ -16,8 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::app::App;
+use crate::args::parsers::variable;
 use crate::client::connection::{Connection, Control, Effect, RequestTimeouts};
-use crate::command::variable;
 use crate::error::{CliError, Code, Exit, from_status};
 
 /// Maximum number of input chunks queued for sending.

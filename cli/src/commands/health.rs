@@ -1,17 +1,15 @@
 //! `health`: checks whether a local daemon is ready, for health checks of containers and systemd units.
 
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
+use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use serde_json::json;
 
 use crate::app::App;
-use crate::error::{CliError, Code, Exit, from_status};
+use crate::client::daemon::{local_status, phase_name};
+use crate::error::{CliError, Code, Exit};
 use crate::output::text;
-
-/// Time after which the health check fails.
-const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Flags of `health`.
 #[derive(Debug, Args)]
@@ -24,12 +22,12 @@ pub(crate) struct Health {
 
 pub(crate) async fn run(options: Health, app: &mut App<'_>) -> Result<Exit, CliError> {
     options.user.map_or(Ok(()), become_user)?;
-    let status = status(&mut app.connect_daemon()?.local()).await?;
+    let status = local_status(&app.connect_daemon()?).await?;
     app.show(
         || format!("{}\n", printable(&verdict(&status))),
         || {
             json!({
-                "phase": phase(&status), "role": text::role(status.role()), "ready": status.ready,
+                "phase": phase_name(&status), "role": text::role(status.role()), "ready": status.ready,
                 "leader": status.leader, "detail": status.detail, "name": status.name,
                 "node_id": text::id(&status.node_id), "cluster_id": text::id(&status.cluster_id),
                 "certificate_not_after": text::time(status.certificate_not_after),
@@ -63,36 +61,6 @@ fn become_user(id: u32) -> Result<(), CliError> {
         })
 }
 
-/// Requests a daemon's status over its local socket.
-pub(crate) async fn status(
-    local: &mut bulkhead_proto::wire::local_client::LocalClient<tonic::transport::Channel>,
-) -> Result<LocalStatus, CliError> {
-    match tokio::time::timeout(STATUS_TIMEOUT, local.get_status(GetLocalStatusRequest {})).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(from_status(&status, "local socket")),
-        Err(_) => {
-            let reason = format!("no response within {} s", STATUS_TIMEOUT.as_secs());
-            Err(CliError::new(
-                Code::NotReady,
-                "local socket",
-                reason,
-                "check the daemon's log",
-            ))
-        }
-    }
-}
-
-pub(crate) fn phase(status: &LocalStatus) -> &'static str {
-    match status.phase() {
-        Phase::Unspecified => "unknown",
-        Phase::Uninitialized => "uninitialized",
-        Phase::Joining => "joining",
-        Phase::Member => "member",
-        Phase::Stopped => "stopped",
-        Phase::Locked => "locked",
-    }
-}
-
 fn verdict(status: &LocalStatus) -> String {
     let ready = if status.ready { "ready" } else { "not ready" };
     let detail = match status.detail.as_str() {
@@ -102,6 +70,6 @@ fn verdict(status: &LocalStatus) -> String {
     format!(
         "{ready} ({} {}){detail}",
         text::role(status.role()),
-        phase(status)
+        phase_name(status)
     )
 }

@@ -4,9 +4,6 @@
 //! command that failed or was interrupted can be run again.
 
 mod address;
-mod daemon;
 pub(crate) mod doctor;
 pub(crate) mod setup;
 pub(crate) mod ssh;
-
-pub(crate) use daemon::{Daemon, check_may_leave};

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::args::field;
-use crate::commands::secret::name;
+use crate::args::parsers::name;
 use crate::error::CliError;
 use crate::output::{Filters, text};
 use crate::resource::{self, Identify, Printable, Selectors};

@@ -469,7 +469,7 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         for (_, who) in waiting {
             let name = &who.name;
             let from = or_unknown(&who.seen);
-            let key = hex(&who.key_id);
+            let key = text::hex(&who.key_id);
             app.info(&format!(
                 "{name} is waiting for 'bulkhead node approve {name}' or 'node reject {name}': from \
                  {from}, key {key}"
@@ -547,7 +547,7 @@ fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::Pendi
         "state": "waiting",
         "address": pending.seen,
         "advertised": pending.address,
-        "key_id": hex(&pending.key_id),
+        "key_id": text::hex(&pending.key_id),
         "token": text::id(&join_token.id),
         "since": text::time(pending.since),
         "until": text::time(join_token.expires_at),
@@ -648,14 +648,14 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
         "certificate_not_after": text::time(not_after(node)),
         "certificate_issued_at": text::time(issued_at(node)),
         "keys": node.keys.iter().map(|key| json!({
-            "key_id": hex(&key.key_id),
+            "key_id": text::hex(&key.key_id),
             "not_before": text::time(key.not_before),
             "not_after": text::time(key.not_after),
         })).collect::<Vec<_>>(),
         "clone_seen": node.clone_seen.as_ref().map(|clone| json!({
             "at": text::time(clone.at),
             "address": clone.address,
-            "key_id": hex(&clone.key_id),
+            "key_id": text::hex(&clone.key_id),
         })),
         "description": about.map(|about| json!({
             "hostname": about.hostname,
@@ -690,11 +690,6 @@ fn format_clock_offset(node: &Node) -> String {
             format!("{sign}{}{note}", text::rough_duration(apart))
         }
     }
-}
-
-/// Formats bytes as hex, for digests and key ids.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

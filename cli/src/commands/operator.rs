@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::app::App;
+use crate::args::parsers::duration_in;
 use crate::args::quantity;
 use crate::client::connection::{Control, RequestTimeouts, listing_of};
 use crate::client::context;
 use crate::client::key;
-use crate::command::duration_in;
 use crate::commands::cluster::{JoinTokenArgs, new_key, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, discard};

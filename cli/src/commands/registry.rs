@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::App;
-use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::args::input::{self, Input};
 use crate::client::connection::{Control, RequestTimeouts};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::{Filters, text};
 use crate::resource::{self, Identify, Printable};
 

@@ -2,21 +2,22 @@
 
 use std::path::{Path, PathBuf};
 
+use bulkhead_proto::limits;
 use bulkhead_proto::object::Stored;
 use bulkhead_proto::wire::{
     CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, ListItem, Secret, SecretUse,
 };
-use bulkhead_proto::{limits, selector};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::App;
 use crate::args::field;
-use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::args::input::{self, Input};
+use crate::args::parsers::file_name;
 use crate::client::connection::{Connection, Control};
 use crate::commands::service::{self, WaitOptions};
-use crate::error::{CliError, Code, Exit};
+use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
 use crate::output::{Filters, Listing, Row, text};
 use crate::resource::{self, Identify, Printable, Selectors};
 
@@ -60,16 +61,6 @@ pub(crate) enum SecretCommand {
     /// Remove secrets that no service uses
     #[command(visible_alias = "remove")]
     Rm(Selectors<Secret>),
-}
-
-pub(crate) fn file_name(text: &str) -> Result<String, String> {
-    field::file_name(text).map_err(|e| e.one_line())
-}
-
-pub(crate) fn name(text: &str) -> Result<String, String> {
-    selector::validate_new_name(text)
-        .map_err(|error| CliError::new(Code::BadField, "name", error.to_string(), error.hint()).one_line())?;
-    Ok(text.to_owned())
 }
 
 /// Fetches the nodes that hold a secret. `place` is the selector that the user gave, for errors.

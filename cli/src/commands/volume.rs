@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::args::field;
+use crate::args::parsers::file_name;
 use crate::args::quantity::size_value;
 use crate::client::connection::{Connection, Control};
 use crate::commands::copy;
-use crate::commands::secret::file_name;
 use crate::error::{CliError, Code};
 use crate::output::{Filters, text};
 use crate::resource::{self, Identify, Printable, Selectors};

@@ -116,6 +116,11 @@ pub(crate) fn role(role: Role) -> &'static str {
     }
 }
 
+/// Formats bytes as hex, for digests and key ids.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 
 use super::lock;
 use crate::app::App;
-use crate::args::input::{self, CHECK_PATH_HINT, Input};
+use crate::args::input::{self, Input};
+use crate::args::parsers::duration_in;
 use crate::args::quantity::in_millis;
 use crate::client::connection::{Connection, Control, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
-use crate::command::duration_in;
-use crate::error::{CliError, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};
 
 /// The subject of rotation errors.

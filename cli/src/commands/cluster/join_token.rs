@@ -17,9 +17,9 @@ use zeroize::Zeroizing;
 
 use crate::app::App;
 use crate::args::field;
+use crate::args::parsers::duration_in;
 use crate::args::quantity;
 use crate::client::connection::{Connection, Control};
-use crate::command::duration_in;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{Filters, text};
 use crate::resource::{self, Identify, Printable};

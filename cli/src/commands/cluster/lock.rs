@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::app::App;
-use crate::args::input::{self, CHECK_PATH_HINT};
+use crate::args::input;
 use crate::client::connection::{Connection, Control, READ_LOG, call_once};
+use crate::client::daemon;
 use crate::client::wait;
-use crate::commands::health;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::text;
 
 /// Timeout for an unlock. The manager replays its log before it responds.
@@ -151,9 +151,9 @@ pub(super) async fn wait_for_adoption(
 
 pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
-    let status = health::status(&mut manager.local()).await?;
+    let status = daemon::local_status(&manager).await?;
     if status.unlock_key_generation == 0 {
-        let reason = format!("the daemon is {}", health::phase(&status));
+        let reason = format!("the daemon is {}", daemon::phase_name(&status));
         let help = "there is nothing to unlock";
         return Err(CliError::new(Code::Invalid, "cluster unlock", reason, help));
     }

@@ -20,7 +20,7 @@ use super::{
 use crate::app::App;
 use crate::args::input::chunks;
 use crate::client::connection::{Connection, READ_LOG, call_once};
-use crate::commands::health;
+use crate::client::daemon;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 
@@ -188,7 +188,7 @@ async fn wait_for_recovery(manager: &Connection, epoch: u64) -> Result<(), CliEr
     let help = "see the manager's log for the cause; 'bulkhead health --socket' shows its state";
     while Instant::now() < until {
         // The manager does not respond while it restarts its server.
-        if let Ok(status) = health::status(&mut manager.local()).await
+        if let Ok(status) = daemon::local_status(&manager).await
             && status.phase() == Phase::Member
         {
             if status.epoch != epoch {

@@ -11,7 +11,7 @@ use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error};
 use super::{simulated, unit};
 use crate::app::App;
 use crate::client::connection::Connection;
-use crate::commands::health;
+use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{Filters, Listing, Row, text};
 
@@ -215,7 +215,7 @@ async fn leader<'a>(directory: &ClusterDir, cluster: &'a Cluster) -> Result<&'a 
 /// Returns the status of a node's daemon, or `None` if it does not respond.
 pub(super) async fn local_status(directory: &ClusterDir, node: &Node) -> Option<LocalStatus> {
     let daemon = Connection::to_socket(&directory.socket(node));
-    health::status(&mut daemon.local()).await.ok()
+    daemon::local_status(&daemon).await.ok()
 }
 
 /// Kills all nodes and removes the cluster.

@@ -17,7 +17,8 @@ use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error, subne
 use super::{nodes, simulated, unit};
 use crate::app::App;
 use crate::client::connection::Connection;
-use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join, join_token};
+use crate::client::join;
+use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join_token};
 use crate::commands::node;
 use crate::error::{CliError, Code, Exit};
 use crate::output::Progress;

@@ -14,8 +14,9 @@ use nix::sys::statfs::{self, FsType};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::{Daemon, setup};
+use super::setup;
 use crate::app::App;
+use crate::client::daemon::Daemon;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 

@@ -9,11 +9,12 @@ use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Ph
 use clap::Args;
 use zeroize::Zeroizing;
 
-use super::daemon::READY_TIMEOUT;
-use super::{Daemon, address, doctor, ssh};
+use super::{address, doctor, ssh};
 use crate::app::App;
 use crate::client::connection::{READ_LOG, call_once};
-use crate::commands::cluster::{self, join, join_token, read_join_token};
+use crate::client::daemon::{Daemon, READY_TIMEOUT};
+use crate::client::join;
+use crate::commands::cluster::{self, join_token, read_join_token};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 

@@ -12,10 +12,10 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::Command;
 use zeroize::Zeroizing;
 
-use super::Daemon;
 use super::setup::{NodeOptions, token_hints};
 use crate::app::App;
 use crate::client::connection::{Connection, removal};
+use crate::client::daemon::Daemon;
 use crate::commands::cluster::join_token;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;

@@ -21,8 +21,8 @@ use super::pack::{PackOptions, PackedImage, pack};
 use super::read::{Blob, Layout, Manifest};
 use crate::app::App;
 use crate::args::input::{self, chunks};
+use crate::args::parsers::image_name;
 use crate::client::connection::{Control, Effect, RequestTimeouts};
-use crate::command::image_name;
 use crate::commands::service;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
@@ -308,7 +308,7 @@ impl Printable for Image {
 
 /// Formats a digest as `sha256:HEX`.
 pub(super) fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", crate::commands::node::hex(bytes))
+    format!("sha256:{}", crate::output::text::hex(bytes))
 }
 
 /// Writes a new file atomically. Fails if the file exists.

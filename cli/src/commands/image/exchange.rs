@@ -93,10 +93,7 @@ async fn follow_transfer(
 }
 
 fn show(progress: &mut Progress<'_>, blob: &PulledBlob) {
-    let short: String = crate::commands::node::hex(&blob.digest)
-        .chars()
-        .take(12)
-        .collect();
+    let short: String = crate::output::text::hex(&blob.digest).chars().take(12).collect();
     let size = text::bytes(blob.size);
     // Round to 10%, so that a log does not get a line for every update.
     let tenths = (blob.received * 10).checked_div(blob.size).unwrap_or(10);

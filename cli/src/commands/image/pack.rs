@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::{elf, media};
-use crate::command::{numeric_user, variable};
+use crate::args::parsers::{numeric_user, variable};
 use crate::error::{CliError, CliResultExt as _, Code};
 
 /// The default, unprivileged user. Unlike `nobody`, this id is not shared with other software.

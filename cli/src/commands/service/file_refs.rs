@@ -5,8 +5,8 @@ use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 use serde_json::{Value, json};
 
 use crate::args::field::validate_mount_path;
+use crate::args::parsers::file_name;
 use crate::commands::image::owned_by_root;
-use crate::commands::secret::file_name;
 use crate::output::text;
 
 /// Default directory for secrets.

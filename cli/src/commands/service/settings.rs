@@ -409,7 +409,7 @@ pub(crate) fn json(spec: &ServiceSpec) -> Value {
         "replicas": spec.replicas,
         "image": spec.image_name,
         "image_digest": (!spec.image_digest.is_empty())
-            .then(|| format!("sha256:{}", crate::commands::node::hex(&spec.image_digest))),
+            .then(|| format!("sha256:{}", crate::output::text::hex(&spec.image_digest))),
         "command": spec.command,
         "arguments": spec.arguments,
         "environment": spec.environment,

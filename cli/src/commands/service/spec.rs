@@ -16,9 +16,9 @@ use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
 use crate::args::input;
 use crate::args::mount::{self, Mount};
+use crate::args::parsers::name;
+use crate::args::parsers::{image_name, variable};
 use crate::args::quantity::in_millis;
-use crate::command::{image_name, variable};
-use crate::commands::secret::name;
 use crate::error::{CliError, Code};
 
 /// Flags of `service create`.

@@ -98,7 +98,7 @@ pub(crate) struct DeployOptions {
     #[command(flatten)]
     source: Options,
     /// Name of the stack, which prefixes its services' names [default: the name in the file]
-    #[arg(value_parser = secret::name)]
+    #[arg(value_parser = crate::args::parsers::name)]
     stack: Option<String>,
     /// Remove services that are no longer in the file
     #[arg(long)]
@@ -276,7 +276,7 @@ impl Stack {
             let help = "give the name after the file, like: -c FILE shop";
             return Err(refuse("the stack has no name", help));
         }
-        secret::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
+        crate::args::parsers::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
         stack.build_specs(app)?;
         Ok(stack)
     }

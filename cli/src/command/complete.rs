@@ -14,9 +14,9 @@ pub(crate) use clap_complete::Shell;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
+use super::{CommandLine, runtime};
 use crate::app::App;
 use crate::client::connection::listing_of;
-use crate::command::{CommandLine, runtime};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::text;
 use crate::resource::any;

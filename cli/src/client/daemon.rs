@@ -1,19 +1,20 @@
-//! The daemons of the package: their systemd units, data directories and local sockets.
+//! The daemons on this host: their status, systemd units, data directories and local sockets.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{LocalStatus, Phase, Role};
+use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase, Role};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use crate::client::connection::Connection;
-use crate::commands::health;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, CliResultExt as _, Code, from_status};
 
 /// Maximum time a daemon may take to answer or to become ready on a slow host.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum time to wait for a daemon's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One of the two roles that a host can run.
@@ -24,20 +25,20 @@ pub(crate) enum Daemon {
 }
 
 impl Daemon {
-    pub(super) const ALL: [Self; 2] = [Self::Manager, Self::Worker];
+    pub(crate) const ALL: [Self; 2] = [Self::Manager, Self::Worker];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Manager => "manager",
             Self::Worker => "worker",
         }
     }
 
-    pub(super) fn unit(self) -> String {
+    pub(crate) fn unit(self) -> String {
         format!("bulkhead-{}.service", self.name())
     }
 
-    pub(super) fn data_directory(self) -> &'static Path {
+    pub(crate) fn data_directory(self) -> &'static Path {
         Path::new(match self {
             Self::Manager => "/var/lib/bulkhead-manager",
             Self::Worker => "/var/lib/bulkhead-worker",
@@ -52,7 +53,7 @@ impl Daemon {
     }
 
     /// Returns the TCP port on which other nodes reach this daemon by default.
-    pub(super) fn port(self) -> u16 {
+    pub(crate) fn port(self) -> u16 {
         match self {
             Self::Manager => limits::MANAGER_PORT,
             Self::Worker => limits::MESH_PORT,
@@ -65,8 +66,8 @@ impl Daemon {
     }
 
     /// Returns the daemon's status, or an error if it does not respond.
-    pub(super) async fn status(self) -> Result<LocalStatus, CliError> {
-        health::status(&mut self.connect().local()).await
+    pub(crate) async fn status(self) -> Result<LocalStatus, CliError> {
+        local_status(&self.connect()).await
     }
 
     /// Returns the daemon's status if it is running and belongs to a cluster.
@@ -78,18 +79,18 @@ impl Daemon {
     }
 
     /// Enables and starts the unit, and returns the daemon's first status.
-    pub(super) async fn start(self) -> Result<LocalStatus, CliError> {
+    pub(crate) async fn start(self) -> Result<LocalStatus, CliError> {
         self.systemctl("enable").await?;
         self.wait_until(|_| true).await
     }
 
     /// Stops and disables the unit.
-    pub(super) async fn stop(self) -> Result<(), CliError> {
+    pub(crate) async fn stop(self) -> Result<(), CliError> {
         self.systemctl("disable").await
     }
 
     /// Waits until the daemon serves its cluster, or has no join in progress.
-    pub(super) async fn settle(self) -> Result<LocalStatus, CliError> {
+    pub(crate) async fn settle(self) -> Result<LocalStatus, CliError> {
         self.wait_until(|status| {
             status.ready || matches!(status.phase(), Phase::Uninitialized | Phase::Locked)
         })
@@ -112,7 +113,7 @@ impl Daemon {
     }
 
     /// Returns the error for a daemon that did not become ready.
-    pub(super) fn not_ready(self, reason: &str) -> CliError {
+    pub(crate) fn not_ready(self, reason: &str) -> CliError {
         let help = format!(
             "run 'bulkhead doctor', check that the other nodes can reach TCP port {} of this host, read 'journalctl -u {}', \
              and run the command again",
@@ -123,7 +124,7 @@ impl Daemon {
     }
 
     /// Returns whether the unit is enabled although the daemon does not respond.
-    pub(super) async fn is_unresponsive(self) -> bool {
+    pub(crate) async fn is_unresponsive(self) -> bool {
         let mut command = Command::new("systemctl");
         command.args(["is-enabled", "--quiet", &self.unit()]);
         self.status().await.is_err() && command.output().await.is_ok_and(|output| output.status.success())
@@ -142,6 +143,36 @@ impl Daemon {
         }
         let reason = String::from_utf8_lossy(&output.stderr);
         Err(CliError::new(Code::HostUnfit, unit, reason.trim(), help))
+    }
+}
+
+/// Requests a daemon's status over its local socket.
+pub(crate) async fn local_status(daemon: &Connection) -> Result<LocalStatus, CliError> {
+    let mut local = daemon.local();
+    match tokio::time::timeout(STATUS_TIMEOUT, local.get_status(GetLocalStatusRequest {})).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(from_status(&status, "local socket")),
+        Err(_) => {
+            let reason = format!("no response within {} s", STATUS_TIMEOUT.as_secs());
+            Err(CliError::new(
+                Code::NotReady,
+                "local socket",
+                reason,
+                "check the daemon's log",
+            ))
+        }
+    }
+}
+
+/// Returns the name of a daemon's phase.
+pub(crate) fn phase_name(status: &LocalStatus) -> &'static str {
+    match status.phase() {
+        Phase::Unspecified => "unknown",
+        Phase::Uninitialized => "uninitialized",
+        Phase::Joining => "joining",
+        Phase::Member => "member",
+        Phase::Stopped => "stopped",
+        Phase::Locked => "locked",
     }
 }
 

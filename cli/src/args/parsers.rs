@@ -1,0 +1,79 @@
+//! Value parsers for clap that several commands share.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bulkhead_proto::{limits, selector};
+
+use crate::args::field::{self, environment_entry};
+use crate::args::quantity;
+use crate::error::{CliError, Code};
+use crate::output::text;
+
+/// Returns a flag parser for a duration within `bounds`.
+pub(crate) fn duration_in(
+    bounds: RangeInclusive<Duration>,
+) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |given| {
+        let duration = quantity::duration(given).map_err(|e| e.one_line())?;
+        let least = text::rough_duration(*bounds.start());
+        let most = text::rough_duration(*bounds.end());
+        match bounds.contains(&duration) {
+            true => Ok(duration),
+            false => Err(format!("must be between {least} and {most}")),
+        }
+    }
+}
+
+/// Parses an environment variable.
+pub(crate) fn variable(text: &str) -> Result<String, String> {
+    environment_entry(text).map_err(|e| e.one_line())
+}
+
+/// Parses an image reference.
+pub(crate) fn image_name(text: &str) -> Result<String, String> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
+    let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if starts && text.len() <= limits::MAX_IMAGE_REFERENCE_CHARS && text.chars().all(plain) {
+        return Ok(text.to_owned());
+    }
+    Err("expected NAME:TAG, with at most 255 letters, digits, '.', '_', '-' and '/'".into())
+}
+
+/// Parses a user as `uid` or `uid:gid`.
+pub(crate) fn numeric_user(text: &str) -> Result<String, String> {
+    // A task's user namespace maps only 65,536 IDs.
+    let id = |part: &str| part.bytes().all(|b| b.is_ascii_digit()) && part.parse::<u16>().is_ok();
+    let (user, group) = text.split_once(':').unwrap_or((text, text));
+    if id(user) && id(group) {
+        return Ok(text.to_owned());
+    }
+    Err("expected uid or uid:gid, each a number from 0 to 65535".into())
+}
+
+/// Parses the name of a secret, config or volume, which is also a file name.
+pub(crate) fn file_name(text: &str) -> Result<String, String> {
+    field::file_name(text).map_err(|e| e.one_line())
+}
+
+/// Parses the name of a new object.
+pub(crate) fn name(text: &str) -> Result<String, String> {
+    selector::validate_new_name(text)
+        .map_err(|error| CliError::new(Code::BadField, "name", error.to_string(), error.hint()).one_line())?;
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_user_must_be_in_range() {
+        for good in ["0", "65535", "1000:1000"] {
+            assert!(numeric_user(good).is_ok(), "{good}");
+        }
+        for bad in ["", "root", "65536", "4294967296", "1:", ":1", "+1", "1:2:3"] {
+            assert!(numeric_user(bad).is_err(), "{bad}");
+        }
+    }
+}
