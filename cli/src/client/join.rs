@@ -6,16 +6,11 @@ use crate::client::connection::Connection;
 use crate::error::{CliError, Code, from_status};
 use crate::output::text;
 
-/// The prefix of a failed step's line.
-pub(crate) const FAILED: &str = "FAILED";
-/// The prefix of the line of a step that waits for an operator.
-pub(crate) const WAITING: &str = "waiting";
-
 /// Makes a daemon join a cluster, shows each step, and returns the new node's ID.
 pub(crate) async fn join_with_progress(
     daemon: &Connection,
     request: JoinRequest,
-    mut show: impl FnMut(&str, &str),
+    mut show: impl FnMut(&JoinProgress, &str),
 ) -> Result<String, CliError> {
     let to_error = |status| from_status(&status, "cluster join");
     let mut stream = daemon.local().join(request).await.map_err(to_error)?.into_inner();
@@ -45,7 +40,7 @@ pub(crate) struct JoinChecklist {
 
 impl JoinChecklist {
     /// Records a step and shows its line.
-    pub(crate) fn record(&mut self, step: &JoinProgress, show: &mut impl FnMut(&str, &str)) {
+    pub(crate) fn record(&mut self, step: &JoinProgress, show: &mut impl FnMut(&JoinProgress, &str)) {
         let detail = match step.detail.as_str() {
             "" => String::new(),
             detail => format!(" ({detail})"),
@@ -54,10 +49,10 @@ impl JoinChecklist {
             StepState::Unspecified => return,
             StepState::Started => "...".to_owned(),
             StepState::Done => format!("ok{detail}"),
-            StepState::Failed => format!("{FAILED}{detail}"),
-            StepState::Waiting => format!("{WAITING} {}", step.detail),
+            StepState::Failed => format!("FAILED{detail}"),
+            StepState::Waiting => format!("waiting {}", step.detail),
         };
-        show(&step.step, &line);
+        show(step, &line);
         self.is_waiting = step.state() == StepState::Waiting;
         if step.state() == StepState::Failed {
             self.failed = Some(step.clone());
@@ -116,7 +111,9 @@ mod tests {
         let mut progress = Progress::new(ProgressKind::Plain, false, &mut out);
         let mut checklist = JoinChecklist::default();
         for step in steps {
-            checklist.record(step, &mut |step: &str, line: &str| progress.set(step, line));
+            checklist.record(step, &mut |step: &JoinProgress, line: &str| {
+                progress.set(&step.step, line)
+            });
         }
         let end = checklist.into_result().map_err(|e| e.code());
         (String::from_utf8(out).expect("text"), end)

@@ -8,7 +8,7 @@ use bulkhead_identity::enrollment::join_token::JoinTokenError;
 use bulkhead_identity::keys::key_file::KeyFile;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key};
 use bulkhead_platform::environment::SystemClock;
-use bulkhead_proto::wire::{EnrollResponse, ManagerAddress};
+use bulkhead_proto::wire::{EnrollResponse, JoinProgress, ManagerAddress};
 use bulkhead_proto::{ClusterId, Role};
 use tokio::sync::mpsc;
 
@@ -113,7 +113,9 @@ impl Context {
         let mut checklist = JoinChecklist::default();
         let shown = async {
             while let Some(step) = steps.recv().await {
-                checklist.record(&step, &mut |step: &str, line: &str| progress.set(step, line));
+                checklist.record(&step, &mut |step: &JoinProgress, line: &str| {
+                    progress.set(&step.step, line)
+                });
             }
         };
         let clock = SystemClock::start();

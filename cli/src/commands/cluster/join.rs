@@ -56,7 +56,7 @@ pub(super) async fn run(options: ClusterJoinArgs, app: &mut App<'_>) -> Result<(
         require_name: false,
     };
     let mut progress = app.progress();
-    let node = join_with_progress(&daemon, request, |step, line| progress.set(step, line)).await?;
+    let node = join_with_progress(&daemon, request, |step, line| progress.set(&step.step, line)).await?;
     app.print(&format!("{node}\n"))
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_proto::timeouts::Timeouts;
-use bulkhead_proto::wire::{JoinRequest, Role};
+use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
 use clap::Args;
 use futures::future::try_join_all;
 
@@ -224,9 +224,11 @@ async fn join_node(
     let program = Connection::to_socket(&directory.socket(node));
     progress.borrow_mut().set(&node.name, "joins");
     // A single join prints a line per step. With many nodes, only failures are printed.
-    let on_step = |step: &str, line: &str| {
-        if line.starts_with(join::FAILED) {
-            progress.borrow_mut().set(&node.name, &format!("{step}: {line}"));
+    let on_step = |step: &JoinProgress, line: &str| {
+        if step.state() == StepState::Failed {
+            progress
+                .borrow_mut()
+                .set(&node.name, &format!("{}: {line}", step.step));
         }
     };
     join::join_with_progress(&program, request, on_step).await?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bulkhead_identity::enrollment::join_token::{JoinHints, JoinToken};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
-use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase};
+use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase, StepState};
 use clap::Args;
 use zeroize::Zeroizing;
 
@@ -274,9 +274,12 @@ async fn enroll(daemon: Daemon, request: JoinRequest, app: &mut App<'_>) -> Resu
     let mut progress = app.progress();
     progress.set(daemon.name(), "joining");
     let joined = join::join_with_progress(&connection, request, |step, line| {
-        step_sender.send_replace(step == "raft");
-        if line.starts_with(join::FAILED) || line.starts_with(join::WAITING) {
-            progress.set(daemon.name(), &format!("{step}: {line}"));
+        step_sender.send_replace(step.step == "raft");
+        match step.state() {
+            StepState::Failed | StepState::Waiting => {
+                progress.set(daemon.name(), &format!("{}: {line}", step.step));
+            }
+            StepState::Unspecified | StepState::Started | StepState::Done => {}
         }
     });
     // A wait for approval has no deadline. Replication never starts if a firewall blocks this manager's port.
