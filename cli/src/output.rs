@@ -10,6 +10,7 @@ pub(crate) mod text;
 use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, Code};
 
@@ -185,8 +186,8 @@ pub(crate) fn json_line(value: &Value) -> String {
     printable_json(&format!("{value}\n"))
 }
 
-/// Formats a table. Columns are as wide as their widest cell and separated by two spaces, with no trailing
-/// space.
+/// Formats a table. Columns are as wide as their widest cell, measured in terminal columns. They are
+/// separated by two spaces, with no trailing space.
 pub(crate) fn table(headers: &[impl ToString], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
     for cell in rows.iter_mut().flatten() {
@@ -196,12 +197,13 @@ pub(crate) fn table(headers: &[impl ToString], rows: impl IntoIterator<Item = Ve
     let mut widths = vec![0; headers.len()];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
+            *width = (*width).max(cell.width());
         }
     }
     let line = |row: &Vec<String>| {
         let cells = widths.iter().zip(row);
-        let padded: String = cells.map(|(width, cell)| format!("{cell:<width$}  ")).collect();
+        let pad = |(width, cell): (&usize, &String)| format!("{cell}{}  ", " ".repeat(width - cell.width()));
+        let padded: String = cells.map(pad).collect();
         format!("{}\n", padded.trim_end())
     };
     rows.iter().map(line).collect()
@@ -283,6 +285,13 @@ mod tests {
     fn table_is_aligned_without_trailing_space() {
         let want = "ID  NAME      STATE\naa  server-1  ready\nab  w2        ready\n";
         assert_eq!(render(&[], plain()).as_deref(), Ok(want));
+    }
+
+    #[test]
+    fn table_aligns_wide_and_combining_characters() {
+        let rows = [["東京", "a"], ["cafe\u{301}", "b"], ["paris", "c"]];
+        let shown = table(&["ZONE", "NODE"], rows.map(|row| row.map(String::from).to_vec()));
+        assert_eq!(shown, "ZONE   NODE\n東京   a\ncafe\u{301}   b\nparis  c\n");
     }
 
     #[test]
