@@ -7,9 +7,10 @@ SHELL := /bin/bash
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
-PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
+PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher bulkhead-simulated-worker
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
-PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
+PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
+	-p bulkhead-simulated-worker
 
 .PHONY: all setup test test-kernels test-interop test-rotation chaos soak mutants fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 

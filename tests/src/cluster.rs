@@ -40,6 +40,7 @@ pub fn bin_dir() -> PathBuf {
         "bulkhead-proxy",
         "bulkhead-launcher",
         "bulkhead-probe",
+        "bulkhead-simulated-worker",
     ] {
         let hint = "run: cargo build --workspace --bins";
         assert!(directory.join(name).exists(), "{name} is not built; {hint}");

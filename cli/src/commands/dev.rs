@@ -66,9 +66,6 @@ enum DevCommand {
         /// Node to run
         node: String,
     },
-    /// Simulate many workers that run no tasks
-    #[command(hide = true)]
-    Simulate(simulated::Simulate),
 }
 
 pub(crate) async fn run(dev: Dev, app: &mut App<'_>) -> Result<Exit, CliError> {
@@ -80,7 +77,6 @@ pub(crate) async fn run(dev: Dev, app: &mut App<'_>) -> Result<Exit, CliError> {
         DevCommand::Start { nodes } => nodes::start(&directory, &nodes, app).await,
         DevCommand::Kill { nodes, agent_only } => nodes::kill(&directory, &nodes, agent_only, app).await,
         DevCommand::Down => nodes::down(&directory, app).await,
-        DevCommand::Simulate(options) => simulated::run(options).await,
         DevCommand::Unit { node } => unit::run(&directory, &node).await,
     }
 }

@@ -21,6 +21,10 @@ const DEFAULT_ROOT_DIR: &str = "/var/lib/bulkhead-dev";
 const FIRST_UID: u32 = 0x6fff_f000;
 /// The file that describes the cluster.
 const CLUSTER_FILE: &str = "cluster.json";
+/// The file with the simulated workers' join tokens, one per line. It is removed after they are used.
+pub(super) const TOKENS_FILE: &str = "tokens";
+/// The marker file that exists once every simulated worker has had a session.
+pub(super) const READY_FILE: &str = "ready";
 
 /// The kind of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,7 +62,7 @@ impl Kind {
         match self {
             Kind::Manager | Kind::Standby => &["bulkhead-manager"],
             Kind::Worker => &["bulkhead-launcher", "bulkhead-worker", "bulkhead-proxy"],
-            Kind::Simulated => &["bulkhead"],
+            Kind::Simulated => &["bulkhead-simulated-worker"],
         }
     }
 }

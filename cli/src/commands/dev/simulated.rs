@@ -1,26 +1,23 @@
-//! Simulated workers: one process acts as many workers that run no tasks, to test a cluster that is larger
-//! than this machine could hold.
+//! Simulated workers: one `bulkhead-simulated-worker` process acts as many workers that run no tasks, to test
+//! a cluster that is larger than this machine could hold.
 
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
-use bulkhead_simulated_worker::{SimulatedWorker, join_all};
-use clap::Args;
-use futures::future::try_join_all;
 use serde_json::json;
 
-use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, set_owner};
+use super::layout::{Cluster, ClusterDir, Kind, Node, READY_FILE, TOKENS_FILE, io_error, set_owner};
 use super::nodes::{POLL_INTERVAL, wait_for_node};
 use super::unit;
 use crate::client::connection::Connection;
 use crate::commands::cluster::join_token;
-use crate::error::{CliError, Code, Exit};
+use crate::error::CliError;
 use crate::output::{Progress, Row};
 
 /// Maximum number of workers in one process. Each has its own connection and session with a manager.
@@ -28,26 +25,8 @@ pub(super) const MAX_WORKERS: i64 = 5_000;
 /// Maximum time for all workers to connect. A thousand join within 30 seconds, but a loaded machine takes
 /// longer.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Number of workers that join before their keys are saved. A failure wastes the token uses of the batch.
-const JOIN_BATCH_SIZE: usize = 100;
+/// Extra token uses, because a batch of joins that fails wastes its uses.
 const SPARE_TOKEN_USES: u32 = 200;
-/// The file with the join tokens, one per line. It is removed after they are used.
-const TOKENS_FILE: &str = "tokens";
-/// The marker file that exists once every worker has had a session.
-const READY_FILE: &str = "stand";
-
-/// Arguments of the process that `dev up` starts for simulated workers.
-#[derive(Debug, Args)]
-pub(super) struct Simulate {
-    /// Number of workers
-    count: u16,
-    /// Addresses of the managers
-    #[arg(required = true, value_name = "HOST:PORT")]
-    managers: Vec<String>,
-    /// Directory for the workers' keys
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
-}
 
 /// Removes the ready marker before the simulated workers are restarted.
 pub(super) fn clear_ready(directory: &ClusterDir, node: &Node) {
@@ -130,61 +109,4 @@ fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
         .open(path)?;
     file.write_all(bytes)?;
     set_owner(&file, uid)
-}
-
-/// Runs all simulated workers until the process is killed. Workers with saved keys reuse them, and the others
-/// join.
-pub(super) async fn run(options: Simulate) -> Result<Exit, CliError> {
-    let data = &options.data;
-    let managers = &options.managers;
-    let failed = |e: anyhow::Error| {
-        let help = "remove the cluster with 'bulkhead dev down'; see the managers' logs for details";
-        CliError::new(Code::DevFailed, "simulated workers", format!("{e:#}"), help)
-    };
-    let remove = |name: &str| match std::fs::remove_file(data.join(name)) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(io_error(data, &e)),
-        _ => Ok(()),
-    };
-    remove(READY_FILE)?;
-    let file = |name: &str| data.join(format!("{name}.keys"));
-    let names = (1..=options.count).map(|number| format!("simulated-{number}"));
-    let (known_names, new): (Vec<String>, Vec<String>) = names.partition(|name| file(name).exists());
-    let known = known_names.iter().map(|name| SimulatedWorker::load(&file(name)));
-    let mut workers: Vec<SimulatedWorker> = known.collect::<Result<_, _>>().map_err(failed)?;
-    if !new.is_empty() {
-        let join_tokens = std::fs::read_to_string(data.join(TOKENS_FILE)).map_err(|e| io_error(data, &e))?;
-        let join_tokens = zeroize::Zeroizing::new(join_tokens);
-        // Rotate the list, so that workers start at different managers and fail over to the next.
-        let rotated = |at| [&managers[at..], &managers[..at]].concat();
-        let lists: Vec<Vec<String>> = (0..managers.len()).map(rotated).collect();
-        let mut join_tokens = join_tokens.lines();
-        let mut join_token = join_tokens.next().unwrap_or_default();
-        for names in new.chunks(JOIN_BATCH_SIZE) {
-            let joined = loop {
-                let error = match join_all(join_token, &lists, names.iter().cloned()).await {
-                    Ok(joined) => break joined,
-                    Err(error) => error,
-                };
-                // The previous token is probably used up.
-                join_token = join_tokens.next().ok_or(error).map_err(failed)?;
-            };
-            for (name, worker) in names.iter().zip(&joined) {
-                worker.save(&file(name)).map_err(failed)?;
-            }
-            workers.extend(joined);
-        }
-    }
-    remove(TOKENS_FILE)?;
-    let sessions = workers
-        .iter_mut()
-        .map(|worker| worker.wait_for_connection_state(true));
-    try_join_all(sessions).await.map_err(failed)?;
-    std::fs::write(data.join(READY_FILE), "").map_err(|e| io_error(data, &e))?;
-    let files: Vec<PathBuf> = known_names.iter().chain(&new).map(|name| file(name)).collect();
-    let kept = workers
-        .iter()
-        .zip(&files)
-        .map(|(worker, file)| worker.keep_saved(file));
-    try_join_all(kept).await.map_err(failed)?;
-    Ok(Exit::Done)
 }

@@ -10,7 +10,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::layout::{Cluster, ClusterDir, Kind, Node, io_error, path_error};
+use super::layout::{Cluster, ClusterDir, Kind, Node, READY_FILE, TOKENS_FILE, io_error, path_error};
 use crate::error::{CliError, Code, Exit};
 
 /// Initial and maximum delay before a daemon is restarted.
@@ -45,8 +45,13 @@ pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
     if path.is_file() {
         return Ok(path);
     }
-    let help = "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker and bulkhead-proxy in one \
-     directory; 'make' builds them all";
+    let help = if name == Kind::Simulated.program() {
+        "--simulated-workers needs this test tool, which the Debian package does not include; build it with \
+         'make' and put it in the same directory as bulkhead"
+    } else {
+        "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker and bulkhead-proxy in one \
+         directory; 'make' builds them all"
+    };
     Err(path_error(&path, Code::DevFailed, "binary not found", help))
 }
 
@@ -162,7 +167,10 @@ fn send_sigterm(child: &mut Child) {
 fn command(directory: &ClusterDir, cluster: &Cluster, node: &Node) -> Result<Command, CliError> {
     let mut command = Command::new(binary_path(node.kind.program())?);
     if node.kind == Kind::Simulated {
-        command.args(["dev", "simulate", &cluster.simulated.to_string()]);
+        let data = directory.data(node);
+        command.arg("--token-file").arg(data.join(TOKENS_FILE));
+        command.arg("--ready-file").arg(data.join(READY_FILE));
+        command.arg(cluster.simulated.to_string());
         command.args(cluster.of(Kind::Manager).map(Node::listen));
     }
     command.arg("--data").arg(directory.data(node));

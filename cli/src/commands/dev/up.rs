@@ -71,6 +71,9 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
             unit::binary_path(program)?;
         }
     }
+    if options.simulated_workers > 0 {
+        unit::binary_path(Kind::Simulated.program())?;
+    }
     let context = app
         .global
         .context
