@@ -227,7 +227,7 @@ fn help(topic: &[String]) -> Result<String, CliError> {
             };
             Ok(Code::ALL.iter().map(row).collect())
         }
-        [one] if one == "stack-keys" => Ok(stack::keys()),
+        [one] if one == "stack-keys" => Ok(bulkhead_compose::key_reference()),
         path => Ok(find_subcommand(path)?.render_long_help().to_string()),
     }
 }

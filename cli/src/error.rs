@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 use std::path::Path;
 
+use bulkhead_compose::ComposeError;
 use bulkhead_platform::unix_socket::{DialError, SocketError};
 use bulkhead_proto::HINT_KEY;
 use bulkhead_proto::text::printable;
@@ -74,6 +75,12 @@ impl Display for CliError {
 }
 
 impl std::error::Error for CliError {}
+
+impl From<ComposeError> for CliError {
+    fn from(error: ComposeError) -> Self {
+        Self::new(error.code(), error.subject(), error.to_string(), error.hint())
+    }
+}
 
 /// Converts any error into a [`CliError`] that has the error as its reason.
 pub(crate) trait CliResultExt<T>: Sized {

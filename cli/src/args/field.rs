@@ -2,16 +2,16 @@
 //!
 //! Managers validate these again. Checking them here gives the user an immediate error.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
-
+pub(crate) use bulkhead_compose::value::keyword::{
+    FAILURE_ACTION, OVERLAP, RESTART_CONDITION, SANDBOX, UPDATE_ORDER,
+};
+use bulkhead_compose::value::port::PublishSpec;
+pub(crate) use bulkhead_compose::value::service::constraint;
 use bulkhead_proto::limits::{MAX_ENVIRONMENT_ENTRIES, MAX_ENVIRONMENT_ENTRY_BYTES, MAX_LABEL_CHARS};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::selector;
 use bulkhead_proto::text::{is_alphanumeric_or, variable_name};
-use bulkhead_proto::wire::{
-    Constraint, FailureAction, Label, Overlap, PublishMode, PublishedPort, RestartCondition, Sandbox,
-};
+use bulkhead_proto::wire::{Label, PublishedPort};
 
 use crate::error::{CliError, Code};
 
@@ -24,60 +24,10 @@ pub(crate) fn field_error(place: &str, reason: String, help: &str) -> CliError {
 }
 
 /// Adapts a parser to the signature of a clap value parser.
-pub(crate) fn clap_parser<T: 'static>(
-    read: fn(&str) -> Result<T, CliError>,
+pub(crate) fn clap_parser<T: 'static, E: Into<CliError> + 'static>(
+    read: fn(&str) -> Result<T, E>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
-    move |text| read(text).map_err(|refusal| refusal.one_line())
-}
-
-/// The keywords for the values of a protobuf enum. If no keyword maps to 0, the last one is the default.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct EnumKeywords(&'static [(&'static str, i32)]);
-
-pub(crate) const RESTART_CONDITION: EnumKeywords = EnumKeywords(&[
-    ("none", RestartCondition::None as i32),
-    ("on-failure", RestartCondition::OnFailure as i32),
-    ("any", RestartCondition::Any as i32),
-]);
-pub(crate) const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
-    ("pause", FailureAction::Unspecified as i32),
-    ("continue", FailureAction::Continue as i32),
-    ("rollback", FailureAction::Rollback as i32),
-]);
-/// Whether an update stops the old task or starts the new task first.
-pub(crate) const UPDATE_ORDER: EnumKeywords = EnumKeywords(&[("stop-first", 0), ("start-first", 1)]);
-pub(crate) const OVERLAP: EnumKeywords = EnumKeywords(&[
-    ("skip", Overlap::Unspecified as i32),
-    ("wait", Overlap::Wait as i32),
-    ("replace", Overlap::Replace as i32),
-]);
-pub(crate) const SANDBOX: EnumKeywords = EnumKeywords(&[
-    ("restricted", Sandbox::Restricted as i32),
-    ("baseline", Sandbox::Baseline as i32),
-]);
-
-impl EnumKeywords {
-    /// Describes the accepted keywords, for error messages.
-    pub(crate) fn expected(self) -> String {
-        let words: Vec<&str> = self.0.iter().map(|(word, _)| *word).collect();
-        format!("one of {}", words.join(", "))
-    }
-
-    pub(crate) fn number(self, text: &str) -> Result<i32, String> {
-        let known = self.0.iter().find(|(word, _)| *word == text);
-        known.map(|(_, number)| *number).ok_or_else(|| self.expected())
-    }
-
-    pub(crate) fn word(self, number: i32) -> &'static str {
-        let of = |number: i32| self.0.iter().find(|(_, value)| *value == number);
-        let known = of(number).or(of(0)).or(self.0.last());
-        known.map_or("", |(word, _)| word)
-    }
-
-    /// Returns [`EnumKeywords::number`] as a clap value parser.
-    pub(crate) fn parser(self) -> impl Fn(&str) -> Result<i32, String> + Clone + Send + Sync + 'static {
-        move |text| self.number(text)
-    }
+    move |text| read(text).map_err(|error| error.into().one_line())
 }
 
 /// Parses `key=value`. A bare `key` has an empty value.
@@ -102,99 +52,9 @@ pub(crate) fn label(text: &str) -> Result<Label, CliError> {
     })
 }
 
-/// Converts a map to labels.
-pub(crate) fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
-    let label = |(key, value): (&String, &String)| Label {
-        key: key.clone(),
-        value: value.clone(),
-    };
-    texts.iter().map(label).collect()
-}
-
 /// Wraps [`label`] as a clap value parser.
 pub(crate) fn label_value(text: &str) -> Result<Label, String> {
     clap_parser(label)(text)
-}
-
-/// A published port or port range, as the user wrote it.
-#[derive(Debug, Default)]
-pub(crate) struct PublishSpec {
-    /// The port on the workers, if specified.
-    pub(crate) host: Option<String>,
-    /// The port in the tasks.
-    pub(crate) target: Option<String>,
-    /// The worker address to listen on.
-    pub(crate) address: Option<String>,
-    pub(crate) udp: bool,
-    pub(crate) mode: PublishMode,
-}
-
-impl PublishSpec {
-    /// Parses `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
-    pub(crate) fn short(text: &str) -> Result<Self, String> {
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let mut parts = ports.rsplitn(3, ':').map(str::to_owned);
-        Ok(Self {
-            target: parts.next(),
-            host: parts.next(),
-            address: parts.next(),
-            udp: is_udp(protocol)?,
-            mode: PublishMode::Unspecified,
-        })
-    }
-
-    /// Parses `published=8080,target=80,mode=host`.
-    fn long(text: &str) -> Result<Self, String> {
-        let mut all = Self::default();
-        for part in text.split(',') {
-            let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
-                Some(_) => Err(format!("'{part}' repeats a key")),
-                None => Ok(()),
-            };
-            match part.split_once('=') {
-                Some(("published", value)) => once(&mut all.host, value)?,
-                Some(("target", value)) => once(&mut all.target, value)?,
-                Some(("host_ip", value)) => once(&mut all.address, value)?,
-                Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
-                Some(("mode", "host")) => all.mode = PublishMode::Host,
-                Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
-                _ => return Err(format!("unknown option '{part}'")),
-            }
-        }
-        Ok(all)
-    }
-
-    /// Pairs each host port with its target port. An unspecified host port is 0.
-    pub(crate) fn ports(&self) -> Result<Vec<PublishedPort>, String> {
-        let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
-        let hosts = self.host.as_deref().map(range).transpose()?;
-        if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
-            return Err("the two port ranges differ in length".to_owned());
-        }
-        let mut like = PublishedPort {
-            udp: self.udp,
-            mode: self.mode.into(),
-            ..PublishedPort::default()
-        };
-        if let Some(text) = &self.address {
-            like = like.with_listen_address(address(text)?);
-        }
-        let one = |(host, target)| PublishedPort {
-            host,
-            target,
-            ..like.clone()
-        };
-        let hosts = hosts.into_iter().flatten().chain(std::iter::repeat(0));
-        Ok(hosts.zip(targets).map(one).collect())
-    }
-}
-
-fn is_udp(protocol: &str) -> Result<bool, String> {
-    match protocol {
-        "tcp" => Ok(false),
-        "udp" => Ok(true),
-        other => Err(format!("'{other}' is neither tcp nor udp")),
-    }
 }
 
 /// Parses the short or long form of `--publish`. The host port defaults to the target port.
@@ -212,33 +72,6 @@ pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError
     ports.map_err(|reason| field_error("publish", reason, help))
 }
 
-/// Parses an IP address. Brackets around an IPv6 address are optional.
-fn address(text: &str) -> Result<IpAddr, String> {
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let address = bare.unwrap_or(text).parse();
-    match address.map_err(|_| format!("'{text}' is not an IP address"))? {
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
-            "'{text}' is not a specific address: omit it, and start the workers with --publish-address to \
-             publish on it"
-        )),
-        address => Ok(address),
-    }
-}
-
-/// Parses a port or a range such as `6000-6002`.
-fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
-    let port = |number: &str| match number.parse::<u16>() {
-        Ok(port) if port > 0 && number.bytes().all(|b| b.is_ascii_digit()) => Ok(u32::from(port)),
-        _ => Err(format!("'{number}' is not a port from 1 to 65535")),
-    };
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
-    match first <= last {
-        true => Ok(first..last + 1),
-        false => Err(format!("'{text}' is a range whose end is below its start")),
-    }
-}
-
 /// Parses `53` or `53/udp`.
 pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
     let port = text.strip_suffix("/udp").unwrap_or(text);
@@ -248,14 +81,6 @@ pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
             "'{text}' is not a valid port; write one like 80 or 53/udp"
         )),
     }
-}
-
-/// Parses a placement constraint such as `node.labels.zone==eu`.
-pub(crate) fn constraint(text: &str) -> Result<Constraint, CliError> {
-    let help = "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME";
-    let read = text.parse::<bulkhead_proto::constraint::Constraint>();
-    let read = read.map_err(|error| field_error("constraint", error.to_string(), help))?;
-    Ok((&read).into())
 }
 
 /// Validates a mount path: absolute, with no empty, `.` or `..` components.
@@ -334,7 +159,7 @@ mod tests {
 
     #[test]
     fn ports_have_a_short_and_a_long_form() {
-        use PublishMode::Host;
+        use bulkhead_proto::wire::PublishMode::Host;
         let read = |text: &str| {
             let one = |port: PublishedPort| {
                 let mode = if port.mode() == Host { " here" } else { "" };
@@ -385,33 +210,6 @@ mod tests {
                 Err(Code::BadField),
                 "{text}"
             );
-        }
-    }
-
-    #[test]
-    fn constraints_compare_known_keys() {
-        for (text, key, equal, value) in [
-            ("node.role==worker", "node.role", true, "worker"),
-            ("node.labels.zone != a", "node.labels.zone", false, "a"),
-            ("node.labels.x==a!=b", "node.labels.x", true, "a!=b"),
-        ] {
-            let want = Constraint {
-                key: key.into(),
-                equal,
-                value: value.into(),
-                ..Constraint::default()
-            };
-            assert_eq!(constraint(text), Ok(want), "{text}");
-        }
-        for text in [
-            "",
-            "node.role",
-            "node.role=worker",
-            "node.labels.==a",
-            "node.zone==a",
-            "node.role==",
-        ] {
-            assert!(constraint(text).is_err(), "{text}");
         }
     }
 

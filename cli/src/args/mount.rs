@@ -1,8 +1,8 @@
 //! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
-use bulkhead_proto::grant::is_device;
+pub(crate) use bulkhead_compose::value::mount::{Mount, device};
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
+use bulkhead_proto::wire::TmpfsMount;
 
 use crate::args::field::{field_error, validate_mount_path};
 use crate::args::quantity::size;
@@ -11,57 +11,6 @@ use crate::error::CliError;
 const VOLUME_HINT: &str =
     "use NAME:/path or NAME:/path:ro; a path alone is an anonymous volume that is deleted with its task";
 const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
-
-/// Placeholder for the replica's slot number in a volume name.
-pub(crate) const SLOT: &str = "{{.Task.Slot}}";
-
-/// One `--mount`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Mount {
-    Volume(VolumeMount),
-    Tmpfs(TmpfsMount),
-    Host(BindMount),
-}
-
-impl Mount {
-    pub(crate) fn volume(source: &str, path: &str, read_only: bool) -> Self {
-        Self::Volume(VolumeMount {
-            source: source.to_owned(),
-            path: path.to_owned(),
-            read_only,
-        })
-    }
-
-    pub(crate) fn host(source: &str, path: &str, read_only: bool) -> Self {
-        Self::Host(BindMount {
-            source: source.to_owned(),
-            path: path.to_owned(),
-            read_only,
-        })
-    }
-
-    /// Adds the mount to `spec`, replacing any mount at the same path.
-    pub(crate) fn add_to(self, spec: &mut ServiceSpec) {
-        let path = match &self {
-            Mount::Volume(mount) => &mount.path,
-            Mount::Tmpfs(mount) => &mount.path,
-            Mount::Host(mount) => &mount.path,
-        };
-        clear(spec, path);
-        match self {
-            Mount::Volume(mount) => spec.volumes.push(mount),
-            Mount::Tmpfs(mount) => spec.tmpfs.push(mount),
-            Mount::Host(mount) => spec.bind_mounts.push(mount),
-        }
-    }
-}
-
-/// Removes any mount at `path` from `spec`.
-pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
-    spec.volumes.retain(|mount| mount.path != path);
-    spec.tmpfs.retain(|mount| mount.path != path);
-    spec.bind_mounts.retain(|mount| mount.path != path);
-}
 
 /// Validates a bind mount, which requires a grant.
 fn bind_mount(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, CliError> {
@@ -163,25 +112,10 @@ pub(crate) fn mount(text: &str) -> Result<Mount, CliError> {
     }
 }
 
-/// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
-pub(crate) fn device(text: &str) -> Result<Mount, String> {
-    const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
-    let (mut source, mut path, mut read_only) = (None, None, false);
-    for part in text.split(':') {
-        match part {
-            "r" => read_only = true,
-            "rw" | "rwm" | "w" | "rm" | "wm" | "m" => {}
-            part if is_device(part) && source.is_none() => source = Some(part),
-            part if is_device(part) && path.is_none() => path = Some(part),
-            _ => return Err(HELP.into()),
-        }
-    }
-    let source = source.ok_or(HELP)?;
-    Ok(Mount::host(source, path.unwrap_or(source), read_only))
-}
-
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::wire::{BindMount, VolumeMount};
+
     use super::*;
 
     fn of(source: &str, path: &str, read_only: bool) -> VolumeMount {
@@ -242,33 +176,6 @@ mod tests {
             "/a:size=x",
         ] {
             assert!(tmpfs(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn device_flag_uses_docker_syntax() {
-        let of = |path: &str, read_only| BindMount {
-            source: "/dev/a".into(),
-            path: path.into(),
-            read_only,
-        };
-        for (text, want) in [
-            ("/dev/a", of("/dev/a", false)),
-            ("/dev/a:/dev/b", of("/dev/b", false)),
-            ("/dev/a:/dev/b:rwm", of("/dev/b", false)),
-            ("/dev/a:r", of("/dev/a", true)),
-        ] {
-            assert_eq!(device(text), Ok(Mount::Host(want)), "{text}");
-        }
-        for bad in [
-            "",
-            "a",
-            "/srv",
-            "/dev/a:b",
-            "/dev/a:/dev/b:/dev/c",
-            "vendor.com/gpu=0",
-        ] {
-            assert!(device(bad).is_err(), "{bad}");
         }
     }
 

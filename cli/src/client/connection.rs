@@ -120,7 +120,7 @@ impl Connection {
     /// Connects to the cluster of a context, as its operator.
     pub(crate) fn from_context(context: Context) -> Result<Self, CliError> {
         let identity = context.identity()?;
-        let endpoint = |address: String| {
+        let endpoint = |address: String| -> Result<Endpoint, CliError> {
             let help = "correct the context's list of managers, or create the context again";
             let channel = tls::channel(&identity, &address, ExpectedServer::AnyManager);
             let channel = channel.or_cli_error(Code::Unreachable, &address, help)?;

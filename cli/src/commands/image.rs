@@ -9,7 +9,7 @@ mod read;
 
 pub(crate) use command::{ImageCommand, run, store};
 pub(crate) use exchange::{pull_if_missing, pull_if_missing_quietly};
-pub(crate) use pack::{owned_by_root, pack_layer, tar};
+pub(crate) use pack::pack_layer;
 
 /// Media types of the image specification 1.1 that the CLI reads and writes.
 mod media {

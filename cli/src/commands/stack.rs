@@ -1,81 +1,640 @@
-//! `stack`: an application in one file, as `docker stack deploy` and Compose read it.
-//!
-//! Reading is pure except for the files that the stack file refers to. [`read`] returns the file's whole
-//! content together with all its findings.
+//! `bulkhead stack`: deploys, inspects and removes applications that are defined in Compose files.
 
-mod deploy;
-mod environment;
-mod export;
-mod field;
-mod files;
-mod finding;
-mod key;
-mod merge;
-mod model;
-mod mount;
-mod port;
-mod project;
-mod resource;
-mod service;
-mod spec;
-mod table;
-#[cfg(test)]
-mod tests;
-mod variables;
-mod verb;
-mod yaml;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
-use std::path::Path;
+use bulkhead_compose::value::service::labels;
+use bulkhead_compose::{Application, LoadOptions, Resource, Specs, Variables, cluster_name, export};
+use bulkhead_proto::grant::{HostAccess, command, covers};
+use bulkhead_proto::wire::{
+    Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, ListItem, Placement,
+    Secret, Service, ServiceSpec, StackChange,
+};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use zeroize::Zeroizing;
 
-use bulkhead_proto::wire::ServiceSpec;
-use serde_json::Value;
+use crate::app::App;
+use crate::args::environment;
+use crate::client::connection::{Connection, Control};
+use crate::commands::service::{self, WaitOptions};
+use crate::commands::{config, image, secret};
+use crate::error::{CliError, Code, Exit};
+use crate::output::{Filters, Listing, Row, text};
+use crate::resource;
 
-pub(crate) use key::without_empty;
-use project::{Options, read};
-pub(crate) use table::keys;
-pub(crate) use verb::{StackCommand, run};
+/// Default stack file names, in search order.
+const DEFAULT_FILES: &[&str] = &[
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+    "docker-stack.yml",
+    "stack.yml",
+];
 
-use crate::args::input;
-use finding::{Finding, Kind};
-use key::Reader;
-use yaml::SourceLocation;
+/// Subcommands of `stack`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StackCommand {
+    /// Create or update all services of a stack file in one step, and wait until they are running
+    #[command(visible_alias = "up")]
+    Deploy {
+        #[command(flatten)]
+        wanted: DeployOptions,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+    /// Show what 'deploy' would change and where it would run, without changing anything; exits with 11 if
+    /// something would change, and 7 if no node can run a service
+    #[command(visible_alias = "diff")]
+    Plan(DeployOptions),
+    /// Print a stack file as the cluster reads it, with all errors, denials and warnings
+    Config(StackFileOptions),
+    /// Validate a stack file without a cluster
+    Validate(StackFileOptions),
+    /// List stacks
+    #[command(visible_alias = "list")]
+    Ls {
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// List the services of a stack
+    Services {
+        /// Name of the stack
+        stack: String,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// List the tasks of a stack, including stopped tasks
+    Ps {
+        /// Name of the stack
+        stack: String,
+        #[command(flatten)]
+        filters: Filters,
+    },
+    /// Print a running stack as a stack file
+    Export {
+        /// Name of the stack
+        stack: String,
+    },
+    /// Fetch the logs of a stack, in chronological order
+    Logs(service::logs::StackLogs),
+    /// Remove stacks with their services and networks. Volumes and secrets are kept
+    #[command(visible_aliases = ["remove", "down"])]
+    Rm {
+        /// Names of the stacks
+        #[arg(required = true, value_name = "STACK")]
+        stacks: Vec<String>,
+        #[command(flatten)]
+        waiting: WaitOptions,
+    },
+}
 
-/// Maximum size of a stack file or an environment file.
-const MAX_FILE_BYTES: usize = 1 << 20;
+/// Flags that select the files to read.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct StackFileOptions {
+    /// Stack file in Compose format; further files override the first [default: compose.yaml,
+    /// docker-compose.yml, docker-stack.yml or stack.yml in the current directory]
+    #[arg(
+        short = 'c',
+        long = "compose-file",
+        visible_alias = "file",
+        value_name = "FILE"
+    )]
+    files: Vec<PathBuf>,
+    /// Environment file to use instead of the .env next to the stack file; shell variables take precedence
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+    /// Enable the services of this profile; '*' enables all
+    #[arg(long = "profile", value_name = "PROFILE")]
+    profiles: Vec<String>,
+}
 
-/// Returns the spec of the only service in a generated stack file, with notes on settings that were not
-/// applied as requested.
-pub(crate) fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String> {
-    let application = project::read_document(&document.to_string().replace('$', "$$"));
-    let describe = |finding: &Finding| format!("{} ({})", finding.what, finding.help);
-    let specs = spec::specs("", &application);
-    let wrong = application.errors.iter().chain(application.never_granted());
-    let wrong: Vec<String> = wrong.map(describe).chain(specs.errors).collect();
-    let notes = application
-        .warned
+/// Flags shared by `stack deploy` and `stack plan`.
+#[derive(Debug, Args)]
+pub(crate) struct DeployOptions {
+    #[command(flatten)]
+    source: StackFileOptions,
+    /// Name of the stack, which prefixes its services' names [default: the name in the file]
+    #[arg(value_parser = crate::args::parsers::name)]
+    stack: Option<String>,
+    /// Remove services that are no longer in the file
+    #[arg(long)]
+    prune: bool,
+    /// Fail if the stack has changed since this index, which 'plan' prints
+    #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
+    if_index: u64,
+}
+
+pub(crate) async fn run(command: StackCommand, app: &mut App<'_>) -> Result<Exit, CliError> {
+    match command {
+        StackCommand::Deploy { wanted, waiting } => return deploy(app, &wanted, waiting).await,
+        StackCommand::Plan(wanted) => return plan(app, &wanted).await,
+        StackCommand::Config(source) => {
+            let application = Stack::read(&source)?.application;
+            let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
+            app.print(&format!("{text}\n"))?;
+            if !application.errors.is_empty() {
+                return Ok(Exit::Usage);
+            }
+        }
+        StackCommand::Validate(source) => {
+            let mut stack = Stack::read(&source)?;
+            let application = &stack.application;
+            for finding in application
+                .errors
+                .iter()
+                .chain(&application.refused)
+                .chain(&application.warned)
+            {
+                app.print(&format!("{}\n", finding.render(&stack.file)))?;
+            }
+            stack.check()?;
+            stack.name = "stack".to_owned();
+            stack.build_specs(app)?;
+            if stack
+                .application
+                .refused
+                .iter()
+                .any(|finding| finding.is_grantable)
+            {
+                app.info("the stack needs grants for the bind mounts, devices or host networks that it uses");
+            }
+        }
+        StackCommand::Ls { filters } => ls(app, &filters).await?,
+        StackCommand::Services { stack, filters } => {
+            let services = members(&service::all(app).await?, &stack)?;
+            resource::list::<Service>(app, &services, &filters)?;
+        }
+        StackCommand::Ps { stack, filters } => {
+            service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
+        }
+        StackCommand::Export { stack } => export(app, &stack).await?,
+        StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
+        StackCommand::Rm { stacks, waiting } => {
+            return service::rm(app, member_names(app, &stacks).await?, waiting).await;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn count(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A parsed stack file.
+struct Stack {
+    name: String,
+    application: Application,
+    /// The file's name, as findings show it.
+    file: String,
+    directory: PathBuf,
+    variables: Variables,
+    specs: Specs,
+}
+
+async fn deploy(app: &mut App<'_>, wanted: &DeployOptions, waiting: WaitOptions) -> Result<Exit, CliError> {
+    let mut stack = Stack::prepare(app, wanted)?;
+    let mut connection = app.connect()?;
+    stack.check_grants(app, &mut connection).await?;
+    let images: BTreeSet<&String> = stack.specs.services.iter().map(|spec| &spec.image_name).collect();
+    for image in images {
+        image::pull_if_missing(&mut app.progress(), &mut connection, image).await?;
+    }
+    stack.store_secrets(app, &mut connection).await?;
+    stack.store_configs(&mut connection).await?;
+    stack.attach_files(app, &mut connection, true).await?;
+    let response = stack.send_deploy(&mut connection, wanted, false).await?;
+    for change in &response.changes {
+        match change.orphaned {
+            true => app.info(&format!("{}; --prune removes it", format_change(change))),
+            false => app.print(&format!("{}\n", format_change(change)))?,
+        }
+    }
+    let names: Vec<String> = stack.specs.services.into_iter().map(|spec| spec.name).collect();
+    service::wait_for(app, &mut connection, &names, waiting).await
+}
+
+async fn plan(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
+    let mut stack = Stack::prepare(app, wanted)?;
+    let mut connection = app.connect()?;
+    stack.check_grants(app, &mut connection).await?;
+    stack.attach_files(app, &mut connection, false).await?;
+    let response = stack.send_deploy(&mut connection, wanted, true).await?;
+    for change in &response.changes {
+        app.print(&format!("{}\n", format_change(change)))?;
+        let places = change.placement.iter().flat_map(format_placement);
+        for detail in details(change).into_iter().chain(places) {
+            app.print(&format!("    {detail}\n"))?;
+        }
+    }
+    let mut placements = response
+        .changes
         .iter()
-        .map(describe)
-        .chain(specs.notes)
-        .collect();
-    match specs.services.into_iter().next().filter(|_| wrong.is_empty()) {
-        Some(spec) => Ok((spec, notes)),
-        None => Err(wrong.join("; ")),
+        .filter_map(|change| change.placement.as_ref());
+    if placements.any(|placement| !placement.schedulable_when_empty) {
+        app.info("a service that no node can run would still be deployed, and stay pending");
+        return Ok(Exit::Unplaceable);
+    }
+    if response.changes.iter().all(|change| change.orphaned) {
+        app.info("nothing would change");
+        return Ok(Exit::Done);
+    }
+    let index = response.index;
+    app.info(&format!(
+        "'bulkhead stack deploy --if-index {index}' applies exactly this plan"
+    ));
+    Ok(Exit::Changes)
+}
+
+impl Stack {
+    fn read(options: &StackFileOptions) -> Result<Self, CliError> {
+        let mut source = LoadOptions {
+            files: options.files.clone(),
+            env_files: options.env_files.clone(),
+            profiles: options.profiles.clone(),
+            variables: environment::variables(),
+        };
+        if source.files.is_empty() {
+            let usual = DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists());
+            let help = "name it with -c FILE";
+            let none = || {
+                CliError::new(
+                    Code::Unreadable,
+                    ".",
+                    "no stack file found in the current directory",
+                    help,
+                )
+            };
+            source.files.push(usual.ok_or_else(none)?);
+        }
+        let (application, variables) = bulkhead_compose::load(&source);
+        Ok(Self {
+            name: application.name.clone().unwrap_or_default(),
+            application,
+            file: source.files[0].display().to_string(),
+            directory: source.files[0].parent().unwrap_or(Path::new("")).to_owned(),
+            variables,
+            specs: Specs::default(),
+        })
+    }
+
+    /// Reads the stack file and prints its findings. Fails if the stack cannot be deployed.
+    fn prepare(app: &mut App<'_>, wanted: &DeployOptions) -> Result<Self, CliError> {
+        let mut stack = Self::read(&wanted.source)?;
+        if let Some(name) = &wanted.stack {
+            stack.name.clone_from(name);
+        }
+        let application = &stack.application;
+        for finding in application.errors.iter().chain(application.never_granted()) {
+            app.print_stderr(&finding.render(&stack.file));
+        }
+        for finding in &application.warned {
+            app.info(&finding.render(&stack.file));
+        }
+        stack.check()?;
+        let refuse = |why: &str, help| CliError::new(Code::BadField, "STACK", why, help);
+        if stack.name.is_empty() {
+            let help = "give the name after the file, like: -c FILE shop";
+            return Err(refuse("the stack has no name", help));
+        }
+        crate::args::parsers::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
+        stack.build_specs(app)?;
+        Ok(stack)
+    }
+
+    /// Fails if the file is invalid or requests something that cannot be granted. The caller has already
+    /// printed the findings.
+    fn check(&self) -> Result<(), CliError> {
+        let mistakes = self.application.errors.len();
+        let refused = self.application.never_granted().count();
+        if mistakes > 0 {
+            return Err(self.invalid(count(mistakes, "error")));
+        }
+        if refused > 0 {
+            let reason = format!(
+                "the file has {} that the sandbox does not allow",
+                count(refused, "setting")
+            );
+            let help = "remove those settings or services; nothing was changed";
+            return Err(CliError::new(Code::Denied, &self.file, reason, help));
+        }
+        Ok(())
+    }
+
+    fn invalid(&self, reason: impl Into<String>) -> CliError {
+        let help = "correct the file; nothing was changed";
+        CliError::new(Code::Invalid, &self.file, reason, help)
+    }
+
+    /// Builds the services' specs, and prints any errors and deviations from the file.
+    fn build_specs(&mut self, app: &mut App<'_>) -> Result<(), CliError> {
+        self.specs = bulkhead_compose::build_specs(&self.name, &self.application);
+        self.specs
+            .errors
+            .iter()
+            .for_each(|mistake| app.print_stderr(mistake));
+        if !self.specs.errors.is_empty() {
+            return Err(self.invalid("this version of Bulkhead cannot deploy the file"));
+        }
+        self.specs.notes.iter().for_each(|note| app.info(note));
+        let services = count(self.specs.services.len(), "service");
+        app.info(&format!("{}: {services} can be deployed", self.file));
+        Ok(())
+    }
+
+    async fn send_deploy(
+        &self,
+        connection: &mut Connection,
+        wanted: &DeployOptions,
+        dry_run: bool,
+    ) -> Result<DeployStackResponse, CliError> {
+        let request = DeployStackRequest {
+            request_id: text::new_id().to_vec(),
+            stack: self.name.clone(),
+            services: self.specs.services.clone(),
+            prune: wanted.prune,
+            if_index: wanted.if_index,
+            dry_run,
+        };
+        let place = format!("stack {}", self.name);
+        connection.change(&place, request, Control::deploy_stack).await
+    }
+
+    /// Reports every missing grant for host access, with the command that creates it, before anything is
+    /// changed.
+    async fn check_grants(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
+        let services = &self.specs.services;
+        if services.iter().flat_map(HostAccess::of).next().is_none() {
+            return Ok(());
+        }
+        let grants: Vec<Grant> = connection.all().await?;
+        let mut commands = BTreeSet::new();
+        for spec in services {
+            for access in
+                HostAccess::of(spec).filter(|needed| !grants.iter().any(|grant| covers(grant, spec, *needed)))
+            {
+                let command = command(spec, access);
+                app.print_stderr(&format!("{}: {access} is not granted\n    {command}", spec.name));
+                commands.insert(command);
+            }
+        }
+        if commands.is_empty() {
+            return Ok(());
+        }
+        let reason = format!("the stack is missing {}", count(commands.len(), "grant"));
+        let help = "use volumes, or grant what it needs; nothing was changed";
+        let place = format!("stack {}", self.name);
+        Err(CliError::new(Code::Denied, place, reason, help))
+    }
+
+    /// Stores the secrets whose values the file provides. Services that use a changed secret get the new
+    /// value.
+    async fn store_secrets(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), CliError> {
+        let used = self
+            .application
+            .services
+            .iter()
+            .flat_map(|service| &service.spec.secrets);
+        let used: BTreeSet<&String> = used.map(|reference| &reference.source).collect();
+        for source in used {
+            let Some(resource) = self
+                .application
+                .secrets
+                .get(source)
+                .filter(|declared| !declared.external)
+            else {
+                continue; // external: the cluster checks that it exists
+            };
+            let name = cluster_name(&self.name, source, &self.application.secrets);
+            let value = self.value(resource, &name)?;
+            let labels = labels(&resource.labels);
+            let before: Result<Secret, CliError> = connection.get(&name).await;
+            let id = secret::store(connection, (&name, &labels), &value, true).await?;
+            if before.is_ok_and(|previous| previous.id != id) {
+                app.info(&format!("secret {name} has a new value"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the template configs, which the cluster expands for each task.
+    async fn store_configs(&self, connection: &mut Connection) -> Result<(), CliError> {
+        let configs = self.application.configs.iter();
+        for (source, config) in configs.filter(|(_, declared)| declared.template && !declared.external) {
+            let name = cluster_name(&self.name, source, &self.application.configs);
+            let value = bulkhead_compose::config_content(&self.directory, config, &self.variables).map_err(
+                |reason| {
+                    let place = format!("config {name}");
+                    CliError::new(Code::Unreadable, place, reason, "correct the stack file")
+                },
+            )?;
+            let request = CreateConfigRequest {
+                name,
+                value,
+                labels: labels(&config.labels),
+                template: true,
+                replace: true,
+                ..Default::default()
+            };
+            config::store(connection, request).await?;
+        }
+        Ok(())
+    }
+
+    fn value(&self, resource: &Resource, name: &str) -> Result<Zeroizing<Vec<u8>>, CliError> {
+        if let Some(path) = &resource.file {
+            return secret::read_value(&self.directory.join(path));
+        }
+        let variable = resource.environment.as_deref().unwrap_or_default();
+        let value = self.variables.get(variable).ok_or_else(|| {
+            let reason = format!("no value is given for it in the file, nor in the variable '{variable}'");
+            let help = "write file: PATH, or external: true for an existing secret";
+            CliError::new(Code::BadField, format!("secret {name}"), reason, help)
+        })?;
+        Ok(Zeroizing::new(value.as_bytes().to_vec()))
+    }
+
+    /// Attaches each service's layer of local files. A missing layer is uploaded only if `upload` is set.
+    async fn attach_files(
+        &mut self,
+        app: &mut App<'_>,
+        connection: &mut Connection,
+        upload: bool,
+    ) -> Result<(), CliError> {
+        for (spec, service) in self.specs.services.iter_mut().zip(&self.application.services) {
+            let layer =
+                bulkhead_compose::build_layer(&self.directory, &self.application, service, &self.variables)?;
+            let Some(layer) = layer else { continue };
+            let packed = image::pack_layer(&layer)?;
+            let digest: String = packed.manifest.hex().chars().take(12).collect();
+            let name = format!("{}-files:{digest}", spec.name.replace('_', "/"));
+            let found: Result<Image, CliError> = connection.get(&name).await;
+            spec.files_id = match found {
+                Ok(image) => image.id,
+                Err(refusal) if refusal.code() != Code::NotFound => return Err(refusal),
+                Err(_) if upload => image::store(app, &packed, &name).await?,
+                Err(_) => Vec::new(),
+            };
+        }
+        Ok(())
     }
 }
 
-/// Reads a text file. The error is the reason for the failure.
-fn read_text(path: &Path) -> Result<String, String> {
-    let content = input::content(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
-    String::from_utf8(content).map_err(|_| "it is not UTF-8".to_owned())
+/// Formats a change as one line.
+fn format_change(change: &StackChange) -> String {
+    let replicas = |spec: &ServiceSpec| match spec.global {
+        true => "on every node".to_owned(),
+        false => format!("{} ×", spec.replicas),
+    };
+    match (&change.before, &change.after) {
+        (None, Some(new)) => format!("+ {}: {} {}", new.name, replicas(new), new.image_name),
+        (Some(_), Some(new)) if change.replaces_tasks => format!("~ {}: its tasks are replaced", new.name),
+        (Some(_), Some(new)) => format!("~ {}: changed, its tasks keep running", new.name),
+        (Some(old), None) if change.orphaned => format!("  {}: no longer in the file, but kept", old.name),
+        (Some(old), None) => format!("- {}", old.name),
+        (None, None) => String::new(),
+    }
 }
 
-/// Reports that a service requests the host's network.
-fn report_host_network(reader: &mut Reader<'_>, place: &SourceLocation) {
-    let what =
-        "a task on the host's network can listen and connect like a host process, which requires a grant";
-    let help = "omit it if possible: other services connect by name, and external clients through 'ports' (with \
-     mode: host for the node itself). Otherwise add it to the host's allowlist and run 'bulkhead grant \
-     create host-network'";
-    reader.add(Kind::HostNetwork, place, what, help);
-    reader.findings.mark_grantable(Kind::HostNetwork, place);
+/// Describes where a service's tasks can run. Returns nothing if every node is suitable.
+fn format_placement(placement: &Placement) -> Vec<String> {
+    if placement.fitting == 0 {
+        let first = match placement.schedulable_when_empty {
+            true => "no node has capacity now",
+            false => "no current node can ever run it",
+        };
+        let fix = Some(&placement.nearest_fix).filter(|fix| !fix.is_empty());
+        let reasons = placement
+            .pending_reasons
+            .iter()
+            .chain(fix)
+            .map(|reason| format!("  {reason}"));
+        return std::iter::once(first.to_owned()).chain(reasons).collect();
+    }
+    let names = placement.nodes.join(", ");
+    match u64::from(placement.fitting).saturating_sub(placement.nodes.len() as u64) {
+        _ if placement.pending_reasons.is_empty() => Vec::new(),
+        0 => vec![format!("would run on {names}")],
+        more => vec![format!("would run on {names} or {more} more")],
+    }
+}
+
+/// Describes a service's changed fields and the permissions that it gains.
+fn details(change: &StackChange) -> Vec<String> {
+    let Some(new) = &change.after else {
+        return Vec::new();
+    };
+    let old = change.before.clone().unwrap_or_default();
+    let mut details = Vec::new();
+    if change.before.is_some() {
+        details = service::difference::between(&old, new);
+    }
+    // New files have no id until they are uploaded.
+    if old.files_id != new.files_id {
+        details.push("the files uploaded with the stack change".to_owned());
+    }
+    let had = |name: &str| old.secrets.iter().any(|existing| existing.name == name);
+    for secret in new.secrets.iter().filter(|candidate| !had(&candidate.name)) {
+        details.push(format!("may read the secret {} from now on", secret.name));
+    }
+    if new.cluster_api && !old.cluster_api {
+        details.push("may read the cluster's services, tasks, nodes and networks".to_owned());
+    }
+    let had: Vec<HostAccess<'_>> = HostAccess::of(&old).collect();
+    details.extend(
+        HostAccess::of(new)
+            .filter(|access| !had.contains(access))
+            .map(|access| match access {
+                HostAccess::Path(directory) if directory.read_only => {
+                    format!("may read {access} from now on")
+                }
+                HostAccess::Path(_) => format!("may write to {access} from now on"),
+                HostAccess::Network => "uses the host's network from now on".to_owned(),
+            }),
+    );
+    for name in new.networks.iter().map(|network| &network.name) {
+        if !old.networks.iter().any(|network| network.name == *name) {
+            details.push(format!(
+                "may connect to the services of network {name}, and accept connections from them"
+            ));
+        }
+    }
+    details
+}
+
+/// Returns the services of a stack. Fails if it has none.
+fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
+    let of_stack = |item: &&ListItem| service::spec_of(item).stack == stack;
+    let found: Vec<_> = all.iter().filter(of_stack).cloned().collect();
+    if found.is_empty() {
+        let (place, help) = (format!("stack {stack}"), "'bulkhead stack ls' lists the stacks");
+        return Err(CliError::new(
+            Code::NotFound,
+            place,
+            "no stack has this name",
+            help,
+        ));
+    }
+    Ok(found)
+}
+
+async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
+    let mut stacks: BTreeMap<String, Vec<ListItem>> = BTreeMap::new();
+    for item in service::all(app).await? {
+        stacks
+            .entry(service::spec_of(&item).stack)
+            .or_default()
+            .push(item);
+    }
+    stacks.remove("");
+    let row = |(stack, services): (String, Vec<ListItem>)| {
+        let running: u32 = services.iter().map(|item| item.running).sum();
+        let desired: u32 = services.iter().map(|item| item.desired).sum();
+        let tasks = format!("{running}/{desired}");
+        Row {
+            cells: vec![stack.clone(), services.len().to_string(), tasks],
+            json: json!({ "name": stack, "services": services.len(), "running": running, "desired": desired }),
+            id: stack,
+        }
+    };
+    let listing = Listing {
+        headers: &["NAME", "SERVICES", "TASKS"],
+        keys: &["name"],
+        rows: stacks.into_iter().map(row).collect(),
+    };
+    app.list(listing, filters)
+}
+
+async fn export(app: &mut App<'_>, stack: &str) -> Result<(), CliError> {
+    let services = members(&service::all(app).await?, stack)?;
+    let specs: Vec<ServiceSpec> = services.iter().map(service::spec_of).collect();
+    let mut connection = app.connect()?;
+    let secrets: Vec<Secret> = connection.all().await?;
+    let configs: Vec<Config> = connection.all().await?;
+    let mut names: export::Names = secrets
+        .into_iter()
+        .map(|secret| (secret.id, secret.name))
+        .collect();
+    names.extend(configs.into_iter().map(|config| (config.id, config.name)));
+    let (document, lost) = export::document(stack, &specs, &names);
+    app.print(&export::yaml(&document))?;
+    for what in lost {
+        app.info(&format!("not exported: {what}"));
+    }
+    Ok(())
+}
+
+/// Returns the names of the services of these stacks.
+async fn member_names(app: &App<'_>, stacks: &[String]) -> Result<Vec<String>, CliError> {
+    let all = service::all(app).await?;
+    let mut names = Vec::new();
+    for stack in stacks {
+        names.extend(
+            members(&all, stack)?
+                .iter()
+                .map(|item| service::spec_of(item).name),
+        );
+    }
+    Ok(names)
 }

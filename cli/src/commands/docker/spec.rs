@@ -1,12 +1,12 @@
 //! Translates a Docker service spec into a stack file with that one service, so that the same validation
 //! rules and error messages apply.
 
+use bulkhead_compose::{service_of, without_empty};
 use bulkhead_docker_api::{find_by_selector, view};
 use bulkhead_proto::wire::{PublishedPort, ServiceSpec};
 use serde_json::{Map, Value, json};
 
 use crate::commands::service::set_image;
-use crate::commands::stack::{self, without_empty};
 
 /// A service spec translated from Docker's format.
 pub(super) struct TranslatedSpec {
@@ -19,7 +19,7 @@ pub(super) struct TranslatedSpec {
 pub(super) fn read(spec: &Value, networks: &[Value]) -> Result<TranslatedSpec, String> {
     let name = spec["Name"].as_str().unwrap_or_default();
     let stack = spec["Labels"][view::STACK_LABEL].as_str().unwrap_or_default();
-    let (mut read, notes) = stack::service_of(&document(name, spec, networks)?)?;
+    let (mut read, notes) = service_of(&document(name, spec, networks)?)?;
     stack.clone_into(&mut read.stack);
     read.force_update = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
     Ok(TranslatedSpec { spec: read, notes })

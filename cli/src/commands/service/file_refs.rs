@@ -1,30 +1,15 @@
 //! Parses and formats a service's secret and config references:
 //! `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
 
+use bulkhead_compose::value::file::{SECRETS_DIR, file_mode, owned_by_root, secret_reference};
 use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 use serde_json::{Value, json};
 
 use crate::args::field::validate_mount_path;
 use crate::args::parsers::file_name;
-use crate::commands::image::owned_by_root;
 use crate::output::text;
 
-/// Default directory for secrets.
-pub(crate) const SECRETS_DIR: &str = "/run/secrets/";
 const OPTIONS_HINT: &str = "expected target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT after the name";
-
-/// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
-/// stored.
-pub(crate) fn file(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
-    let own = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
-    SecretReference {
-        name: own.unwrap_or(&source).to_owned(),
-        path: own.map_or(path, |_| "").to_owned(),
-        source,
-        owner,
-        ..SecretReference::default()
-    }
-}
 
 /// The parsed value of a `--secret` or `--config` flag.
 #[derive(Debug, Default)]
@@ -67,17 +52,12 @@ fn parse_options(text: &str) -> Result<FileOptions, String> {
     }
 }
 
-/// Parses an octal file mode.
-pub(crate) fn file_mode(text: &str) -> Option<u32> {
-    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
-}
-
 /// Parses a `--secret` value. The cluster resolves the name to a secret.
 pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
     let written = parse_options(text)?;
     let target = written.target.unwrap_or_else(|| written.source.clone());
     let directory = if target.starts_with('/') { "" } else { SECRETS_DIR };
-    let mut secret = file(written.source, &format!("{directory}{target}"), written.owner);
+    let mut secret = secret_reference(written.source, &format!("{directory}{target}"), written.owner);
     match secret.path.is_empty() {
         true => drop(file_name(&secret.name)?),
         false => drop(path(&secret.path)?),

@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
+use bulkhead_compose::value::service::defaults;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    ConfigReference, Constraint, Egress, Label, NetworkMember, RestartCondition, RestartPolicy,
-    SecretReference, ServiceSpec, UpdatePolicy, Upstream,
+    ConfigReference, Constraint, Egress, Label, NetworkMember, RestartCondition, SecretReference,
+    ServiceSpec, Upstream,
 };
 use bulkhead_proto::{constraint, limits, policy};
 use clap::Args;
@@ -18,7 +19,6 @@ use crate::args::input;
 use crate::args::mount::{self, Mount};
 use crate::args::parsers::name;
 use crate::args::parsers::{image_name, variable};
-use crate::args::quantity::in_millis;
 use crate::error::{CliError, Code};
 
 /// Flags of `service create`.
@@ -230,24 +230,6 @@ fn mode(text: &str) -> Result<Mode, String> {
         _ => return Err("expected replicated, global, job or global-job".into()),
     };
     Ok(Mode { global, job })
-}
-
-/// Returns a spec with the default settings.
-pub(crate) fn defaults() -> ServiceSpec {
-    ServiceSpec {
-        restart: Some(RestartPolicy {
-            condition: RestartCondition::Any.into(),
-            delay_ms: in_millis(limits::RESTART_DELAY),
-            ..Default::default()
-        }),
-        update: Some(UpdatePolicy {
-            parallelism: limits::UPDATE_PARALLELISM,
-            monitor_ms: in_millis(limits::UPDATE_MONITOR),
-            ..Default::default()
-        }),
-        stop_grace_ms: in_millis(limits::STOP_GRACE),
-        ..Default::default()
-    }
 }
 
 impl Create {

@@ -2,9 +2,10 @@
 
 use std::num::NonZeroU16;
 
-use bulkhead_proto::egress::{Egress, EgressError};
+use bulkhead_compose::value::service::{capability_name, shell_command};
+pub(super) use bulkhead_compose::value::service::{egress, egress_text, ratio, spread};
 use bulkhead_proto::wire::{
-    self, GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
+    GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
 };
 use bulkhead_proto::{limits, signal};
 
@@ -23,34 +24,6 @@ pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
             limits::MAX_REPLICAS
         )),
     }
-}
-
-/// Parses a label key, also in Docker's form: `spread=node.labels.zone`.
-pub(crate) fn spread(text: &str) -> Result<String, String> {
-    let key = text.strip_prefix("spread=").unwrap_or(text);
-    match key.strip_prefix("node.labels.").unwrap_or(key) {
-        "" => Err("write the key of a label that nodes have, like zone".into()),
-        key if key.starts_with("node.") || key.starts_with("engine.") => {
-            Err("replicas are spread over labels of nodes, like node.labels.zone".into())
-        }
-        key => Ok(key.to_owned()),
-    }
-}
-
-/// Parses a ratio from 0 to 1 into thousandths.
-pub(crate) fn ratio(text: &str) -> Result<u32, String> {
-    let share = text
-        .parse::<f64>()
-        .ok()
-        .filter(|ratio| (0.0..=1.0).contains(ratio));
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "it is from 0 to 1000"
-    )]
-    share
-        .map(|ratio| (ratio * 1_000.0).round() as u32)
-        .ok_or_else(|| "write a number from 0 to 1, like 0.1".into())
 }
 
 /// Parses a network name with optional aliases: `edge` or `edge,alias=api`.
@@ -75,11 +48,6 @@ pub(super) fn health_command(text: &str) -> Result<Command, String> {
         "" => Err("name a command; --no-healthcheck turns the check off".into()),
         _ => Ok(shell_command(text)),
     }
-}
-
-/// Returns the command that runs `script` in the image's shell.
-pub(crate) fn shell_command(script: &str) -> Command {
-    ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
 }
 
 pub(super) fn health_http(text: &str) -> Result<HttpCheck, String> {
@@ -128,12 +96,6 @@ pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
     Ok(Sysctl { name, value })
 }
 
-/// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
-pub(crate) fn capability_name(text: &str) -> String {
-    let name = text.to_uppercase();
-    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
-}
-
 pub(super) fn capability(text: &str) -> Result<String, String> {
     let name = capability_name(text);
     match !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_') {
@@ -173,16 +135,6 @@ pub(super) fn upstream_text(call: &Upstream) -> String {
         "" => format_service_port(&call.service, call.port),
         alias => format!("{alias}={}", format_service_port(&call.service, call.port)),
     }
-}
-
-/// Parses an egress destination, like `api.example.com:443`.
-pub(crate) fn egress(text: &str) -> Result<wire::Egress, String> {
-    let wrong = |error: EgressError| format!("{error}; {}", error.hint());
-    Ok(text.parse::<Egress>().map_err(wrong)?.into())
-}
-
-pub(crate) fn egress_text(place: &wire::Egress) -> String {
-    Egress::try_from(place).map_or_else(|_| place.host.clone(), |parsed| parsed.to_string())
 }
 
 #[cfg(test)]

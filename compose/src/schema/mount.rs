@@ -6,17 +6,20 @@ use std::path::{Component, Path, PathBuf};
 use bulkhead_proto::wire::{ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
-use super::field::Field::{Bool, Size, Text};
-use super::finding::Kind;
-use super::key::{Key, Reader, without_empty};
-use super::model::LocalFile;
-use super::service::ServiceBuilder;
-use super::yaml::{Node, SourceLocation};
-use crate::args::mount::Mount;
-use crate::commands::service::file_refs;
+use crate::finding::Kind;
+use crate::json::without_empty;
+use crate::location::SourceLocation;
+use crate::model::LocalFile;
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::field::Field::{Bool, Size, Text};
+use crate::schema::key::Key;
+use crate::schema::reader::Reader;
+use crate::syntax::yaml::Node;
+use crate::value::file::{SECRETS_DIR, file_mode, secret_reference};
+use crate::value::mount::Mount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
-pub(super) const LIST_HINT: &str = "write each on a line that begins with '- '";
+pub(crate) const LIST_HINT: &str = "write each on a line that begins with '- '";
 
 /// A mount as the file specifies it.
 #[derive(Debug, Default)]
@@ -58,7 +61,7 @@ const TMPFS_OPTIONS: &[Key<MountSpec>] = &[
 ];
 
 /// Reads a service's `volumes`.
-pub(super) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn volumes(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for item in reader.items(node, LIST_HINT) {
         let wanted = match item.text() {
             Some(text) => parse_short_syntax(text),
@@ -118,7 +121,7 @@ impl MountSpec {
             "" => &self.target,
             trimmed => trimmed,
         };
-        crate::args::mount::clear(&mut to.spec, target);
+        crate::value::mount::clear(&mut to.spec, target);
         to.mounts.retain(|known| known["target"] != target);
         reader.service.local_files.retain(|known| known.target != target);
         let is_path = self
@@ -225,7 +228,7 @@ fn report_bind_mount(reader: &mut Reader<'_>, place: &SourceLocation, source: &s
 }
 
 /// Reports that a service requests the container engine's socket.
-pub(super) fn report_docker_socket(reader: &mut Reader<'_>, place: &SourceLocation) {
+pub(crate) fn report_docker_socket(reader: &mut Reader<'_>, place: &SourceLocation) {
     let what = "access to the engine's socket is root access to its host, even if it is mounted read-only";
     let help = "an application that reads the cluster's state, such as a reverse proxy, should use x-cluster-api: \
      true instead, with tcp://cluster.internal:2375 as the socket";
@@ -261,11 +264,11 @@ fn normalize(path: &str) -> String {
 }
 
 /// Reads a service's `tmpfs`.
-pub(super) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn tmpfs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for (place, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
         let size = options.split(',').find_map(|option| option.strip_prefix("size="));
-        match size.map(crate::args::quantity::size).transpose() {
+        match size.map(crate::value::quantity::size).transpose() {
             Ok(size) if target.starts_with('/') => {
                 let wanted = MountSpec {
                     kind: Some("tmpfs"),
@@ -299,7 +302,7 @@ const FILE: &[Key<FileMount>] = &[
     Key::field("uid", Text(|object| &mut object.uid)),
     Key::field("gid", Text(|object| &mut object.gid)),
     Key::<FileMount>::custom("mode", |reader, node, to| {
-        let octal = |text: &str| file_refs::file_mode(text.strip_prefix("0o").unwrap_or(text));
+        let octal = |text: &str| file_mode(text.strip_prefix("0o").unwrap_or(text));
         to.mode = reader
             .parse(node, "a mode in octal, like 0440", octal)
             .unwrap_or(to.mode);
@@ -308,7 +311,7 @@ const FILE: &[Key<FileMount>] = &[
 ];
 
 /// Reads a service's `configs`.
-pub(super) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for file in files(reader, node, to, Kind::UndefinedConfig, "/") {
         to.spec.configs.push(ConfigReference {
             owner: file.owner(reader),
@@ -320,9 +323,9 @@ pub(super) fn configs(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuil
 }
 
 /// Reads a service's `secrets`.
-pub(super) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
-    for file in files(reader, node, to, Kind::UndefinedSecret, file_refs::SECRETS_DIR) {
-        let secret = file_refs::file(file.source.clone(), &file.target, file.owner(reader));
+pub(crate) fn secrets(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+    for file in files(reader, node, to, Kind::UndefinedSecret, SECRETS_DIR) {
+        let secret = secret_reference(file.source.clone(), &file.target, file.owner(reader));
         to.spec.secrets.push(secret);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::yaml::{Map, Merge, Node, Value};
+use crate::syntax::yaml::{Map, Merge, Node, Value};
 
 /// Lists that are replaced as a whole, because concatenating two commands makes no sense.
 const REPLACED: &[&str] = &["command", "entrypoint", "test"];
@@ -21,7 +21,7 @@ const KEYED: &[&str] = &[
 const JOINED: &[&str] = &["env_file", "label_file", "tmpfs", "dns", "dns_search", "dns_opt"];
 
 /// Merges `over` into `base`: maps are merged, lists are concatenated, and otherwise `over` takes precedence.
-pub(super) fn merge(base: &Node, over: &Node) -> Node {
+pub(crate) fn merge(base: &Node, over: &Node) -> Node {
     if over.merge == Merge::Replace {
         return over.clone();
     }
@@ -67,7 +67,7 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
 }
 
 /// Drops the entries that are marked as removed. Called once all merging is done.
-pub(super) fn without_removed(node: &Node) -> Node {
+pub(crate) fn without_removed(node: &Node) -> Node {
     let Value::Map(map) = &node.value else {
         return node.clone();
     };
@@ -80,7 +80,7 @@ pub(super) fn without_removed(node: &Node) -> Node {
 
 /// Converts a list of `NAME=value`, or of names, to the equivalent map. Variables are located by name rather
 /// than by index.
-pub(super) fn keyed(node: &Node) -> Node {
+pub(crate) fn keyed(node: &Node) -> Node {
     let Value::List(items) = &node.value else {
         return node.clone();
     };

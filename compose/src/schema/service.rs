@@ -1,47 +1,30 @@
 //! The keys of a service.
 
-use bulkhead_docker_api::view::{health_test, ulimit};
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::signal;
 use bulkhead_proto::wire::{
-    BindMount, Dependency, DependencyState, HealthCheck, NetworkMember, Resources, RestartCondition,
-    ServiceSpec, Sysctl, Ulimit,
+    BindMount, Dependency, DependencyState, HealthCheck, NetworkMember, RestartCondition, Sysctl, Ulimit,
 };
 use serde_json::{Map, Value as Json, json};
 
-use super::deploy::DEPLOY;
-use super::field::Field::{Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time};
-use super::finding::Kind;
-use super::key::{Key, Pair, Reader, exported, without_empty};
-use super::model::{self, Service};
-use super::yaml::{Node, SourceLocation};
-use super::{environment, mount, port};
-use crate::args::field::{self, RESTART_CONDITION};
-use crate::args::mount::Mount;
-use crate::args::quantity::nonzero;
-use crate::commands::service::{defaults, value};
-
-/// A service's spec while it is being read, with the parts that are added at the end.
-#[derive(Debug, Default)]
-pub(super) struct ServiceBuilder {
-    /// The spec so far. Referenced resources still have their names from the file.
-    pub(super) spec: ServiceSpec,
-    pub(super) labels: model::Texts,
-    sysctls: model::Texts,
-    /// If a name occurs twice, the later variable wins.
-    pub(super) environment: Vec<Pair>,
-    /// The `stack config` output for all mounts.
-    pub(super) mounts: Vec<Json>,
-    pub(super) depends_on: Vec<(String, SourceLocation)>,
-}
+use crate::finding::Kind;
+use crate::json::without_empty;
+use crate::model::Service;
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::deploy::DEPLOY;
+use crate::schema::field::Field::{Bool, DefaultedTime, DisplayOnly, Number, Pairs, Size, Text, Texts, Time};
+use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
+use crate::schema::key::{Key, exported};
+use crate::schema::reader::Reader;
+use crate::schema::{environment, mount, port};
+use crate::syntax::yaml::Node;
+use crate::value::keyword::RESTART_CONDITION;
+use crate::value::mount::Mount;
+use crate::value::quantity::nonzero;
+use crate::value::service as value;
 
 const NODE_MANAGED_NOTE: &str = "managed by the node";
 const DNS_NOTE: &str = "the cluster resolves DNS names";
-
-pub(super) const DEVICE_NOTE: &str = "access to a host device requires a grant";
-const GRANT_DEVICE: &str = "add it to the host's allowlist and run 'bulkhead grant create device'";
-pub(super) const GPU_HINT: &str = "add the GPU's devices to the hosts' allowlists and declare their count; then list them under devices, \
- and gpu under generic_resources";
 
 /// The default capabilities of root in a task. Files often combine `cap_drop: [ALL]` with some of these.
 const BASELINE_CAPABILITIES: &[&str] = &[
@@ -56,7 +39,7 @@ const BASELINE_CAPABILITIES: &[&str] = &[
     "SYS_CHROOT",
 ];
 
-pub(super) const SERVICE: &[Key<ServiceBuilder>] = &[
+pub(crate) const SERVICE: &[Key<ServiceBuilder>] = &[
     Key::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
         .note("pulled once, and then the same for all replicas"),
     // An empty entrypoint leaves the command alone.
@@ -232,7 +215,7 @@ pub(super) const SERVICE: &[Key<ServiceBuilder>] = &[
     Key::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
 ];
 
-pub(super) const HEALTH: &[Key<HealthCheck>] = &[
+pub(crate) const HEALTH: &[Key<HealthCheck>] = &[
     Key::<HealthCheck>::custom("test", |reader, node, to| {
         let test = match node.text() {
             Some(text) => vec!["CMD-SHELL".to_owned(), text.to_owned()],
@@ -262,6 +245,15 @@ pub(super) const HEALTH: &[Key<HealthCheck>] = &[
     Key::field("start_period", Time(|object| &mut object.start_period_ms)),
     Key::field("start_interval", Time(|object| &mut object.start_interval_ms)),
 ];
+
+/// Returns the `test` key of a health check. It is empty for HTTP and TCP checks, which Compose cannot express.
+fn health_test(check: &HealthCheck) -> Vec<String> {
+    match (check.none, &check.command[..]) {
+        (true, _) => vec!["NONE".to_owned()],
+        (false, []) => Vec::new(),
+        (false, command) => [&["CMD".to_owned()], command].concat(),
+    }
+}
 
 /// Reads a command line, and shows it even if it is empty.
 fn words(reader: &mut Reader<'_>, name: &str, node: &Node) -> Vec<String> {
@@ -314,7 +306,7 @@ fn devices(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         parts.retain(|part| !part.is_empty());
         let text = parts.join(":");
         reader.add(Kind::Device, &item.place, DEVICE_NOTE, GRANT_DEVICE);
-        if let Ok(Mount::Host(device)) = crate::args::mount::device(&text) {
+        if let Ok(Mount::Host(device)) = crate::value::mount::device(&text) {
             reader.findings.mark_grantable(Kind::Device, &item.place);
             to.spec.bind_mounts.push(device);
             all.push(text);
@@ -393,7 +385,7 @@ fn network_mode(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
         "bridge" | "default" => return,
         "none" => {}
         "host" => {
-            super::report_host_network(reader, &node.place);
+            report_host_network(reader, &node.place);
             to.spec.host_network = true;
         }
         other if other.starts_with("service:") || other.starts_with("container:") => {
@@ -486,41 +478,16 @@ fn ulimits(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     reader.show("ulimits", ulimits_json(&to.spec.ulimits));
 }
 
-/// Returns ulimits in stack file syntax.
+/// Returns ulimits in stack file syntax, in which -1 means unlimited.
 fn ulimits_json(all: &[Ulimit]) -> Json {
+    let ulimit = |limit: u64| i64::try_from(limit).unwrap_or(-1);
     let limits = |entry: &Ulimit| json!({ "soft": ulimit(entry.soft), "hard": ulimit(entry.hard) });
     all.iter().map(|entry| (&*entry.name, limits(entry))).collect()
 }
 
 impl ServiceBuilder {
-    /// Creates a builder with the default settings.
-    pub(super) fn new() -> Self {
-        Self::from_spec(ServiceSpec {
-            replicas: 1,
-            // Match 'service create', so that the tasks are identical however the service was created.
-            limit: Some(Resources::default()),
-            reservation: Some(Resources::default()),
-            ..defaults()
-        })
-    }
-
-    /// Creates a builder from an existing spec.
-    pub(super) fn from_spec(spec: ServiceSpec) -> Self {
-        let (labels, sysctls) = (spec.labels.iter(), spec.sysctls.iter());
-        Self {
-            labels: labels
-                .map(|label| (label.key.clone(), label.value.clone()))
-                .collect(),
-            sysctls: sysctls
-                .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
-                .collect(),
-            spec,
-            ..Self::default()
-        }
-    }
-
     /// Builds the service once all of its keys have been read.
-    pub(super) fn finish(self, reader: &mut Reader<'_>, name: &str) -> Service {
+    pub(crate) fn finish(self, reader: &mut Reader<'_>, name: &str) -> Service {
         let mut spec = self.spec;
         let is_shown = |state: &Reader<'_>, key: &str| state.service.shown.contains_key(key);
         if spec.global {
@@ -546,7 +513,7 @@ impl ServiceBuilder {
         for dropped in &mut spec.capabilities_dropped {
             *dropped = value::capability_name(dropped);
         }
-        spec.labels = field::labels(&self.labels);
+        spec.labels = value::labels(&self.labels);
         let sysctl = |(name, value)| Sysctl { name, value };
         spec.sysctls = self.sysctls.into_iter().map(sysctl).collect();
         // Sort, so that reordering the file does not change the spec.

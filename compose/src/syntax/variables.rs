@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::text::is_alphanumeric_or;
 
-use super::finding::{Findings, Kind};
-use super::yaml::SourceLocation;
+use crate::finding::{Findings, Kind};
+use crate::location::SourceLocation;
 
 /// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
 const MAX_DEPTH: usize = 16;
 
 /// Variables with their values.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Variables(BTreeMap<String, String>);
+pub struct Variables(BTreeMap<String, String>);
 
 /// A variable reference that cannot be interpolated.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,24 +52,24 @@ impl InterpolationError {
 
 impl Variables {
     /// Creates a set from name-value pairs.
-    pub(super) fn new(all: impl IntoIterator<Item = (String, String)>) -> Self {
+    pub(crate) fn new(all: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(all.into_iter().collect())
     }
 
     /// Returns a variable's value.
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
     /// Inserts an entry's value, unless the variable is already set.
-    pub(super) fn set_default(&mut self, (_, name, value): Entry) {
+    pub(crate) fn set_default(&mut self, (_, name, value): Entry) {
         if let Some(value) = value {
             self.0.entry(name).or_insert(value);
         }
     }
 
     /// Interpolates variables in `text`, and reports errors as findings.
-    pub(super) fn interpolate(&self, text: &str, place: &SourceLocation, findings: &mut Findings) -> String {
+    pub(crate) fn interpolate(&self, text: &str, place: &SourceLocation, findings: &mut Findings) -> String {
         let mut gaps = Vec::new();
         let filled = self.expand(text, MAX_DEPTH, &mut gaps);
         for gap in gaps {
@@ -157,12 +157,12 @@ fn closing(text: &str) -> Option<usize> {
 }
 
 /// A variable from an environment file: line, name and value. Without a value, the shell's is used.
-pub(super) type Entry = (usize, String, Option<String>);
+pub(crate) type Entry = (usize, String, Option<String>);
 
 /// Parses an environment file as Docker documents it: values are unquoted, literal in `'…'`, or with escapes
 /// such as `\n` in `"…"`. Outside `'…'`, variables are interpolated, including those from earlier lines.
 /// Errors are reported as findings.
-pub(super) fn read_file(
+pub(crate) fn read_file(
     text: &str,
     known: &Variables,
     file: &SourceLocation,
@@ -180,7 +180,7 @@ pub(super) fn read_file(
 }
 
 /// Parses an environment file whose values are literal, including any quotes.
-pub(super) fn read_raw(text: &str) -> Vec<Entry> {
+pub(crate) fn read_raw(text: &str) -> Vec<Entry> {
     let lines = text.lines().zip(1..);
     let lines = lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
     let one = |(line, number): (&str, usize)| match line.split_once('=') {

@@ -1,14 +1,15 @@
-//! Prints the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
+//! Renders the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
 //! the parser's own tables, so the two cannot disagree.
 
-use super::key::{Key, KeySupport};
-use super::{deploy, project, resource, service};
+use crate::loader;
+use crate::schema::key::{Key, KeySupport};
+use crate::schema::{deploy, resource, service};
 
-/// Returns the table in Markdown.
-pub(crate) fn keys() -> String {
+/// Returns the table of all stack file keys in Markdown.
+pub fn key_reference() -> String {
     [
         "| key | support | notes |\n|---|---|---|\n".to_owned(),
-        rows("", project::FILE),
+        rows("", loader::FILE),
         rows("services.NAME.", service::SERVICE),
         rows("services.NAME.healthcheck.", service::HEALTH),
         rows("services.NAME.deploy.", deploy::DEPLOY),
@@ -46,9 +47,9 @@ fn rows<T>(path: &str, keys: &[Key<T>]) -> String {
 mod tests {
     #[test]
     fn documentation_contains_current_table() {
-        let page = include_str!("../../../../docs/reference/stack-files.md");
+        let page = include_str!("../../docs/reference/stack-files.md");
         assert!(
-            page.contains(&super::keys()),
+            page.contains(&super::key_reference()),
             "update the page with the output of 'bulkhead help stack-keys'"
         );
     }

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use bulkhead_proto::wire::FileOwner;
 
-use super::model::{Application, Resource, Service};
-use super::variables::Variables;
-use crate::args::input::content;
-use crate::commands::image::{self, owned_by_root};
-use crate::error::{CliError, Code};
+use crate::error::ComposeError;
+use crate::input::read_limited;
+use crate::model::{Application, Resource, Service};
+use crate::syntax::variables::Variables;
+use crate::value::file::owned_by_root;
 
 /// Maximum total size of one service's files.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
@@ -22,17 +22,17 @@ type Entries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
 
 /// Builds the tar layer with a service's files, or returns `None` if it has none. Paths are relative to the
 /// stack file's directory.
-pub(super) fn layer(
+pub fn build_layer(
     directory: &Path,
     application: &Application,
     service: &Service,
     variables: &Variables,
-) -> Result<Option<Vec<u8>>, CliError> {
+) -> Result<Option<Vec<u8>>, ComposeError> {
     let mut entries = Entries::new();
-    let place = |target: &str| format!("{}: {target}", service.name);
-    let unreadable = |target: &str, reason: String| {
-        let help = "put large files into the image, or into a volume with 'bulkhead volume import'";
-        CliError::new(Code::Unreadable, place(target), reason, help)
+    let unreadable = |target: &str, reason: String| ComposeError::UnreadableFile {
+        service: service.name.clone(),
+        target: target.to_owned(),
+        reason,
     };
     for local in &service.local_files {
         let added = add_local_path(&directory.join(&local.source), &local.target, &mut entries);
@@ -58,9 +58,11 @@ pub(super) fn layer(
         let volumes = spec.volumes.iter().map(|mount| &mount.path);
         let mut mounted = volumes.chain(spec.tmpfs.iter().map(|mount| &mount.path));
         if let Some(over) = mounted.find(|path| Path::new(target).starts_with(path)) {
-            let reason = format!("the file would be hidden by the mount at {over}");
-            let help = "mount it at another path, and configure the application to read it there";
-            return Err(CliError::new(Code::BadField, place(target), reason, help));
+            return Err(ComposeError::HiddenByMount {
+                service: service.name.clone(),
+                target: target.clone(),
+                mount: over.clone(),
+            });
         }
     }
     if entries.is_empty() {
@@ -73,17 +75,31 @@ pub(super) fn layer(
             directory.or_insert((None, owned_by_root(0o755)));
         }
     }
-    let entries = entries.iter();
-    let entries = entries.map(|(path, (content, owner))| (&**path, content.as_deref(), *owner));
-    Ok(Some(image::tar(entries).expect("writing to memory cannot fail")))
+    Ok(Some(write_tar(&entries).expect("writing to memory cannot fail")))
+}
+
+/// Writes the entries as a reproducible tar archive, which contains no timestamps.
+fn write_tar(entries: &Entries) -> std::io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, (content, owner)) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(match content {
+            Some(_) => tar::EntryType::Regular,
+            None => tar::EntryType::Directory,
+        });
+        header.set_mode(owner.mode);
+        header.set_uid(owner.uid.into());
+        header.set_gid(owner.gid.into());
+        header.set_mtime(0);
+        let content = content.as_deref().unwrap_or_default();
+        header.set_size(content.len() as u64);
+        archive.append_data(&mut header, path, content)?;
+    }
+    archive.into_inner()
 }
 
 /// Returns the content of a config that the stack file defines.
-pub(super) fn config_content(
-    directory: &Path,
-    config: &Resource,
-    variables: &Variables,
-) -> Result<Vec<u8>, String> {
+pub fn config_content(directory: &Path, config: &Resource, variables: &Variables) -> Result<Vec<u8>, String> {
     match (&config.file, &config.content, &config.environment) {
         (Some(path), ..) => read(&directory.join(path)),
         (_, Some(text), _) => Ok(text.clone().into()),
@@ -125,7 +141,7 @@ fn add_local_path(path: &Path, target: &str, entries: &mut Entries) -> Result<()
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    content(path, MAX_TOTAL_BYTES).map_err(|error| format!("{}: {error}", path.display()))
+    read_limited(path, MAX_TOTAL_BYTES).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> Result<(), String> {
@@ -142,8 +158,8 @@ fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileO
 mod tests {
     use bulkhead_proto::wire::{ConfigReference, VolumeMount};
 
-    use super::super::model::LocalFile;
     use super::*;
+    use crate::model::LocalFile;
 
     #[test]
     fn layer_has_fixed_paths_owners_and_modes() {
@@ -177,7 +193,7 @@ mod tests {
         };
         application.configs.insert("c".into(), text);
         let none = Variables::default();
-        let archive = layer(directory.path(), &application, &service, &none)
+        let archive = build_layer(directory.path(), &application, &service, &none)
             .expect("good")
             .expect("some");
         let mut tar = tar::Archive::new(&archive[..]);
@@ -210,10 +226,10 @@ mod tests {
             path: "/etc".into(),
             ..Default::default()
         });
-        let error = layer(directory.path(), &application, &service, &none).expect_err("hidden");
+        let error = build_layer(directory.path(), &application, &service, &none).expect_err("hidden");
         assert!(error.to_string().contains("hidden by the mount"), "{error}");
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
         service.spec.volumes.pop();
-        assert!(layer(directory.path(), &application, &service, &none).is_err());
+        assert!(build_layer(directory.path(), &application, &service, &none).is_err());
     }
 }

@@ -3,18 +3,18 @@
 use bulkhead_proto::limits;
 use serde_json::{Value, json};
 
-use super::key::Reader;
-use super::model::Texts;
-use super::yaml::Node;
-use crate::args::field::{EnumKeywords, UPDATE_ORDER};
-use crate::args::quantity::{cpus, millis, nonzero, size};
-use crate::commands::service::value::ratio;
+use crate::model::Texts;
+use crate::schema::reader::Reader;
+use crate::syntax::yaml::Node;
+use crate::value::keyword::{EnumKeywords, UPDATE_ORDER};
+use crate::value::quantity::{cpus, millis, nonzero, size};
+use crate::value::service::ratio;
 
 /// Accessor for the field of `T` that stores a value.
 type FieldAccessor<T, V> = fn(&mut T) -> &mut V;
 
 /// A value's type and its accessor. Zero and empty values are defaults and are not exported.
-pub(super) enum Field<T: 'static> {
+pub(crate) enum Field<T: 'static> {
     Text(FieldAccessor<T, String>),
     Texts(FieldAccessor<T, Vec<String>>),
     /// Key-value pairs, merged into the existing ones.
@@ -46,7 +46,7 @@ pub(super) enum Field<T: 'static> {
 impl<T> Field<T> {
     /// Reads the value into `to`, and returns what `stack config` shows. An invalid value never calls the
     /// accessor, which may fill in a default.
-    pub(super) fn read(&self, reader: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
+    pub(crate) fn read(&self, reader: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
         Some(match self {
             Self::Text(place) => put(reader.text(node)?, place(to)),
             Self::Texts(place) => put(reader.plain_texts(node), place(to)),
@@ -91,7 +91,7 @@ impl<T> Field<T> {
     }
 
     /// Returns the key that `stack config` shows for the stack file key `name`.
-    pub(super) fn display_key(&self, name: &str) -> String {
+    pub(crate) fn display_key(&self, name: &str) -> String {
         let name = name.trim_start_matches("x-").replace('-', "_");
         match self {
             Self::Time(_) | Self::DefaultedTime(_) if name == "stop_grace_period" => {
@@ -103,7 +103,7 @@ impl<T> Field<T> {
     }
 
     /// Returns the value in stack file syntax, or null if it is the default.
-    pub(super) fn export(&self, of: &mut T) -> Value {
+    pub(crate) fn export(&self, of: &mut T) -> Value {
         match self {
             Self::Text(place) => place(of).as_str().into(),
             Self::Texts(place) => place(of).as_slice().into(),

@@ -4,7 +4,7 @@
 use bulkhead_proto::text::printable;
 use serde::{Serialize, Serializer};
 
-use super::yaml::SourceLocation;
+use crate::location::SourceLocation;
 
 /// Maximum number of findings per severity. Any more are usually repetitions of one mistake.
 const MAX_FINDINGS_PER_SEVERITY: usize = 200;
@@ -24,7 +24,7 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $weight:ident;)*) => {
         /// The kinds of findings, with stable names for scripts.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub(crate) enum Kind { $($(#[$doc])* $name,)* }
+        pub enum Kind { $($(#[$doc])* $name,)* }
 
         impl Kind {
             /// Returns the stable name.
@@ -115,7 +115,7 @@ kinds! {
 
 impl Kind {
     /// Returns the resource type of an `Undefined*` kind: "volume", "secret" and so on.
-    pub(super) fn noun(self) -> &'static str {
+    pub(crate) fn noun(self) -> &'static str {
         self.name().trim_start_matches("undefined-")
     }
 }
@@ -128,27 +128,27 @@ impl Serialize for Kind {
 
 /// An error, denial or warning at one location.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Finding {
+pub struct Finding {
     /// The file, if it is not the stack file itself.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) file: String,
+    pub file: String,
     /// The 1-based line, or 0 for the file as a whole.
-    pub(crate) line: usize,
+    pub line: usize,
     /// The path of the key, like `services.web.ports[0]`.
-    pub(crate) key: String,
-    pub(crate) kind: Kind,
+    pub key: String,
+    pub kind: Kind,
     /// The description of the problem.
-    pub(crate) what: String,
+    pub what: String,
     /// The suggested fix.
-    pub(crate) help: String,
+    pub help: String,
     /// Whether a grant can allow it.
     #[serde(skip)]
-    pub(crate) is_grantable: bool,
+    pub is_grantable: bool,
 }
 
 impl Finding {
     /// Formats the finding for display. `stack_file` is the name of the main stack file.
-    pub(super) fn render(&self, stack_file: &str) -> String {
+    pub fn render(&self, stack_file: &str) -> String {
         let file = if self.file.is_empty() {
             stack_file
         } else {
@@ -181,7 +181,7 @@ pub(crate) struct Findings(Vec<Finding>);
 
 impl Findings {
     /// Adds a finding, unless it is a duplicate or its severity has reached the limit.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         kind: Kind,
         place: &SourceLocation,
@@ -208,7 +208,7 @@ impl Findings {
     }
 
     /// Marks the finding of this kind and location as one that a grant can allow.
-    pub(super) fn mark_grantable(&mut self, kind: Kind, place: &SourceLocation) {
+    pub(crate) fn mark_grantable(&mut self, kind: Kind, place: &SourceLocation) {
         let place = (&*place.source.name, place.line, &*place.key());
         let mut all = self.0.iter_mut();
         if let Some(found) = all.find(|finding| finding.kind == kind && finding.location() == place) {
@@ -217,13 +217,13 @@ impl Findings {
     }
 
     /// Returns whether there is a finding at this location.
-    pub(super) fn has(&self, place: &SourceLocation) -> bool {
+    pub(crate) fn has(&self, place: &SourceLocation) -> bool {
         let place = (&*place.source.name, place.line, &*place.key());
         self.0.iter().any(|finding| finding.location() == place)
     }
 
     /// Returns the findings of one severity, sorted by file and line.
-    pub(super) fn with_severity(&self, severity: Severity) -> Vec<Finding> {
+    pub(crate) fn with_severity(&self, severity: Severity) -> Vec<Finding> {
         let mut all = self.0.clone();
         all.retain(|finding| finding.kind.severity() == severity);
         all.sort_by(|one, other| one.location().cmp(&other.location()));

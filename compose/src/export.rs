@@ -10,16 +10,18 @@ use bulkhead_proto::wire::{
 };
 use serde_json::{Value, json};
 
-use super::key::{exported, is_empty, without_empty};
-use super::service::{SERVICE, ServiceBuilder};
-use crate::args::mount::SLOT;
-use crate::args::quantity::nonzero;
+use crate::json::{is_empty, without_empty};
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::key::exported;
+use crate::schema::service::SERVICE;
+use crate::value::mount::SLOT;
+use crate::value::quantity::nonzero;
 
 /// Names of secrets and configs, by their ids.
-pub(super) type Names = BTreeMap<Vec<u8>, String>;
+pub type Names = BTreeMap<Vec<u8>, String>;
 
 /// Returns the stack file for these services, and a list of the settings that it cannot express.
-pub(super) fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
+pub fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
     let mut export = Export {
         prefix: format!("{stack}_"),
         names,
@@ -168,7 +170,7 @@ fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
 }
 
 /// Formats the document as YAML. Strings are JSON-quoted unless they are plain words.
-pub(super) fn yaml(value: &Value) -> String {
+pub fn yaml(value: &Value) -> String {
     let entry = |(key, value): (&String, &Value)| {
         let key = scalar(&key.as_str().into());
         match (value.is_object() || value.is_array()) && !is_empty(value) {
@@ -205,9 +207,9 @@ fn scalar(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::project::read_document;
-    use super::super::spec::specs;
     use super::*;
+    use crate::loader::read_document;
+    use crate::spec::build_specs;
 
     #[test]
     fn export_round_trips_to_the_same_specs() {
@@ -260,7 +262,7 @@ configs: {conf: {external: true}}
         let read = |text: &str| {
             let application = read_document(text);
             assert_eq!(application.errors, [], "{text}");
-            let mut services = specs("shop", &application).services;
+            let mut services = build_specs("shop", &application).services;
             services.sort_by(|a, b| a.name.cmp(&b.name));
             services
         };

@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
-use super::field::Field::{Bool, Text};
-use super::finding::Kind;
-use super::key::{Key, Pair, Reader};
-use super::service::ServiceBuilder;
-use super::variables;
-use super::yaml::{Node, Source, SourceLocation, Value};
+use crate::finding::Kind;
+use crate::input::read_text;
+use crate::location::{Source, SourceLocation};
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::field::Field::{Bool, Text};
+use crate::schema::key::Key;
+use crate::schema::reader::{Pair, Reader};
+use crate::syntax::variables;
+use crate::syntax::yaml::{Node, Value};
 
 /// An `env_file` entry.
 #[derive(Debug)]
@@ -42,7 +45,7 @@ const FILE: &[Key<EnvFile>] = &[
 /// Reads the file that is referenced at `place`. Findings in its content are reported against that file.
 fn read(reader: &mut Reader<'_>, place: &SourceLocation, file: &EnvFile) -> Vec<Pair> {
     let whole = SourceLocation::of(&Source::of(file.path.clone(), reader.directory));
-    let entries = match super::read_text(&place.source.directory.join(&file.path)) {
+    let entries = match read_text(&place.source.directory.join(&file.path)) {
         Ok(text) if file.raw => variables::read_raw(&text),
         Ok(text) => variables::read_file(&text, reader.variables, &whole, &mut reader.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
@@ -57,7 +60,7 @@ fn read(reader: &mut Reader<'_>, place: &SourceLocation, file: &EnvFile) -> Vec<
 }
 
 /// Reads a service's `env_file`. Its variables precede those of `environment`, which override them.
-pub(super) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
     for item in node.one_or_more() {
         let file = match &item.value {
@@ -71,7 +74,7 @@ pub(super) fn env_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBui
 }
 
 /// Reads a service's `label_file`.
-pub(super) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for (place, path) in reader.texts(node) {
         for (name, value, _) in read(reader, &place, &EnvFile::at(path)) {
             to.labels.insert(name, value.unwrap_or_default());
@@ -82,7 +85,7 @@ pub(super) fn label_file(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceB
 
 /// Resolves a service's variables, records them for `stack config`, warns about suspicious ones, and returns
 /// them as `NAME=value`.
-pub(super) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
+pub(crate) fn finish(reader: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
     let last = written
         .into_iter()
         .map(|(name, value, place)| (name, (value, place)));

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::ServiceSpec;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::finding::Finding;
+use crate::finding::Finding;
 
 /// A map of strings.
 pub(crate) type Texts = BTreeMap<String, String>;
@@ -18,26 +18,26 @@ pub(crate) type Resources = BTreeMap<String, Resource>;
 
 /// A complete stack file.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Application {
+pub struct Application {
     /// The version of this output format.
-    pub(crate) format: u32,
+    pub format: u32,
     /// The stack file's name.
-    pub(crate) file: String,
+    pub file: String,
     /// The name that the file gives the stack.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) name: Option<String>,
-    pub(crate) errors: Vec<Finding>,
-    pub(crate) services: Vec<Service>,
+    pub name: Option<String>,
+    pub errors: Vec<Finding>,
+    pub services: Vec<Service>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) networks: Resources,
+    pub networks: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) volumes: Resources,
+    pub volumes: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) configs: Resources,
+    pub configs: Resources,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) secrets: Resources,
-    pub(crate) refused: Vec<Finding>,
-    pub(crate) warned: Vec<Finding>,
+    pub secrets: Resources,
+    pub refused: Vec<Finding>,
+    pub warned: Vec<Finding>,
 }
 
 impl Application {
@@ -49,21 +49,21 @@ impl Application {
     }
 
     /// Returns the denied requests that no grant can allow.
-    pub(crate) fn never_granted(&self) -> impl Iterator<Item = &Finding> {
+    pub fn never_granted(&self) -> impl Iterator<Item = &Finding> {
         self.refused.iter().filter(|finding| !finding.is_grantable)
     }
 }
 
 /// A service as its own section of the file defines it.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(crate) struct Service {
-    pub(crate) name: String,
+pub struct Service {
+    pub name: String,
     /// The values that `stack config` shows.
     #[serde(flatten)]
     pub(crate) shown: Map<String, Value>,
     /// The resulting spec. Referenced resources still have their names from the file.
     #[serde(skip)]
-    pub(crate) spec: ServiceSpec,
+    pub spec: ServiceSpec,
     /// Local files and directories that are uploaded with the service.
     #[serde(skip)]
     pub(crate) local_files: Vec<LocalFile>,
@@ -84,31 +84,31 @@ pub(crate) struct LocalFile {
 
 /// A network, volume, config or secret.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub(crate) struct Resource {
+pub struct Resource {
     /// Whether the resource already exists in the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) external: bool,
+    pub external: bool,
     /// The resource's name in the cluster, if specified.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) name: String,
+    pub name: String,
     /// Whether a network has no external connectivity.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) internal: bool,
+    pub internal: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) driver_opts: Texts,
+    pub driver_opts: Texts,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) labels: Texts,
+    pub labels: Texts,
     /// The path of the file with the content, as written.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) file: Option<String>,
+    pub file: Option<String>,
     /// The environment variable with the content.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) environment: Option<String>,
+    pub environment: Option<String>,
     /// Whether placeholders in the content are expanded for each task.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) template: bool,
+    pub template: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) content: Option<String>,
+    pub content: Option<String>,
 }
 
 impl Resource {

@@ -4,17 +4,19 @@ use bulkhead_proto::constraint::{self, Constraint};
 use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
 use serde_json::{Value, json};
 
-use super::field::Field::{
+use crate::finding::Kind;
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::field::Field::{
     Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
-use super::finding::Kind;
-use super::key::{Key, Reader, exported};
-use super::service::{DEVICE_NOTE, GPU_HINT, ServiceBuilder};
-use super::yaml::Node;
-use crate::args::field::{self, FAILURE_ACTION, RESTART_CONDITION};
-use crate::commands::service::{defaults, value};
+use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT};
+use crate::schema::key::{Key, exported};
+use crate::schema::reader::Reader;
+use crate::syntax::yaml::Node;
+use crate::value::keyword::{FAILURE_ACTION, RESTART_CONDITION};
+use crate::value::service::{self as value, defaults};
 
-pub(super) const DEPLOY: &[Key<ServiceBuilder>] = &[
+pub(crate) const DEPLOY: &[Key<ServiceBuilder>] = &[
     Key::<ServiceBuilder>::custom("mode", |reader, node, to| {
         let mode = reader.word(node, &["replicated", "global", "replicated-job", "global-job"]);
         to.spec.global = mode.is_some_and(|mode| mode.starts_with("global"));
@@ -55,7 +57,7 @@ pub(super) const DEPLOY: &[Key<ServiceBuilder>] = &[
     .export(|object| exported(UPDATE, object.spec.rollback.get_or_insert_default())),
 ];
 
-pub(super) const PLACEMENT: &[Key<ServiceSpec>] = &[
+pub(crate) const PLACEMENT: &[Key<ServiceSpec>] = &[
     Key::custom("constraints", constraints)
         .export(|object| object.constraints.iter().map(constraint::text).collect()),
     Key::<ServiceSpec>::custom("preferences", |reader, node, to| {
@@ -107,7 +109,7 @@ fn reserved(spec: &ServiceSpec) -> Amounts {
     (spec.reservation.unwrap_or_default(), spec.resources.clone())
 }
 
-pub(super) const AMOUNTS: &[Key<Amounts>] = &[
+pub(crate) const AMOUNTS: &[Key<Amounts>] = &[
     Key::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
     Key::field("memory", Size(|object| &mut object.0.memory_bytes)),
     Key::field("pids", Limit(|object| &mut object.0.pids)),
@@ -142,7 +144,7 @@ const DISCRETE_RESOURCE: &[Key<GenericResource>] = &[
     }),
 ];
 
-pub(super) const RESTART: &[Key<RestartPolicy>] = &[
+pub(crate) const RESTART: &[Key<RestartPolicy>] = &[
     Key::<RestartPolicy>::field(
         "condition",
         Word(RESTART_CONDITION, |object| &mut object.condition),
@@ -154,7 +156,7 @@ pub(super) const RESTART: &[Key<RestartPolicy>] = &[
         .note("the attempt count is reset once a task has run for this long"),
 ];
 
-pub(super) const UPDATE: &[Key<UpdatePolicy>] = &[
+pub(crate) const UPDATE: &[Key<UpdatePolicy>] = &[
     Key::<UpdatePolicy>::field("parallelism", Parallelism(|object| &mut object.parallelism))
         .note("0: all at once"),
     Key::field("delay", Time(|object| &mut object.delay_ms)),
@@ -212,9 +214,9 @@ fn constraints(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
             }
             // All nodes run Linux.
             "node.platform.os==linux" | "engine.labels.operatingsystem==linux" => {}
-            text => match field::constraint(text) {
+            text => match value::constraint(text) {
                 Ok(constraint) => to.constraints.push(constraint),
-                Err(refusal) => reader.deploy_error(refusal.one_line()),
+                Err(error) => reader.deploy_error(error.one_line()),
             },
         }
         all.push(text);

@@ -1,18 +1,21 @@
 //! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
-use super::field::Field::{Bool, Text};
-use super::finding::Kind;
-use super::key::{Key, Reader};
-use super::merge::keyed;
-use super::model::{Application, Resource, Resources};
-use super::yaml::{Node, SourceLocation};
+use crate::finding::Kind;
+use crate::location::SourceLocation;
+use crate::model::{Application, Resource, Resources};
+use crate::schema::field::Field::{Bool, Text};
+use crate::schema::host_access::report_host_network;
+use crate::schema::key::Key;
+use crate::schema::reader::Reader;
+use crate::syntax::merge::keyed;
+use crate::syntax::yaml::Node;
 
 const NAME: Key<Resource> =
     Key::<Resource>::field("name", Text(|object| &mut object.name)).note("its name in the cluster");
 const EXTERNAL: Key<Resource> = Key::custom("external", external).note("it already exists in the cluster");
 const LABELS: Key<Resource> = Key::custom("labels", |reader, node, to| to.labels = reader.plain_pairs(node));
 
-pub(super) const NETWORK: &[Key<Resource>] = &[
+pub(crate) const NETWORK: &[Key<Resource>] = &[
     NAME,
     EXTERNAL,
     LABELS,
@@ -26,7 +29,7 @@ pub(super) const NETWORK: &[Key<Resource>] = &[
         .ignored_with_warning("networks have no IPAM settings: services have stable addresses and DNS names"),
 ];
 
-pub(super) const VOLUME: &[Key<Resource>] = &[
+pub(crate) const VOLUME: &[Key<Resource>] = &[
     NAME,
     EXTERNAL,
     LABELS,
@@ -45,7 +48,7 @@ pub(super) const VOLUME: &[Key<Resource>] = &[
 const DRIVER: &str = "the cluster stores secrets itself";
 const VARIABLE: &str = "the variable that holds the content";
 
-pub(super) const CONFIG: &[Key<Resource>] = &[
+pub(crate) const CONFIG: &[Key<Resource>] = &[
     NAME,
     EXTERNAL,
     LABELS,
@@ -62,7 +65,7 @@ pub(super) const CONFIG: &[Key<Resource>] = &[
     .note("golang: placeholders such as {{.Task.Slot}} are expanded"),
 ];
 
-pub(super) const SECRET: &[Key<Resource>] = &[
+pub(crate) const SECRET: &[Key<Resource>] = &[
     NAME,
     EXTERNAL,
     LABELS,
@@ -106,7 +109,7 @@ fn file(reader: &mut Reader<'_>, node: &Node, to: &mut Resource) {
 }
 
 /// Reads all resources of one kind.
-pub(super) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Resource>]) -> Resources {
+pub(crate) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Resource>]) -> Resources {
     let mut all = Resources::new();
     let entries = node.map_or(&[][..], |node| reader.entries(node));
     for (name, value) in entries {
@@ -121,7 +124,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: Option<&Node>, keys: &[Key<Res
 
 /// Reports the host access that networks and volumes in use would need. `whole` is the stack file, for
 /// locations.
-pub(super) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, application: &Application) {
+pub(crate) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, application: &Application) {
     let place = |path: &[&str]| -> SourceLocation {
         let below = |node: Node, key: &&str| keyed(&node).get(key).cloned();
         let found = path.iter().try_fold(whole.clone(), below);
@@ -129,7 +132,7 @@ pub(super) fn report_host_access(reader: &mut Reader<'_>, whole: &Node, applicat
     };
     for (name, network) in &application.networks {
         if network.is_host_network() && is_used(reader, Kind::UndefinedNetwork, name) {
-            super::report_host_network(reader, &place(&["networks", name]));
+            report_host_network(reader, &place(&["networks", name]));
         }
     }
     for (name, volume) in &application.volumes {

@@ -3,22 +3,25 @@
 
 use bulkhead_proto::selector;
 use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};
+use serde_json::Value;
 
-use super::model::{Application, Resource, Resources, Service};
-use crate::args::mount::SLOT;
+use crate::finding::Finding;
+use crate::loader::read_document;
+use crate::model::{Application, Resource, Resources, Service};
+use crate::value::mount::SLOT;
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
-pub(super) struct Specs {
-    pub(super) services: Vec<ServiceSpec>,
+pub struct Specs {
+    pub services: Vec<ServiceSpec>,
     /// Deviations from the file.
-    pub(super) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// Errors that prevent deployment.
-    pub(super) errors: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// Returns the cluster name of the resource with key `name` in the file.
-pub(super) fn cluster_name(stack: &str, name: &str, resources: &Resources) -> String {
+pub fn cluster_name(stack: &str, name: &str, resources: &Resources) -> String {
     match resources.get(name).map(|resource| &*resource.name) {
         None | Some("") => prefixed(stack, name),
         Some(name) => name.to_owned(),
@@ -34,7 +37,7 @@ fn prefixed(stack: &str, name: &str) -> String {
 }
 
 /// Builds the specs for the stack called `stack`. Uploaded files are attached later.
-pub(super) fn specs(stack: &str, application: &Application) -> Specs {
+pub fn build_specs(stack: &str, application: &Application) -> Specs {
     let mut all = Specs::default();
     for service in &application.services {
         let (mut notes, mut mistakes) = (service.notes.clone(), service.deploy_errors.clone());
@@ -48,6 +51,26 @@ pub(super) fn specs(stack: &str, application: &Application) -> Specs {
         all.services.push(spec);
     }
     all
+}
+
+/// Returns the spec of the only service in a generated stack file, with notes on settings that were not
+/// applied as requested.
+pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String> {
+    let application = read_document(&document.to_string().replace('$', "$$"));
+    let describe = |finding: &Finding| format!("{} ({})", finding.what, finding.help);
+    let specs = build_specs("", &application);
+    let wrong = application.errors.iter().chain(application.never_granted());
+    let wrong: Vec<String> = wrong.map(describe).chain(specs.errors).collect();
+    let notes = application
+        .warned
+        .iter()
+        .map(describe)
+        .chain(specs.notes)
+        .collect();
+    match specs.services.into_iter().next().filter(|_| wrong.is_empty()) {
+        Some(spec) => Ok((spec, notes)),
+        None => Err(wrong.join("; ")),
+    }
 }
 
 fn spec(stack: &str, application: &Application, service: &Service, notes: &mut Vec<String>) -> ServiceSpec {
@@ -134,7 +157,7 @@ fn volumes(stack: &str, application: &Application, spec: &mut ServiceSpec, notes
         if let Some(memory) = known.filter(|resource| resource.option("type") == "tmpfs") {
             let mut options = memory.option("o").split(',');
             let size =
-                options.find_map(|option| crate::args::quantity::size(option.strip_prefix("size=")?).ok());
+                options.find_map(|option| crate::value::quantity::size(option.strip_prefix("size=")?).ok());
             spec.tmpfs.push(TmpfsMount {
                 path: volume.path,
                 size_bytes: size.unwrap_or(0),

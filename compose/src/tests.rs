@@ -6,10 +6,10 @@ use std::path::Path;
 use bulkhead_proto::wire::{RestartCondition, ServiceSpec};
 use serde_json::{Value, json};
 
-use super::{Options, read};
+use crate::{LoadOptions, load};
 
 /// Writes `files` to a directory and returns the `stack config` output. The first file is the stack file.
-fn config(files: &[(&str, &str)], options: Options) -> Value {
+fn config(files: &[(&str, &str)], options: LoadOptions) -> Value {
     let directory = tempfile::tempdir().expect("a directory");
     for (name, content) in files {
         let path = directory.path().join(name);
@@ -19,7 +19,7 @@ fn config(files: &[(&str, &str)], options: Options) -> Value {
     let below = |path: &Path| directory.path().join(path);
     let named = options.files.iter().map(|path| below(path));
     let files = [below(Path::new(files[0].0))].into_iter().chain(named).collect();
-    let (application, _) = read(&Options { files, ..options });
+    let (application, _) = load(&LoadOptions { files, ..options });
     serde_json::to_value(&application).expect("plain keys")
 }
 
@@ -41,7 +41,7 @@ fn findings(config: &Value, list: &str) -> Vec<String> {
 
 #[track_caller]
 fn check(text: &str, list: &str, expected: &[&str]) {
-    let config = config(&[("stack.yml", text)], Options::default());
+    let config = config(&[("stack.yml", text)], LoadOptions::default());
     assert_eq!(findings(&config, list), expected, "{text}");
 }
 
@@ -93,7 +93,7 @@ services:
         "no-image :19 services.none",
     ];
     check(text, "errors", &expected);
-    let broken = config(&[("stack.yml", text)], Options::default());
+    let broken = config(&[("stack.yml", text)], LoadOptions::default());
     assert_eq!(
         (&broken["services"], &broken["warned"]),
         (&json!([]), &json!([])),
@@ -113,7 +113,7 @@ fn malformed_and_hostile_files_are_rejected_quickly() {
         ("services:\n  web:\n    image: [a\n", "syntax :3 "),
         ("services: {}\n", "bad-value :1 "),
     ] {
-        let config = config(&[("stack.yml", text)], Options::default());
+        let config = config(&[("stack.yml", text)], LoadOptions::default());
         let first = findings(&config, "errors").into_iter().next().unwrap_or_default();
         assert_eq!(first, expected, "{text:?}");
     }
@@ -138,11 +138,11 @@ fn malformed_and_hostile_files_are_rejected_quickly() {
         open,
         bomb + "services: {web: {image: 'a:1', command: *a40}}\n",
     ] {
-        let config = config(&[("stack.yml", &text)], Options::default());
+        let config = config(&[("stack.yml", &text)], LoadOptions::default());
         assert!(config["services"].as_array().is_some_and(Vec::is_empty));
     }
     let windows = "\u{feff}services:\r\n  web:\r\n    image: web:1\r\n";
-    let config = config(&[("stack.yml", windows)], Options::default());
+    let config = config(&[("stack.yml", windows)], LoadOptions::default());
     assert_eq!(config["services"][0]["image"], "web:1");
 }
 
@@ -218,9 +218,9 @@ services:
         "profile :11 services.c.profiles",
     ];
     check(text, "warned", &expected);
-    let tools = Options {
+    let tools = LoadOptions {
         profiles: vec!["tools".into()],
-        ..Options::default()
+        ..LoadOptions::default()
     };
     let config = config(&[("stack.yml", text)], tools);
     assert_eq!(config["services"].as_array().map(Vec::len), Some(3));
@@ -270,10 +270,10 @@ services:
         ),
         ("tools/x", "y"),
     ];
-    let options = Options {
+    let options = LoadOptions {
         files: vec!["over.yml".into()],
         variables: vec![("SHELL_ONLY".into(), "wins".into())],
-        ..Options::default()
+        ..LoadOptions::default()
     };
     let config = config(&files, options);
     assert_eq!(findings(&config, "errors"), [""; 0]);
@@ -332,7 +332,7 @@ volumes: {data: }
 secrets: {key: {external: true}}
 configs: {conf: {content: x}}
 ";
-    let config = config(&[("stack.yml", text)], Options::default());
+    let config = config(&[("stack.yml", text)], LoadOptions::default());
     assert_eq!(findings(&config, "errors"), [""; 0]);
     let mut service = config["services"][0].clone();
     let file = |kind: &str, source: &str, target: &str, uid: &str, mode: &str| json!({ "kind": kind, "source": source, "target": target, "uid": uid, "gid": "0", "mode": mode });
@@ -378,7 +378,7 @@ fn dollar_in_env_file_is_kept_or_reported() {
         ("plain.env", "GOOD='pa$word'\nBAD=pa$word\n"),
         ("raw.env", "HASH=$2y$10$abc\n"),
     ];
-    let config = config(&files, Options::default());
+    let config = config(&files, LoadOptions::default());
     assert_eq!(findings(&config, "errors"), [""; 0]);
     let environment = &config["services"][0]["environment"];
     assert_eq!(environment["GOOD"], "pa$word");
@@ -397,7 +397,7 @@ fn included_files_have_their_own_directory_and_variables() {
         ("sub/.env", "TAG=7\n"),
         ("sub/s.txt", "secret"),
     ];
-    let config = config(&files, Options::default());
+    let config = config(&files, LoadOptions::default());
     assert_eq!(findings(&config, "errors"), [""; 0]);
     assert_eq!(config["services"][0]["image"], "a:7");
     assert_eq!(config["secrets"]["s"]["file"], "sub/s.txt");
@@ -427,9 +427,9 @@ services:
         ("one.env", "A=1"),
         ("two.env", "B=2"),
     ];
-    let options = Options {
+    let options = LoadOptions {
         files: vec!["over.yml".into()],
-        ..Options::default()
+        ..LoadOptions::default()
     };
     let config = config(&files, options);
     assert_eq!(findings(&config, "errors"), [""; 0]);
@@ -473,11 +473,11 @@ services:
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("stack.yml");
     fs::write(&path, text).expect("written");
-    let (application, _) = read(&Options {
+    let (application, _) = load(&LoadOptions {
         files: vec![path],
-        ..Options::default()
+        ..LoadOptions::default()
     });
-    let specs = super::spec::specs("shop", &application);
+    let specs = crate::build_specs("shop", &application);
     let [migrate, web] = &specs.services[..] else {
         panic!("two: {specs:?}")
     };
@@ -493,7 +493,7 @@ services:
 #[test]
 fn shared_bind_mount_does_not_make_other_findings_grantable() {
     let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
-    let application = super::project::read_document(text);
+    let application = crate::loader::read_document(text);
     let never: Vec<&str> = application
         .never_granted()
         .map(|finding| finding.kind.name())

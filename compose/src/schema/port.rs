@@ -3,13 +3,15 @@
 use bulkhead_proto::wire::{PublishMode, PublishedPort};
 use serde_json::{Value, json};
 
-use super::field::Field::Text;
-use super::finding::Kind;
-use super::key::{Key, Reader, without_empty};
-use super::service::ServiceBuilder;
-use super::yaml::Node;
-use crate::args::field::PublishSpec;
-use crate::args::quantity::nonzero;
+use crate::finding::Kind;
+use crate::json::without_empty;
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::field::Field::Text;
+use crate::schema::key::Key;
+use crate::schema::reader::Reader;
+use crate::syntax::yaml::Node;
+use crate::value::port::PublishSpec;
+use crate::value::quantity::nonzero;
 
 const HELP: &str =
     "write it like \"8080:80\", \"127.0.0.1:8080:80\", \"53:53/udp\" or \"6000-6002:5000-5002\"";
@@ -30,7 +32,7 @@ const PORT: &[Key<PublishSpec>] = &[
 ];
 
 /// Reads a service's `ports`.
-pub(super) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
+pub(crate) fn read(reader: &mut Reader<'_>, node: &Node, to: &mut ServiceBuilder) {
     for item in reader.items(node, "write each port on a line that begins with '- '") {
         let written = match item.text() {
             Some(text) => PublishSpec::short(text),
@@ -81,7 +83,7 @@ fn port_json(port: &PublishedPort) -> Value {
 }
 
 /// Exports a port in the long form, omitting defaults.
-pub(super) fn exported(port: &PublishedPort) -> Value {
+pub(crate) fn exported(port: &PublishedPort) -> Value {
     without_empty(json!({
         "target": port.target,
         "published": port.host.to_string(),

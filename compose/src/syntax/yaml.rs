@@ -4,121 +4,30 @@
 //! Anchored values are shared rather than copied, so that a small file cannot expand into a large tree.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput, Tag};
 
-use super::finding::{Findings, Kind};
-use super::variables::Variables;
+use crate::finding::{Findings, Kind};
+use crate::location::{Name, Source, SourceLocation};
+use crate::syntax::variables::Variables;
 
 /// Maximum nesting of lists and maps. A stack file has about eight levels.
 const MAX_DEPTH: usize = 64;
 /// Maximum number of values in one file, including those that a merge copies.
 const MAX_VALUES: usize = 100_000;
 
-/// A source file.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Source {
-    /// The name shown in findings.
-    pub(super) name: String,
-    /// The base directory for relative paths in the file.
-    pub(super) directory: PathBuf,
-}
-
-impl Source {
-    pub(super) fn of(name: String, directory: &Path) -> Rc<Self> {
-        let directory = directory.to_owned();
-        Rc::new(Self { name, directory })
-    }
-}
-
-/// The location of a value: file, line and key path.
-#[derive(Debug, Clone)]
-pub(super) struct SourceLocation {
-    pub(super) source: Rc<Source>,
-    /// The 1-based line.
-    pub(super) line: usize,
-    path: Option<Rc<PathSegment>>,
-}
-
-#[derive(Debug)]
-struct PathSegment {
-    parent: Option<Rc<PathSegment>>,
-    name: Name,
-}
-
-#[derive(Debug)]
-enum Name {
-    Key(Rc<str>),
-    Item(usize),
-}
-
-impl SourceLocation {
-    /// Returns the location of the file as a whole.
-    pub(super) fn of(source: &Rc<Source>) -> Self {
-        Self {
-            source: source.clone(),
-            line: 0,
-            path: None,
-        }
-    }
-
-    fn step(&self, name: Name, line: usize) -> Self {
-        let before = self.path.clone();
-        Self {
-            source: self.source.clone(),
-            line,
-            path: Some(Rc::new(PathSegment { parent: before, name })),
-        }
-    }
-
-    /// Returns the same key path on another line.
-    pub(super) fn on_line(&self, line: usize) -> Self {
-        Self { line, ..self.clone() }
-    }
-
-    /// Returns the location of a key below this one.
-    pub(super) fn at(&self, key: &str, line: usize) -> Self {
-        self.step(Name::Key(key.into()), line)
-    }
-
-    /// Returns the key path, like `services.web.ports[0]`.
-    pub(super) fn key(&self) -> String {
-        self.path.as_deref().map(PathSegment::key).unwrap_or_default()
-    }
-
-    /// Returns the last key of the path.
-    pub(super) fn name(&self) -> &str {
-        match self.path.as_ref().map(|segment| &segment.name) {
-            Some(Name::Key(name)) => name,
-            _ => "",
-        }
-    }
-}
-
-impl PathSegment {
-    fn key(&self) -> String {
-        let before = self.parent.as_deref().map(Self::key).unwrap_or_default();
-        match &self.name {
-            Name::Key(name) if before.is_empty() => name.to_string(),
-            Name::Key(name) => before + "." + name,
-            Name::Item(number) => before + &format!("[{number}]"),
-        }
-    }
-}
-
 /// A value with its location.
 #[derive(Debug, Clone)]
-pub(super) struct Node {
-    pub(super) place: SourceLocation,
-    pub(super) value: Value,
-    pub(super) merge: Merge,
+pub(crate) struct Node {
+    pub(crate) place: SourceLocation,
+    pub(crate) value: Value,
+    pub(crate) merge: Merge,
 }
 
 /// A YAML value. All scalars are strings.
 #[derive(Debug, Clone)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Null,
     Text(Rc<str>),
     List(Rc<Vec<Node>>),
@@ -126,11 +35,11 @@ pub(super) enum Value {
 }
 
 /// A map's entries in source order.
-pub(super) type Map = Vec<(Rc<str>, Node)>;
+pub(crate) type Map = Vec<(Rc<str>, Node)>;
 
 /// The rule for merging a value with the same key in an earlier file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Merge {
+pub(crate) enum Merge {
     /// Both values are merged.
     #[default]
     Add,
@@ -142,7 +51,7 @@ pub(super) enum Merge {
 
 impl Node {
     /// Returns the entries of a map, or none for any other type.
-    pub(super) fn entries(&self) -> &[(Rc<str>, Node)] {
+    pub(crate) fn entries(&self) -> &[(Rc<str>, Node)] {
         match &self.value {
             Value::Map(map) => map,
             _ => &[],
@@ -150,7 +59,7 @@ impl Node {
     }
 
     /// Returns the items of a list, or none for any other type.
-    pub(super) fn items(&self) -> &[Node] {
+    pub(crate) fn items(&self) -> &[Node] {
         match &self.value {
             Value::List(list) => list,
             _ => &[],
@@ -158,7 +67,7 @@ impl Node {
     }
 
     /// Returns the items of a list, or the value itself if it is not a list.
-    pub(super) fn one_or_more(&self) -> &[Node] {
+    pub(crate) fn one_or_more(&self) -> &[Node] {
         match &self.value {
             Value::List(list) => list,
             _ => std::slice::from_ref(self),
@@ -166,31 +75,31 @@ impl Node {
     }
 
     /// Returns a map with this node's location and merge mode.
-    pub(super) fn with_entries(&self, entries: Map) -> Self {
+    pub(crate) fn with_entries(&self, entries: Map) -> Self {
         self.with(Value::Map(Rc::new(entries)))
     }
 
     /// Returns another value with this node's location and merge mode.
-    pub(super) fn with(&self, value: Value) -> Self {
+    pub(crate) fn with(&self, value: Value) -> Self {
         let place = self.place.clone();
         let merge = self.merge;
         Self { place, value, merge }
     }
 
     /// Returns this node nested under the keys in `path`.
-    pub(super) fn nested_under(&self, path: &[&str]) -> Self {
+    pub(crate) fn nested_under(&self, path: &[&str]) -> Self {
         let wrap = |node: Self, key: &&str| self.with_entries(vec![((*key).into(), node)]);
         path.iter().rev().fold(self.clone(), wrap)
     }
 
     /// Returns a map's value for `key`.
-    pub(super) fn get(&self, key: &str) -> Option<&Node> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         let found = self.entries().iter().find(|(name, _)| **name == *key);
         found.map(|(_, node)| node)
     }
 
     /// Returns a scalar as it was written.
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(crate) fn text(&self) -> Option<&str> {
         match &self.value {
             Value::Text(text) => Some(text),
             _ => None,
@@ -200,7 +109,7 @@ impl Node {
 
 /// Parses one document. Returns `None` on a syntax error. Any other error is reported as a finding, and
 /// parsing continues.
-pub(super) fn load(
+pub(crate) fn load(
     text: &str,
     source: &Rc<Source>,
     variables: &Variables,

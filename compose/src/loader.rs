@@ -4,45 +4,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use clap::Args;
-
-use super::field::Field::{Text, Texts};
-use super::finding::{Findings, Kind, Severity};
-use super::key::{Key, Reader};
-use super::merge::{merge, without_removed};
-use super::model::{Application, Service};
-use super::resource;
-use super::service::{SERVICE, ServiceBuilder};
-use super::variables::{self, Variables};
-use super::yaml::{self, Node, Source, SourceLocation, Value};
+use crate::finding::{Findings, Kind, Severity};
+use crate::input::read_text;
+use crate::location::{Source, SourceLocation};
+use crate::model::{Application, Service};
+use crate::schema::builder::ServiceBuilder;
+use crate::schema::field::Field::{Text, Texts};
+use crate::schema::key::Key;
+use crate::schema::reader::Reader;
+use crate::schema::resource;
+use crate::schema::service::SERVICE;
+use crate::syntax::merge::{merge, without_removed};
+use crate::syntax::variables::{self, Variables};
+use crate::syntax::yaml::{self, Node, Value};
 
 /// Maximum depth of `extends` and `include`.
 const MAX_NESTING: usize = 16;
 
-/// Flags that select the files to read.
-#[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Options {
-    /// Stack file in Compose format; further files override the first [default: compose.yaml,
-    /// docker-compose.yml, docker-stack.yml or stack.yml in the current directory]
-    #[arg(
-        short = 'c',
-        long = "compose-file",
-        visible_alias = "file",
-        value_name = "FILE"
-    )]
-    pub(crate) files: Vec<PathBuf>,
-    /// Environment file to use instead of the .env next to the stack file; shell variables take precedence
-    #[arg(long = "env-file", value_name = "FILE")]
-    pub(crate) env_files: Vec<PathBuf>,
-    /// Enable the services of this profile; '*' enables all
-    #[arg(long = "profile", value_name = "PROFILE")]
-    pub(crate) profiles: Vec<String>,
-    /// The shell's variables.
-    #[arg(skip)]
-    pub(crate) variables: Vec<(String, String)>,
+/// The inputs of [`load`].
+#[derive(Debug, Clone, Default)]
+pub struct LoadOptions {
+    /// The stack file, followed by the files that override it. The path `-` means stdin.
+    pub files: Vec<PathBuf>,
+    /// The environment files. If there are none, the `.env` file next to the stack file is used.
+    pub env_files: Vec<PathBuf>,
+    /// The enabled profiles. `*` enables all profiles.
+    pub profiles: Vec<String>,
+    /// Variables that take precedence over those in the environment files.
+    pub variables: Vec<(String, String)>,
 }
 
-pub(super) const FILE: &[Key<Application>] = &[
+pub(crate) const FILE: &[Key<Application>] = &[
     Key::unread("version").ignored(""),
     Key::<Application>::field("name", Text(|object| object.name.get_or_insert_default()))
         .note("the stack's name, unless the command line gives another"),
@@ -69,7 +61,7 @@ const INCLUDE: &[Key<Include>] = &[
 ];
 
 /// Reads stack files. Returns the application, which includes all findings, and the variables that were used.
-pub(crate) fn read(options: &Options) -> (Application, Variables) {
+pub fn load(options: &LoadOptions) -> (Application, Variables) {
     let mut findings = Findings::default();
     let first = options.files.first().cloned().unwrap_or_default();
     let directory = match first.parent() {
@@ -107,7 +99,7 @@ pub(crate) fn read(options: &Options) -> (Application, Variables) {
 }
 
 /// Reads a generated stack file, which has no directory and no local files.
-pub(super) fn read_document(text: &str) -> Application {
+pub(crate) fn read_document(text: &str) -> Application {
     let (variables, mut findings) = (Variables::new([]), Findings::default());
     let source = Source::of(String::new(), Path::new(""));
     let whole = yaml::load(text, &source, &variables, &mut findings);
@@ -147,7 +139,7 @@ fn with_env_files(
     // The last file takes precedence, so read it first.
     for path in paths.iter().rev() {
         let place = SourceLocation::of(&Source::of(relative(path, directory), directory));
-        match super::read_text(path) {
+        match read_text(path) {
             Ok(text) => {
                 let entries = variables::read_file(&text, &variables, &place, findings);
                 entries
@@ -182,7 +174,7 @@ impl FileLoader<'_> {
         variables: &Variables,
     ) -> Option<Node> {
         let findings = &mut self.reader.findings;
-        let text = super::read_text(path).map_err(|why| format!("{}: {why}", path.display()));
+        let text = read_text(path).map_err(|why| format!("{}: {why}", path.display()));
         let text = text.map_err(|what| findings.add(Kind::Unreadable, place, what, "correct the path"));
         let node = yaml::load(&text.ok()?, &file.source, variables, findings)?;
         if !matches!(node.value, Value::Map(_)) {

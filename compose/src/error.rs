@@ -1,0 +1,78 @@
+//! The error type of this crate.
+
+use bulkhead_proto::Code;
+
+/// An invalid value, or a file that cannot be added to a service's layer.
+///
+/// Problems within a stack file are not errors of this type: the loader reports them together as findings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ComposeError {
+    /// A duration, size or number of CPUs is malformed or out of range.
+    #[error("{reason}")]
+    InvalidQuantity {
+        /// The kind of quantity, such as `duration`.
+        quantity: &'static str,
+        reason: String,
+        hint: &'static str,
+    },
+    /// A placement constraint is malformed or has an unknown key.
+    #[error("{reason}")]
+    InvalidConstraint { reason: String },
+    /// The content of the file at `target` in the service's tasks cannot be read, or exceeds a limit.
+    #[error("{reason}")]
+    UnreadableFile {
+        service: String,
+        target: String,
+        reason: String,
+    },
+    /// The file at `target` in the service's tasks is below a volume or tmpfs mount.
+    #[error("the file would be hidden by the mount at {mount}")]
+    HiddenByMount {
+        service: String,
+        target: String,
+        mount: String,
+    },
+}
+
+impl ComposeError {
+    /// Returns the stable error code.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::InvalidQuantity { .. } => Code::BadQuantity,
+            Self::InvalidConstraint { .. } | Self::HiddenByMount { .. } => Code::BadField,
+            Self::UnreadableFile { .. } => Code::Unreadable,
+        }
+    }
+
+    /// Returns the value or file that the error concerns.
+    pub fn subject(&self) -> String {
+        match self {
+            Self::InvalidQuantity { quantity, .. } => (*quantity).to_owned(),
+            Self::InvalidConstraint { .. } => "constraint".to_owned(),
+            Self::UnreadableFile { service, target, .. } | Self::HiddenByMount { service, target, .. } => {
+                format!("{service}: {target}")
+            }
+        }
+    }
+
+    /// Returns the suggested fix.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::InvalidQuantity { hint, .. } => hint,
+            Self::InvalidConstraint { .. } => {
+                "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME"
+            }
+            Self::UnreadableFile { .. } => {
+                "put large files into the image, or into a volume with 'bulkhead volume import'"
+            }
+            Self::HiddenByMount { .. } => {
+                "mount it at another path, and configure the application to read it there"
+            }
+        }
+    }
+
+    /// Formats the error with its hint and code on one line, for embedding in another message.
+    pub fn one_line(&self) -> String {
+        format!("{self} ({}; {})", self.hint(), self.code().as_str())
+    }
+}

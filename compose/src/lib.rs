@@ -1,0 +1,35 @@
+//! Loads stack files in the Compose format and converts them to service specs.
+//!
+//! [`load`] reads the files into an [`Application`], which lists every error, denial and warning as a [`Finding`].
+//! [`build_specs`] converts the application to the specs of a named stack, and [`build_layer`] packs the local files
+//! of a service. [`export`] converts specs back to a stack file.
+//!
+//! The crate reads only the given files and the files that they refer to. It opens no connection and prints nothing.
+
+pub mod export;
+pub mod value;
+
+mod error;
+mod finding;
+mod input;
+mod json;
+mod key_reference;
+mod layer;
+mod loader;
+mod location;
+mod model;
+mod schema;
+mod spec;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+pub use error::ComposeError;
+pub use finding::{Finding, Kind as FindingKind};
+pub use json::without_empty;
+pub use key_reference::key_reference;
+pub use layer::{build_layer, config_content};
+pub use loader::{LoadOptions, load};
+pub use model::{Application, Resource, Service};
+pub use spec::{Specs, build_specs, cluster_name, service_of};
+pub use syntax::variables::Variables;

@@ -1,0 +1,95 @@
+//! Locations of values in stack files and environment files.
+
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+/// A source file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Source {
+    /// The name shown in findings.
+    pub(crate) name: String,
+    /// The base directory for relative paths in the file.
+    pub(crate) directory: PathBuf,
+}
+
+impl Source {
+    pub(crate) fn of(name: String, directory: &Path) -> Rc<Self> {
+        let directory = directory.to_owned();
+        Rc::new(Self { name, directory })
+    }
+}
+
+/// The location of a value: file, line and key path.
+#[derive(Debug, Clone)]
+pub(crate) struct SourceLocation {
+    pub(crate) source: Rc<Source>,
+    /// The 1-based line.
+    pub(crate) line: usize,
+    path: Option<Rc<PathSegment>>,
+}
+
+#[derive(Debug)]
+struct PathSegment {
+    parent: Option<Rc<PathSegment>>,
+    name: Name,
+}
+
+#[derive(Debug)]
+pub(crate) enum Name {
+    Key(Rc<str>),
+    Item(usize),
+}
+
+impl SourceLocation {
+    /// Returns the location of the file as a whole.
+    pub(crate) fn of(source: &Rc<Source>) -> Self {
+        Self {
+            source: source.clone(),
+            line: 0,
+            path: None,
+        }
+    }
+
+    pub(crate) fn step(&self, name: Name, line: usize) -> Self {
+        let before = self.path.clone();
+        Self {
+            source: self.source.clone(),
+            line,
+            path: Some(Rc::new(PathSegment { parent: before, name })),
+        }
+    }
+
+    /// Returns the same key path on another line.
+    pub(crate) fn on_line(&self, line: usize) -> Self {
+        Self { line, ..self.clone() }
+    }
+
+    /// Returns the location of a key below this one.
+    pub(crate) fn at(&self, key: &str, line: usize) -> Self {
+        self.step(Name::Key(key.into()), line)
+    }
+
+    /// Returns the key path, like `services.web.ports[0]`.
+    pub(crate) fn key(&self) -> String {
+        self.path.as_deref().map(PathSegment::key).unwrap_or_default()
+    }
+
+    /// Returns the last key of the path.
+    pub(crate) fn name(&self) -> &str {
+        match self.path.as_ref().map(|segment| &segment.name) {
+            Some(Name::Key(name)) => name,
+            _ => "",
+        }
+    }
+}
+
+impl PathSegment {
+    fn key(&self) -> String {
+        let before = self.parent.as_deref().map(Self::key).unwrap_or_default();
+        match &self.name {
+            Name::Key(name) if before.is_empty() => name.to_string(),
+            Name::Key(name) => before + "." + name,
+            Name::Item(number) => before + &format!("[{number}]"),
+        }
+    }
+}

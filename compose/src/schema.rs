@@ -1,0 +1,16 @@
+//! The keys of the Compose format.
+//!
+//! `reader`, `field` and `key` define how a table of keys is read and exported. The other modules contain the tables.
+
+mod environment;
+mod host_access;
+mod mount;
+mod port;
+
+pub(crate) mod builder;
+pub(crate) mod deploy;
+pub(crate) mod field;
+pub(crate) mod key;
+pub(crate) mod reader;
+pub(crate) mod resource;
+pub(crate) mod service;

@@ -1,0 +1,51 @@
+//! The state of a service while its keys are read.
+
+use bulkhead_proto::wire::{Resources, ServiceSpec};
+use serde_json::Value as Json;
+
+use crate::location::SourceLocation;
+use crate::model;
+use crate::schema::reader::Pair;
+use crate::value::service::defaults;
+
+/// A service's spec while it is being read, with the parts that are added at the end.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceBuilder {
+    /// The spec so far. Referenced resources still have their names from the file.
+    pub(crate) spec: ServiceSpec,
+    pub(crate) labels: model::Texts,
+    pub(crate) sysctls: model::Texts,
+    /// If a name occurs twice, the later variable wins.
+    pub(crate) environment: Vec<Pair>,
+    /// The `stack config` output for all mounts.
+    pub(crate) mounts: Vec<Json>,
+    pub(crate) depends_on: Vec<(String, SourceLocation)>,
+}
+
+impl ServiceBuilder {
+    /// Creates a builder with the default settings.
+    pub(crate) fn new() -> Self {
+        Self::from_spec(ServiceSpec {
+            replicas: 1,
+            // Match 'service create', so that the tasks are identical however the service was created.
+            limit: Some(Resources::default()),
+            reservation: Some(Resources::default()),
+            ..defaults()
+        })
+    }
+
+    /// Creates a builder from an existing spec.
+    pub(crate) fn from_spec(spec: ServiceSpec) -> Self {
+        let (labels, sysctls) = (spec.labels.iter(), spec.sysctls.iter());
+        Self {
+            labels: labels
+                .map(|label| (label.key.clone(), label.value.clone()))
+                .collect(),
+            sysctls: sysctls
+                .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+                .collect(),
+            spec,
+            ..Self::default()
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The tables that define the keys of a stack file. An entry specifies whether its key is supported, how it
+//! is read, and which field of the spec it sets. `stack export` and the documentation use the same tables.
+
+use serde_json::{Map, Value as Json};
+
+use crate::finding::Kind;
+use crate::json::without_empty;
+use crate::location::SourceLocation;
+use crate::schema::field::Field;
+use crate::schema::reader::Reader;
+use crate::syntax::yaml::{Node, Value};
+
+/// The level of support for a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeySupport {
+    /// The key is fully supported.
+    Supported,
+    /// The key is parsed and shown but not implemented yet, which a note reports.
+    NotImplemented,
+    /// The key requests something that the sandbox denies.
+    Denied,
+    /// The key is ignored with a warning.
+    IgnoredWithWarning,
+    /// The key is ignored silently, which is harmless.
+    Ignored,
+    /// The key has no equivalent, and using it is an error.
+    Unsupported,
+}
+
+/// A function that reads a key's value into a `T`.
+type Read<T> = fn(&mut Reader<'_>, &Node, &mut T);
+
+/// A key of a YAML map that is read into a `T`.
+///
+/// If a method follows the constructor, the compiler needs to be told `T` for the closures:
+/// `Key::<ServiceBuilder>::field(…).note(…)`.
+pub(crate) struct Key<T: 'static> {
+    /// The key's name. Several keys with the same handling are separated by spaces.
+    pub(crate) names: &'static str,
+    pub(crate) support: KeySupport,
+    /// An explanation, used in findings and in the documentation.
+    pub(crate) note: &'static str,
+    handler: KeyHandler<T>,
+    export: Option<fn(&mut T) -> Json>,
+}
+
+enum KeyHandler<T: 'static> {
+    Unread,
+    Custom(Read<T>),
+    Field(Field<T>),
+    /// An alias for another key of the same map, which the note names. If the file has both, the other key
+    /// takes precedence.
+    Alias,
+}
+
+impl<T> Key<T> {
+    const fn new(names: &'static str, how: KeyHandler<T>) -> Self {
+        Self {
+            names,
+            support: KeySupport::Supported,
+            note: "",
+            handler: how,
+            export: None,
+        }
+    }
+
+    /// Defines a key that maps directly to a field. This is enough for reading, `stack config` and `stack
+    /// export`.
+    pub(crate) const fn field(name: &'static str, field: Field<T>) -> Self {
+        Self::new(name, KeyHandler::Field(field))
+    }
+
+    /// Defines a key that a custom function reads and shows.
+    pub(crate) const fn custom(names: &'static str, read: Read<T>) -> Self {
+        Self::new(names, KeyHandler::Custom(read))
+    }
+
+    /// Defines a key that is not read with the rest of its map: it is read elsewhere or not at all.
+    pub(crate) const fn unread(names: &'static str) -> Self {
+        Self::new(names, KeyHandler::Unread)
+    }
+
+    /// Defines an alias. The note must be "as " followed by the path of the target key.
+    pub(crate) const fn alias(name: &'static str, note: &'static str) -> Self {
+        Self::new(name, KeyHandler::Alias).note(note)
+    }
+
+    /// Sets the function that `stack export` uses for the key. Null and empty values are omitted.
+    pub(crate) const fn export(mut self, write: fn(&mut T) -> Json) -> Self {
+        self.export = Some(write);
+        self
+    }
+
+    const fn with(self, fate: KeySupport, note: &'static str) -> Self {
+        Self {
+            support: fate,
+            note,
+            ..self
+        }
+    }
+
+    pub(crate) const fn note(self, note: &'static str) -> Self {
+        self.with(KeySupport::Supported, note)
+    }
+
+    pub(crate) const fn not_implemented(self, note: &'static str) -> Self {
+        self.with(KeySupport::NotImplemented, note)
+    }
+
+    pub(crate) const fn denied(self, note: &'static str) -> Self {
+        self.with(KeySupport::Denied, note)
+    }
+
+    pub(crate) const fn ignored_with_warning(self, note: &'static str) -> Self {
+        self.with(KeySupport::IgnoredWithWarning, note)
+    }
+
+    pub(crate) const fn ignored(self, note: &'static str) -> Self {
+        self.with(KeySupport::Ignored, note)
+    }
+
+    pub(crate) const fn unsupported(self, note: &'static str) -> Self {
+        self.with(KeySupport::Unsupported, note)
+    }
+}
+
+/// Exports `of` as a stack file map with these keys.
+pub(crate) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
+    let entry = |key: &Key<T>| match (key.export, &key.handler) {
+        (Some(write), _) => (key.names, write(of)),
+        (None, KeyHandler::Field(field)) => (key.names, field.export(of)),
+        (None, _) => (key.names, Json::Null),
+    };
+    without_empty(keys.iter().map(entry).collect())
+}
+
+impl Reader<'_> {
+    /// Reads a map's keys in table order. Of two keys that set the same field, the later one in the table
+    /// takes precedence.
+    pub(crate) fn fields<T>(&mut self, node: &Node, keys: &[Key<T>], into: &mut T) {
+        let names = || keys.iter().flat_map(|key| key.names.split(' '));
+        if !matches!(node.value, Value::Map(_) | Value::Null) {
+            let known: Vec<&str> = names().take(4).collect();
+            return self.wrong_type(
+                node,
+                "a map",
+                &format!("expected keys such as {} …", known.join(", ")),
+            );
+        }
+        let mut known = Vec::new();
+        for (name, value) in node.entries() {
+            let has_name = |key: &Key<T>| key.names.split(' ').any(|candidate| *candidate == **name);
+            match keys.iter().position(has_name) {
+                Some(at) => known.push((at, &**name, value)),
+                None if name.starts_with("x-") => {}
+                None => self.unknown(&value.place, name, names()),
+            }
+        }
+        known.sort_by_key(|(at, ..)| *at);
+        for (at, name, value) in known {
+            let key = &keys[at];
+            self.report_support(key, name, &value.place);
+            match &key.handler {
+                KeyHandler::Unread => {}
+                KeyHandler::Custom(read) => read(self, value, into),
+                KeyHandler::Field(field) => {
+                    let shown = field.read(self, value, into);
+                    self.show(&field.display_key(name), shown);
+                }
+                KeyHandler::Alias => {
+                    let path: Vec<&str> = key.note.trim_start_matches("as ").split('.').collect();
+                    self.fields(&value.nested_under(&path), keys, into);
+                }
+            }
+        }
+    }
+
+    /// Reports a key that will not have the effect that its author expects.
+    fn report_support<T>(&mut self, key: &Key<T>, name: &str, place: &SourceLocation) {
+        let note = key.note;
+        match key.support {
+            KeySupport::Supported | KeySupport::Denied | KeySupport::Ignored => {}
+            KeySupport::NotImplemented => self.note(format!("'{name}' has no effect: {note}")),
+            KeySupport::IgnoredWithWarning => {
+                self.add(Kind::Ignored, place, format!("{name} has no effect"), note)
+            }
+            KeySupport::Unsupported => {
+                self.add(Kind::Unsupported, place, format!("{name} is not supported"), note)
+            }
+        }
+    }
+
+    /// Reads a nested section of a service, which `stack config` shows under `name`.
+    pub(crate) fn part<T>(&mut self, name: &str, node: &Node, keys: &[Key<T>], into: &mut T) {
+        let known = match self.service.shown.remove(name) {
+            Some(Json::Object(known)) => known,
+            _ => Map::new(),
+        };
+        let whole = std::mem::replace(&mut self.service.shown, known);
+        self.fields(node, keys, into);
+        let part = std::mem::replace(&mut self.service.shown, whole);
+        self.show(name, part);
+    }
+
+    /// Reads a map on top of `defaults`, without recording it for `stack config`.
+    pub(crate) fn item<T>(&mut self, node: &Node, keys: &[Key<T>], mut defaults: T) -> T {
+        let whole = std::mem::take(&mut self.service.shown);
+        self.fields(node, keys, &mut defaults);
+        self.service.shown = whole;
+        defaults
+    }
+
+    fn unknown(&mut self, place: &SourceLocation, name: &str, known: impl Iterator<Item = &'static str>) {
+        let near = known
+            .map(|candidate| (strsim::osa_distance(candidate, name), candidate))
+            .min();
+        let near = near.filter(|(distance, candidate)| *distance <= 1 + candidate.len() / 4);
+        let help = match near {
+            Some((_, near)) => format!("did you mean {near}?"),
+            None => "correct or remove it; custom keys must start with 'x-'".to_owned(),
+        };
+        let what = format!("unknown key '{name}'");
+        self.add(Kind::UnknownKey, place, what, help);
+    }
+}

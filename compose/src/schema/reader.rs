@@ -1,0 +1,230 @@
+//! Reads typed values from YAML nodes, and reports each invalid value as a finding.
+
+use std::path::Path;
+use std::rc::Rc;
+
+use serde_json::Value as Json;
+
+use crate::error::ComposeError;
+use crate::finding::{Findings, Kind};
+use crate::json::is_empty;
+use crate::location::SourceLocation;
+use crate::model::{Service, Texts};
+use crate::syntax::merge::keyed;
+use crate::syntax::variables::Variables;
+use crate::syntax::yaml::{Node, Value};
+use crate::value::keyword::EnumKeywords;
+
+/// A name, its optional value, and its location.
+pub(crate) type Pair = (String, Option<String>, SourceLocation);
+
+/// The context for reading a stack file. It collects everything that is not part of a spec.
+pub(crate) struct Reader<'a> {
+    pub(crate) findings: Findings,
+    pub(crate) variables: &'a Variables,
+    /// The stack file's directory.
+    pub(crate) directory: &'a Path,
+    /// The service being read, apart from its spec: its `stack config` output, notes and errors.
+    pub(crate) service: Service,
+    /// The names that services refer to, each with the kind of finding to report if the file does not define
+    /// it.
+    pub(crate) references: Vec<(Kind, String, SourceLocation)>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(findings: Findings, variables: &'a Variables, directory: &'a Path) -> Self {
+        Self {
+            findings,
+            variables,
+            directory,
+            service: Service::default(),
+            references: Vec::new(),
+        }
+    }
+
+    /// Records a value for `stack config`, unless it is null or an empty list or map.
+    pub(crate) fn show(&mut self, name: &str, value: impl Into<Json>) {
+        let value = value.into();
+        if !is_empty(&value) {
+            self.service.shown.insert(name.to_owned(), value);
+        }
+    }
+
+    /// Records that the cluster deviates from what the service requests.
+    pub(crate) fn note(&mut self, note: impl Into<String>) {
+        self.service.notes.push(note.into());
+    }
+
+    /// Records why the service cannot be deployed although the file is valid.
+    pub(crate) fn deploy_error(&mut self, why: impl Into<String>) {
+        self.service.deploy_errors.push(why.into());
+    }
+
+    pub(crate) fn refer(&mut self, undefined: Kind, name: &str, place: &SourceLocation) {
+        self.references.push((undefined, name.to_owned(), place.clone()));
+    }
+
+    /// Adds a finding.
+    pub(crate) fn add(
+        &mut self,
+        kind: Kind,
+        place: &SourceLocation,
+        what: impl Into<String>,
+        help: impl Into<String>,
+    ) {
+        self.findings.add(kind, place, what, help);
+    }
+
+    /// Reports that a value has the wrong type.
+    pub(crate) fn wrong_type(&mut self, node: &Node, expected: &str, help: &str) {
+        let is = match node.value {
+            Value::Null => "nothing",
+            Value::Text(_) => "a string",
+            Value::List(_) => "a list",
+            Value::Map(_) => "a map",
+        };
+        let what = format!("expected {expected}, found {is}");
+        self.add(Kind::WrongType, &node.place, what, help);
+    }
+
+    pub(crate) fn bad_value(
+        &mut self,
+        place: &SourceLocation,
+        what: impl Into<String>,
+        help: impl Into<String>,
+    ) {
+        self.add(Kind::BadValue, place, what, help);
+    }
+
+    /// Returns the items of a list. Any other type is reported.
+    pub(crate) fn items<'n>(&mut self, node: &'n Node, help: &str) -> &'n [Node] {
+        if let Value::Text(_) | Value::Map(_) = node.value {
+            self.wrong_type(node, "a list", help);
+        }
+        node.items()
+    }
+
+    /// Returns the entries of a map. Any other type is reported.
+    pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> &'n [(Rc<str>, Node)] {
+        if let Value::Text(_) | Value::List(_) = node.value {
+            self.wrong_type(node, "a map", "write NAME: with its settings below it");
+        }
+        node.entries()
+    }
+
+    /// Returns a map, converting a list of names to one. Any other type is reported.
+    pub(crate) fn named(&mut self, node: &Node, help: &str) -> Node {
+        if let Value::Text(_) = node.value {
+            self.wrong_type(node, "a list", help);
+        }
+        keyed(node)
+    }
+
+    /// Returns a scalar as a string, or `None` if it is null.
+    pub(crate) fn text(&mut self, node: &Node) -> Option<String> {
+        if let Value::List(_) | Value::Map(_) = node.value {
+            self.wrong_type(node, "a string", "write one value");
+        }
+        node.text().map(str::to_owned)
+    }
+
+    /// Parses a scalar, and reports a value that `parse` rejects.
+    pub(crate) fn parse<T>(
+        &mut self,
+        node: &Node,
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<T> {
+        let text = self.text(node)?;
+        let parsed = parse(text.trim());
+        if parsed.is_none() {
+            let (what, help) = (format!("'{text}' is not {expected}"), format!("write {expected}"));
+            self.bad_value(&node.place, what, help);
+        }
+        parsed
+    }
+
+    /// Parses a quantity such as a size or a duration.
+    pub(crate) fn quantity(
+        &mut self,
+        node: &Node,
+        read: fn(&str) -> Result<u64, ComposeError>,
+    ) -> Option<u64> {
+        let text = self.text(node)?;
+        let wrong = |error: ComposeError| self.bad_value(&node.place, error.to_string(), error.hint());
+        read(text.trim()).map_err(wrong).ok()
+    }
+
+    pub(crate) fn number(&mut self, node: &Node) -> Option<u32> {
+        self.parse(node, "a whole number", |text| text.parse().ok())
+    }
+
+    pub(crate) fn boolean(&mut self, node: &Node) -> Option<bool> {
+        self.parse(node, "true or false", |text| match text {
+            "true" | "yes" | "on" | "1" => Some(true),
+            "false" | "no" | "off" | "0" => Some(false),
+            _ => None,
+        })
+    }
+
+    /// Parses one of the given keywords.
+    pub(crate) fn word(&mut self, node: &Node, words: &[&'static str]) -> Option<&'static str> {
+        let due = format!("one of {}", words.join(", "));
+        self.parse(node, &due, |text| {
+            words.iter().find(|word| **word == text).copied()
+        })
+    }
+
+    /// Parses a keyword of a protobuf enum into its number.
+    pub(crate) fn one_of(&mut self, node: &Node, words: EnumKeywords) -> Option<i32> {
+        self.parse(node, &words.expected(), |text| words.number(text).ok())
+    }
+
+    /// Returns a list of strings with their locations. A single string counts as a list.
+    pub(crate) fn texts(&mut self, node: &Node) -> Vec<(SourceLocation, String)> {
+        if let Value::Map(_) = node.value {
+            self.wrong_type(node, "a list", "write each item on a line that begins with '- '");
+            return Vec::new();
+        }
+        let one = |item: &Node| Some((item.place.clone(), self.text(item)?));
+        node.one_or_more().iter().filter_map(one).collect()
+    }
+
+    /// Returns a list of strings without their locations.
+    pub(crate) fn plain_texts(&mut self, node: &Node) -> Vec<String> {
+        self.texts(node).into_iter().map(|(_, text)| text).collect()
+    }
+
+    /// Parses a command line: a list, or a string that is split as a shell would split it.
+    pub(crate) fn command(&mut self, node: &Node) -> Option<Vec<String>> {
+        if matches!(node.value, Value::List(_)) {
+            return Some(self.plain_texts(node));
+        }
+        let text = self.text(node)?;
+        let words = shlex::split(&text);
+        if words.is_none() {
+            let help = "close the quote, or write a list: [\"program\", \"argument\"]";
+            self.bad_value(&node.place, "a quote in the command is never closed", help);
+        }
+        words
+    }
+
+    /// Parses key-value pairs: a map, or a list of `NAME=value`. A missing value is `None`.
+    pub(crate) fn pairs(&mut self, node: &Node) -> Vec<Pair> {
+        if let Value::Text(_) = node.value {
+            self.wrong_type(node, "a map", "write NAME: value, each on a line of its own");
+            return Vec::new();
+        }
+        for item in node.items().iter().filter(|entry| entry.text().is_none()) {
+            self.wrong_type(item, "a string", "write NAME=value");
+        }
+        let one = |(name, node): &(Rc<str>, Node)| (name.to_string(), self.text(node), node.place.clone());
+        keyed(node).entries().iter().map(one).collect()
+    }
+
+    /// Like [`Reader::pairs`], but a missing value is an empty string.
+    pub(crate) fn plain_pairs(&mut self, node: &Node) -> Texts {
+        let plain = |(name, value, _): Pair| (name, value.unwrap_or_default());
+        self.pairs(node).into_iter().map(plain).collect()
+    }
+}

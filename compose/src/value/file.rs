@@ -1,0 +1,32 @@
+//! Paths, owners and modes of the secrets and configs that a task sees as files.
+
+use bulkhead_proto::wire::{FileOwner, SecretReference};
+
+/// Default directory for secrets.
+pub const SECRETS_DIR: &str = "/run/secrets/";
+
+/// Returns a reference that mounts a secret at `path`. Within the secrets directory, only the file name is
+/// stored.
+pub fn secret_reference(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
+    let own = path.strip_prefix(SECRETS_DIR).filter(|name| !name.contains('/'));
+    SecretReference {
+        name: own.unwrap_or(&source).to_owned(),
+        path: own.map_or(path, |_| "").to_owned(),
+        source,
+        owner,
+        ..SecretReference::default()
+    }
+}
+
+/// Parses an octal file mode.
+pub fn file_mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
+}
+
+/// Returns root ownership with the given mode.
+pub fn owned_by_root(mode: u32) -> FileOwner {
+    FileOwner {
+        mode,
+        ..FileOwner::default()
+    }
+}

@@ -1,0 +1,59 @@
+//! Keywords for the values of protobuf enums.
+
+use bulkhead_proto::wire::{FailureAction, Overlap, RestartCondition, Sandbox};
+
+/// The keywords for the values of a protobuf enum. If no keyword maps to 0, the last one is the default.
+#[derive(Debug, Clone, Copy)]
+pub struct EnumKeywords(&'static [(&'static str, i32)]);
+
+/// The conditions under which a task is restarted.
+pub const RESTART_CONDITION: EnumKeywords = EnumKeywords(&[
+    ("none", RestartCondition::None as i32),
+    ("on-failure", RestartCondition::OnFailure as i32),
+    ("any", RestartCondition::Any as i32),
+]);
+/// The responses to a failed update.
+pub const FAILURE_ACTION: EnumKeywords = EnumKeywords(&[
+    ("pause", FailureAction::Unspecified as i32),
+    ("continue", FailureAction::Continue as i32),
+    ("rollback", FailureAction::Rollback as i32),
+]);
+/// Whether an update stops the old task or starts the new task first.
+pub const UPDATE_ORDER: EnumKeywords = EnumKeywords(&[("stop-first", 0), ("start-first", 1)]);
+/// The responses to a scheduled run that is due while the previous run is active.
+pub const OVERLAP: EnumKeywords = EnumKeywords(&[
+    ("skip", Overlap::Unspecified as i32),
+    ("wait", Overlap::Wait as i32),
+    ("replace", Overlap::Replace as i32),
+]);
+/// The sandbox profiles.
+pub const SANDBOX: EnumKeywords = EnumKeywords(&[
+    ("restricted", Sandbox::Restricted as i32),
+    ("baseline", Sandbox::Baseline as i32),
+]);
+
+impl EnumKeywords {
+    /// Describes the accepted keywords, for error messages.
+    pub(crate) fn expected(self) -> String {
+        let words: Vec<&str> = self.0.iter().map(|(word, _)| *word).collect();
+        format!("one of {}", words.join(", "))
+    }
+
+    /// Returns the value of a keyword. The error lists the accepted keywords.
+    pub fn number(self, text: &str) -> Result<i32, String> {
+        let known = self.0.iter().find(|(word, _)| *word == text);
+        known.map(|(_, number)| *number).ok_or_else(|| self.expected())
+    }
+
+    /// Returns the keyword of a value, or the default keyword if the value is unknown.
+    pub fn word(self, number: i32) -> &'static str {
+        let of = |number: i32| self.0.iter().find(|(_, value)| *value == number);
+        let known = of(number).or(of(0)).or(self.0.last());
+        known.map_or("", |(word, _)| word)
+    }
+
+    /// Returns [`EnumKeywords::number`] as a closure, for command-line parsers.
+    pub fn parser(self) -> impl Fn(&str) -> Result<i32, String> + Clone + Send + Sync + 'static {
+        move |text| self.number(text)
+    }
+}

@@ -1,0 +1,106 @@
+//! Mounts of a service, and Docker's syntax for devices.
+
+use bulkhead_proto::grant::is_device;
+use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
+
+/// Placeholder for the replica's slot number in a volume name.
+pub(crate) const SLOT: &str = "{{.Task.Slot}}";
+
+/// A volume, tmpfs or bind mount.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Mount {
+    Volume(VolumeMount),
+    Tmpfs(TmpfsMount),
+    Host(BindMount),
+}
+
+impl Mount {
+    /// Returns a mount of the volume `source`. An empty source is an anonymous volume.
+    pub fn volume(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Volume(VolumeMount {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
+    /// Returns a bind mount of the host path `source`.
+    pub fn host(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Host(BindMount {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
+    /// Adds the mount to `spec`, replacing any mount at the same path.
+    pub fn add_to(self, spec: &mut ServiceSpec) {
+        let path = match &self {
+            Mount::Volume(mount) => &mount.path,
+            Mount::Tmpfs(mount) => &mount.path,
+            Mount::Host(mount) => &mount.path,
+        };
+        clear(spec, path);
+        match self {
+            Mount::Volume(mount) => spec.volumes.push(mount),
+            Mount::Tmpfs(mount) => spec.tmpfs.push(mount),
+            Mount::Host(mount) => spec.bind_mounts.push(mount),
+        }
+    }
+}
+
+/// Removes any mount at `path` from `spec`.
+pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
+    spec.volumes.retain(|mount| mount.path != path);
+    spec.tmpfs.retain(|mount| mount.path != path);
+    spec.bind_mounts.retain(|mount| mount.path != path);
+}
+
+/// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
+pub fn device(text: &str) -> Result<Mount, String> {
+    const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
+    let (mut source, mut path, mut read_only) = (None, None, false);
+    for part in text.split(':') {
+        match part {
+            "r" => read_only = true,
+            "rw" | "rwm" | "w" | "rm" | "wm" | "m" => {}
+            part if is_device(part) && source.is_none() => source = Some(part),
+            part if is_device(part) && path.is_none() => path = Some(part),
+            _ => return Err(HELP.into()),
+        }
+    }
+    let source = source.ok_or(HELP)?;
+    Ok(Mount::host(source, path.unwrap_or(source), read_only))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_flag_uses_docker_syntax() {
+        let of = |path: &str, read_only| BindMount {
+            source: "/dev/a".into(),
+            path: path.into(),
+            read_only,
+        };
+        for (text, want) in [
+            ("/dev/a", of("/dev/a", false)),
+            ("/dev/a:/dev/b", of("/dev/b", false)),
+            ("/dev/a:/dev/b:rwm", of("/dev/b", false)),
+            ("/dev/a:r", of("/dev/a", true)),
+        ] {
+            assert_eq!(device(text), Ok(Mount::Host(want)), "{text}");
+        }
+        for bad in [
+            "",
+            "a",
+            "/srv",
+            "/dev/a:b",
+            "/dev/a:/dev/b:/dev/c",
+            "vendor.com/gpu=0",
+        ] {
+            assert!(device(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Docker's syntax for published ports.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use bulkhead_proto::wire::{PublishMode, PublishedPort};
+
+/// A published port or port range, as the user wrote it.
+#[derive(Debug, Default)]
+pub struct PublishSpec {
+    /// The port on the workers, if specified.
+    pub host: Option<String>,
+    /// The port in the tasks.
+    pub target: Option<String>,
+    /// The worker address to listen on.
+    pub address: Option<String>,
+    pub udp: bool,
+    pub mode: PublishMode,
+}
+
+impl PublishSpec {
+    /// Parses `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
+    pub fn short(text: &str) -> Result<Self, String> {
+        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let mut parts = ports.rsplitn(3, ':').map(str::to_owned);
+        Ok(Self {
+            target: parts.next(),
+            host: parts.next(),
+            address: parts.next(),
+            udp: is_udp(protocol)?,
+            mode: PublishMode::Unspecified,
+        })
+    }
+
+    /// Parses `published=8080,target=80,mode=host`.
+    pub fn long(text: &str) -> Result<Self, String> {
+        let mut all = Self::default();
+        for part in text.split(',') {
+            let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
+                Some(_) => Err(format!("'{part}' repeats a key")),
+                None => Ok(()),
+            };
+            match part.split_once('=') {
+                Some(("published", value)) => once(&mut all.host, value)?,
+                Some(("target", value)) => once(&mut all.target, value)?,
+                Some(("host_ip", value)) => once(&mut all.address, value)?,
+                Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
+                Some(("mode", "host")) => all.mode = PublishMode::Host,
+                Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
+                _ => return Err(format!("unknown option '{part}'")),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Pairs each host port with its target port. An unspecified host port is 0.
+    pub fn ports(&self) -> Result<Vec<PublishedPort>, String> {
+        let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
+        let hosts = self.host.as_deref().map(range).transpose()?;
+        if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
+            return Err("the two port ranges differ in length".to_owned());
+        }
+        let mut like = PublishedPort {
+            udp: self.udp,
+            mode: self.mode.into(),
+            ..PublishedPort::default()
+        };
+        if let Some(text) = &self.address {
+            like = like.with_listen_address(address(text)?);
+        }
+        let one = |(host, target)| PublishedPort {
+            host,
+            target,
+            ..like.clone()
+        };
+        let hosts = hosts.into_iter().flatten().chain(std::iter::repeat(0));
+        Ok(hosts.zip(targets).map(one).collect())
+    }
+}
+
+fn is_udp(protocol: &str) -> Result<bool, String> {
+    match protocol {
+        "tcp" => Ok(false),
+        "udp" => Ok(true),
+        other => Err(format!("'{other}' is neither tcp nor udp")),
+    }
+}
+
+/// Parses an IP address. Brackets around an IPv6 address are optional.
+fn address(text: &str) -> Result<IpAddr, String> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let address = bare.unwrap_or(text).parse();
+    match address.map_err(|_| format!("'{text}' is not an IP address"))? {
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
+            "'{text}' is not a specific address: omit it, and start the workers with --publish-address to \
+             publish on it"
+        )),
+        address => Ok(address),
+    }
+}
+
+/// Parses a port or a range such as `6000-6002`.
+fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
+    let port = |number: &str| match number.parse::<u16>() {
+        Ok(port) if port > 0 && number.bytes().all(|b| b.is_ascii_digit()) => Ok(u32::from(port)),
+        _ => Err(format!("'{number}' is not a port from 1 to 65535")),
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (port(first)?, port(last)?);
+    match first <= last {
+        true => Ok(first..last + 1),
+        false => Err(format!("'{text}' is a range whose end is below its start")),
+    }
+}

@@ -1,0 +1,131 @@
+//! Defaults and parsers for the settings of a service.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::egress::{Egress, EgressError};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    self, Constraint, Label, RestartCondition, RestartPolicy, ServiceSpec, UpdatePolicy,
+};
+
+use crate::error::ComposeError;
+use crate::value::quantity::in_millis;
+
+/// Returns a spec with the default settings.
+pub fn defaults() -> ServiceSpec {
+    ServiceSpec {
+        restart: Some(RestartPolicy {
+            condition: RestartCondition::Any.into(),
+            delay_ms: in_millis(limits::RESTART_DELAY),
+            ..Default::default()
+        }),
+        update: Some(UpdatePolicy {
+            parallelism: limits::UPDATE_PARALLELISM,
+            monitor_ms: in_millis(limits::UPDATE_MONITOR),
+            ..Default::default()
+        }),
+        stop_grace_ms: in_millis(limits::STOP_GRACE),
+        ..Default::default()
+    }
+}
+
+/// Converts a map to labels.
+pub fn labels(texts: &BTreeMap<String, String>) -> Vec<Label> {
+    let label = |(key, value): (&String, &String)| Label {
+        key: key.clone(),
+        value: value.clone(),
+    };
+    texts.iter().map(label).collect()
+}
+
+/// Parses a placement constraint such as `node.labels.zone==eu`.
+pub fn constraint(text: &str) -> Result<Constraint, ComposeError> {
+    match text.parse::<bulkhead_proto::constraint::Constraint>() {
+        Ok(constraint) => Ok((&constraint).into()),
+        Err(error) => Err(ComposeError::InvalidConstraint {
+            reason: error.to_string(),
+        }),
+    }
+}
+
+/// Parses a label key, also in Docker's form: `spread=node.labels.zone`.
+pub fn spread(text: &str) -> Result<String, String> {
+    let key = text.strip_prefix("spread=").unwrap_or(text);
+    match key.strip_prefix("node.labels.").unwrap_or(key) {
+        "" => Err("write the key of a label that nodes have, like zone".into()),
+        key if key.starts_with("node.") || key.starts_with("engine.") => {
+            Err("replicas are spread over labels of nodes, like node.labels.zone".into())
+        }
+        key => Ok(key.to_owned()),
+    }
+}
+
+/// Parses a ratio from 0 to 1 into thousandths.
+pub fn ratio(text: &str) -> Result<u32, String> {
+    let share = text
+        .parse::<f64>()
+        .ok()
+        .filter(|ratio| (0.0..=1.0).contains(ratio));
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "it is from 0 to 1000"
+    )]
+    share
+        .map(|ratio| (ratio * 1_000.0).round() as u32)
+        .ok_or_else(|| "write a number from 0 to 1, like 0.1".into())
+}
+
+/// Returns the command that runs `script` in the image's shell.
+pub fn shell_command(script: &str) -> Vec<String> {
+    ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
+}
+
+/// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
+pub fn capability_name(text: &str) -> String {
+    let name = text.to_uppercase();
+    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
+}
+
+/// Parses an egress destination, like `api.example.com:443`.
+pub fn egress(text: &str) -> Result<wire::Egress, String> {
+    let wrong = |error: EgressError| format!("{error}; {}", error.hint());
+    Ok(text.parse::<Egress>().map_err(wrong)?.into())
+}
+
+/// Formats an egress destination in the syntax that [`egress`] parses.
+pub fn egress_text(place: &wire::Egress) -> String {
+    Egress::try_from(place).map_or_else(|_| place.host.clone(), |parsed| parsed.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraints_compare_known_keys() {
+        for (text, key, equal, value) in [
+            ("node.role==worker", "node.role", true, "worker"),
+            ("node.labels.zone != a", "node.labels.zone", false, "a"),
+            ("node.labels.x==a!=b", "node.labels.x", true, "a!=b"),
+        ] {
+            let want = Constraint {
+                key: key.into(),
+                equal,
+                value: value.into(),
+                ..Constraint::default()
+            };
+            assert_eq!(constraint(text), Ok(want), "{text}");
+        }
+        for text in [
+            "",
+            "node.role",
+            "node.role=worker",
+            "node.labels.==a",
+            "node.zone==a",
+            "node.role==",
+        ] {
+            assert!(constraint(text).is_err(), "{text}");
+        }
+    }
+}
