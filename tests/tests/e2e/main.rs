@@ -23,6 +23,7 @@ mod disaster_recovery;
 mod documentation;
 mod dual_role;
 mod errors;
+mod examples;
 mod exec;
 mod external_signer;
 mod host_access;

@@ -1,0 +1,42 @@
+//! The stack files in `examples/` deploy unmodified and behave as `examples/README.md` describes.
+
+use std::path::Path;
+
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+
+/// Deploys the stack file in `examples/NAME` as the stack `name`.
+fn deploy_example(cluster: &TestCluster, name: &str) {
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
+    let file = examples.join(name).join("docker-compose.yml");
+    let file = file.canonicalize().expect("the example exists");
+    let mut command = cluster.binary("bulkhead");
+    command.args(["stack", "deploy", "-c"]).arg(file).arg(name);
+    CommandOutput::run(&mut command, b"").success();
+}
+
+/// Waits until the examples' published port responds to `path` with `expected`.
+fn wait_for_response(cluster: &TestCluster, path: &str, expected: &str) {
+    eventually(&format!("{path} responds with '{expected}'"), || {
+        let response = cluster.get("worker-1", 8080, path).unwrap_or_else(|error| error);
+        (response.trim() == expected).then_some(()).ok_or(response)
+    });
+}
+
+#[test]
+fn example_stacks_deploy_and_serve_requests() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+
+    deploy_example(&cluster, "hello");
+    cluster.until_running("hello_web", 3);
+    wait_for_response(&cluster, "/health", "ok");
+    cluster.ok("stack rm hello");
+
+    deploy_example(&cluster, "shop");
+    wait_for_response(&cluster, "/call/api:80/health", "ok");
+    wait_for_response(&cluster, "/call/api:80/call/db:80/health", "ok");
+    wait_for_response(&cluster, "/call/db:80/health", "no such name");
+}
