@@ -42,13 +42,13 @@ test-kernels: setup
 	bash tests/guest/kernel.sh 6.12
 
 # Benchmarks a real cluster against Debian's etcd. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
-# FORMAT=json prints the JSON results, which are always saved. FOLDER is a directory on the disk to measure.
+# FORMAT=json prints the JSON results, which are always saved. DIRECTORY is a directory on the disk to measure.
 bench: all
 	cargo build --release --locked -p bulkhead-bench
 	etcd=$$(bash scripts/etcd.sh "$(TARGET_DIR)/etcd"); \
 	"$(TARGET_DIR)/$(HOST)/release/bulkhead-bench" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" \
 		$${etcd:+--etcd "$$etcd"} $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
-		$(if $(FORMAT),--format $(FORMAT)) $(if $(FOLDER),--dir "$(FOLDER)")
+		$(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)")
 
 # Tests root CA rotation: 100 seeds with simulated daemons, and 10 rotations under load on a real cluster, killing the leader
 # during each. It takes minutes and needs root.
@@ -100,9 +100,9 @@ test-interop: setup
 	cargo build --locked --workspace --bins
 	cargo test --locked --workspace --test e2e -- --nocapture interop_image:: interop_registry::
 
-# Benchmarks the log store against a plain preallocated file, in the directory FOLDER (default: the temporary directory).
+# Benchmarks the log store against a plain preallocated file, in the directory DIRECTORY (default: the temporary directory).
 bench-log:
-	cargo run --release --locked -p bulkhead-raft --example log_bench -- $(FOLDER)
+	cargo run --release --locked -p bulkhead-raft --example log_bench -- $(DIRECTORY)
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It uses debug binaries, which build sooner and do not
 # make the demo noticeably slower.
