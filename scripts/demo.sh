@@ -29,6 +29,7 @@ cleanup() {
     if [ "${KEEP:-0}" = 1 ] && [ $code = 0 ]; then
         printf '\nThe cluster is still running. To use it:\n'
         printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
+        printf '  bulkhead %s\n' 'node ls' 'service ps web' 'service scale web=5' 'service logs web'
         printf 'To stop it: bulkhead dev down; rm -r %q\n' "$work"
         exit 0
     fi
