@@ -260,7 +260,7 @@ impl TestCluster {
     pub fn pid(&self, node: &str, program: &str) -> i32 {
         eventually(&format!("{program} of {node} runs"), || {
             let status = self.status(node);
-            let programs = status["programs"].as_array().cloned().unwrap_or_default();
+            let programs = status["processes"].as_array().cloned().unwrap_or_default();
             let found = programs.iter().find(|one| one["name"] == program);
             let pid = found
                 .and_then(|one| one["pid"].as_i64())

@@ -111,8 +111,8 @@ pub(crate) struct InitArgs {
     #[command(flatten)]
     timeouts: TimeoutFlags,
     /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
-    #[arg(long = "allow-fault-injection")]
-    lab: bool,
+    #[arg(long)]
+    allow_fault_injection: bool,
     /// Require an unlock key when a manager restarts. The key is printed after the node ID
     #[arg(long)]
     autolock: bool,
@@ -164,7 +164,7 @@ impl InitArgs {
                 election_timeout: Some(timeouts.election),
                 node_timeout: Some(timeouts.node),
             },
-            lab: true,
+            allow_fault_injection: true,
             name: Some(name),
             ..Self::default()
         }
@@ -222,7 +222,7 @@ pub(crate) async fn create_cluster(options: &InitArgs, app: &mut App<'_>) -> Res
         let request = InitRequest {
             listen,
             advertise,
-            allow_fault_injection: options.lab,
+            allow_fault_injection: options.allow_fault_injection,
             autolock: options.autolock,
             election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
             node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),

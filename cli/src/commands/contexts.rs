@@ -50,7 +50,7 @@ pub(crate) fn run(command: ContextCommand, app: &mut App<'_>) -> Result<(), CliE
                 rows.push(row(&context, current.as_deref() == Some(&name)));
             }
             let listing = Listing {
-                headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE ENDS"],
+                headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE EXPIRES"],
                 keys: &["id", "name", "current", "cluster_id"],
                 rows,
             };

@@ -47,11 +47,11 @@ pub(crate) struct Exec {
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
     /// Do not allocate a terminal, even if the CLI runs in one
-    #[arg(short = 'T', long, conflicts_with = "terminal")]
+    #[arg(short = 'T', long, conflicts_with = "tty")]
     no_terminal: bool,
     /// Require a terminal; without this flag, one is allocated whenever the CLI runs in a terminal
-    #[arg(short, long = "tty", visible_alias = "terminal", id = "terminal")]
-    terminal: bool,
+    #[arg(short, long, visible_alias = "terminal")]
+    tty: bool,
     /// No effect: stdin is always forwarded to the command
     #[arg(short, long, hide = true)]
     interactive: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Exec {
 pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, CliError> {
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let is_terminal = stdin.is_terminal() && stdout.is_terminal();
-    if exec.terminal && !is_terminal {
+    if exec.tty && !is_terminal {
         let help = "omit -t to connect the command through pipes";
         return Err(CliError::new(
             Code::BadField,

@@ -86,18 +86,18 @@ pub(crate) fn format_node_table(response: &ExplainResponse) -> String {
 fn json(response: &ExplainResponse) -> Value {
     json!({
         "subject": response.subject,
-        "placeable": response.placeable,
-        "ever": response.schedulable_when_empty,
+        "schedulable": response.placeable,
+        "schedulable_when_empty": response.schedulable_when_empty,
         "nearest_fix": response.nearest_fix,
         "nodes": response.nodes.iter().map(|node| json!({
             "node_id": text::id(&node.node_id),
             "node": node.node_name,
-            "refusals": node.failures.iter().map(|r| json!({
+            "failures": node.failures.iter().map(|r| json!({
                 "filter": r.filter, "reason": r.reason, "fix": r.fix,
             })).collect::<Vec<_>>(),
         })).collect::<Vec<_>>(),
-        "calls": response.upstreams.iter().map(|check| json!({
-            "service": check.service, "port": check.port, "answering": check.ready_tasks, "refusal": check.denial_reason, "fix": check.fix,
+        "upstreams": response.upstreams.iter().map(|check| json!({
+            "service": check.service, "port": check.port, "ready_tasks": check.ready_tasks, "denial_reason": check.denial_reason, "fix": check.fix,
             "permissions": policy::json(&check.permissions),
         })).collect::<Vec<_>>(),
         "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),

@@ -128,7 +128,8 @@ async fn create(args: Create, app: &mut App<'_>) -> Result<(), CliError> {
 }
 
 impl Printable for Grant {
-    const HEADERS: &'static [&'static str] = &["ID", "GRANTS", "TO", "ON", "ENDS", "USED BY", "REASON"];
+    const HEADERS: &'static [&'static str] =
+        &["ID", "ACCESS", "GRANTEE", "NODE", "EXPIRES", "USED BY", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
 
     fn cells(&self, more: &ListItem, app: &App<'_>) -> Vec<String> {
@@ -165,7 +166,7 @@ impl Printable for Grant {
             "service": self.service,
             "node": more.node_name,
             "reason": self.reason,
-            "ends_at": text::time(self.expires_at),
+            "expires_at": text::time(self.expires_at),
             "services": more.services,
             "created_at": text::time(resource::created_at(self)),
             "created_by": resource::updated_by(self),

@@ -42,7 +42,7 @@ const HEADERS: [&str; 11] = [
     "LEADER",
     "CLOCK",
     "RENEWED",
-    "CERTIFICATE ENDS",
+    "CERTIFICATE EXPIRES",
     "VERSION",
 ];
 
@@ -636,7 +636,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
         "availability": availability_word(node),
         "simulated": is_simulated(node),
         "leader": member.is_some_and(|m| m.leader),
-        "wanted_role": match node.wanted_role() {
+        "desired_role": match node.wanted_role() {
             Role::Unspecified => text::role(node.role()),
             wanted => text::role(wanted),
         },
@@ -664,10 +664,10 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
             "kernel": about.kernel,
             "cpu_millis": about.cpu_millis,
             "memory_bytes": about.memory_bytes,
-            "program_version": about.binary_version,
-            "offers": about.allowed_paths.iter()
+            "binary_version": about.binary_version,
+            "allowed_paths": about.allowed_paths.iter()
                 .map(|entry| json!({ "path": entry.path, "read_only": entry.read_only })).collect::<Vec<_>>(),
-            "offers_network": about.allows_host_network,
+            "allows_host_network": about.allows_host_network,
             "resources": about.resources.iter()
                 .map(|resource| (resource.name.clone(), resource.amount.into())).collect::<serde_json::Map<String, Value>>(),
             "features": about.features.iter().filter(|f| f.name != FALLBACK_FEATURE)

@@ -138,7 +138,7 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         }
     };
     let listing = Listing {
-        headers: &["ID", "NAME", "CERTIFICATE ENDS"],
+        headers: &["ID", "NAME", "CERTIFICATE EXPIRES"],
         keys: &["id", "name"],
         rows: operators.iter().filter_map(ListItem::of).map(row).collect(),
     };

@@ -364,12 +364,12 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         let permissions = policy.permissions.len();
         Some(Row {
             id: text::id(&service.id),
-            json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "callers": callers }),
+            json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "clients": callers }),
             cells: vec![spec.name.clone(), mode.into(), permissions.to_string(), callers],
         })
     };
     let listing = Listing {
-        headers: &["SERVICE", "MODE", "PERMISSIONS", "CALLERS"],
+        headers: &["SERVICE", "MODE", "PERMISSIONS", "CLIENTS"],
         keys: &["service", "mode"],
         rows: services.iter().filter_map(row).collect(),
     };

@@ -144,7 +144,7 @@ impl Printable for Task {
             "since": text::time(status.at),
             "reason": reason(more),
             "message": status.message,
-            "refusals": self.pending_reasons,
+            "pending_reasons": self.pending_reasons,
             "exit_code": status.exit_code,
             "signal": status.signal,
             "out_of_memory": status.out_of_memory,

@@ -23,8 +23,8 @@ pub(crate) struct TrafficOptions {
     /// Show only traffic from or to this service
     service: Option<String>,
     /// Show only traffic that was denied, or would be if its policy were enforced
-    #[arg(long = "denied")]
-    refused: bool,
+    #[arg(long)]
+    denied: bool,
     /// Keep printing new traffic, every two seconds
     #[arg(long)]
     live: bool,
@@ -43,12 +43,12 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Ex
         for missing in &response.missing {
             app.info(&format!("no response from: {missing}"));
         }
-        if let left_out @ 1.. = response.omitted {
+        if let omitted @ 1.. = response.omitted {
             app.info(&format!(
-                "{left_out} entries are omitted; specify a service to narrow the list"
+                "{omitted} entries are omitted; specify a service to narrow the list"
             ));
         }
-        if options.refused {
+        if options.denied {
             response.stats.retain(|stats| stats.denied + stats.unlisted > 0);
         }
         if options.dot {
@@ -67,7 +67,14 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut App<'_>) -> Result<Ex
         if !options.live || !response.stats.is_empty() {
             let listing = Listing {
                 headers: &[
-                    "FROM", "TO", "REQUEST", "CALLS", "OPEN", "REFUSED", "TOOK", "LAST",
+                    "FROM",
+                    "TO",
+                    "REQUEST",
+                    "ALLOWED",
+                    "OPEN",
+                    "DENIED",
+                    "DURATION",
+                    "LAST SEEN",
                 ],
                 keys: &["from", "to", "port"],
                 rows: response.stats.iter().map(row).collect(),
@@ -123,12 +130,11 @@ fn source_label(stats: &TrafficStats) -> &str {
 }
 
 fn row(stats: &TrafficStats) -> Row {
-    let refused = match (stats.denied, stats.unlisted) {
-        (refused, 0) => refused.to_string(),
-        (0, unlisted) => format!("{unlisted} would be"),
-        (refused, unlisted) => format!("{refused}, {unlisted} would be"),
+    let denied = match (stats.denied, stats.unlisted) {
+        (denied, 0) => denied.to_string(),
+        (denied, unlisted) => format!("{denied} ({unlisted} if enforced)"),
     };
-    let took = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
+    let duration = mean_duration_ms(stats).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
     Row {
         id: format!("{} {}:{}", source_label(stats), stats.destination, stats.port),
         cells: vec![
@@ -137,8 +143,8 @@ fn row(stats: &TrafficStats) -> Row {
             text::or_dash(&stats.request),
             stats.allowed.to_string(),
             stats.open.to_string(),
-            refused,
-            took,
+            denied,
+            duration,
             format!(
                 "{} ago",
                 text::rough_duration(Duration::from_millis(stats.last_ms_ago))
@@ -150,35 +156,35 @@ fn row(stats: &TrafficStats) -> Row {
 
 /// Returns the mean duration of the completed connections or requests, in milliseconds.
 fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
-    let ended = stats.allowed.saturating_sub(stats.open.into());
-    stats.lasted_ms.checked_div(ended)
+    let completed = stats.allowed.saturating_sub(stats.open.into());
+    stats.lasted_ms.checked_div(completed)
 }
 
 fn json(stats: &TrafficStats) -> Value {
     json!({
         "from": source_label(stats), "to": stats.destination, "port": stats.port, "request": stats.request,
-        "passed": stats.allowed, "refused": stats.denied, "would_be_refused": stats.unlisted, "open": stats.open,
+        "allowed": stats.allowed, "denied": stats.denied, "would_be_denied": stats.unlisted, "open": stats.open,
         "mean_ms": mean_duration_ms(stats), "last_ms_ago": stats.last_ms_ago, "reference": stats.reference,
     })
 }
 
 /// Renders the service graph in DOT format: one edge per pair, red if any traffic was denied.
-fn dot(calls: &[TrafficStats]) -> String {
+fn dot(entries: &[TrafficStats]) -> String {
     let mut edges: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
-    for stats in calls {
-        let (passed, refused) = edges
+    for stats in entries {
+        let (allowed, denied) = edges
             .entry((source_label(stats), &stats.destination))
             .or_default();
-        *passed += stats.allowed;
-        *refused += stats.denied;
+        *allowed += stats.allowed;
+        *denied += stats.denied;
     }
     let quoted = |text: &str| format!("\"{}\"", text.replace(['"', '\\'], "'"));
-    let mut graph = "digraph calls {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
+    let mut graph = "digraph traffic {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
     for ((from, to), counts) in edges {
         let (label, color) = match counts {
-            (passed, 0) => (passed.to_string(), "black"),
-            (0, refused) => (format!("{refused} denied"), "red"),
-            (passed, refused) => (format!("{passed}, {refused} denied"), "red"),
+            (allowed, 0) => (allowed.to_string(), "black"),
+            (0, denied) => (format!("{denied} denied"), "red"),
+            (allowed, denied) => (format!("{allowed}, {denied} denied"), "red"),
         };
         let from = quoted(from);
         let to = quoted(to);
@@ -191,13 +197,13 @@ fn dot(calls: &[TrafficStats]) -> String {
 mod tests {
     use super::*;
 
-    fn call(caller: &str, called: &str, passed: u64, refused: u64) -> TrafficStats {
+    fn entry(source: &str, destination: &str, allowed: u64, denied: u64) -> TrafficStats {
         TrafficStats {
-            source: caller.into(),
-            destination: called.into(),
+            source: source.into(),
+            destination: destination.into(),
             port: 80,
-            allowed: passed,
-            denied: refused,
+            allowed,
+            denied,
             lasted_ms: 30,
             ..Default::default()
         }
@@ -205,14 +211,14 @@ mod tests {
 
     #[test]
     fn graph_has_one_edge_per_pair() {
-        let calls = [
-            call("", "web", 7, 0),
-            call("web", "api", 3, 0),
-            call("web", "api", 0, 2),
-            call("web", "8.8.8.8", 0, 1),
+        let entries = [
+            entry("", "web", 7, 0),
+            entry("web", "api", 3, 0),
+            entry("web", "api", 0, 2),
+            entry("web", "8.8.8.8", 0, 1),
         ];
         let want = "\
-digraph calls {
+digraph traffic {
   rankdir=LR;
   node [shape=box];
   \"(outside)\" -> \"web\" [label=\"7\", color=black];
@@ -220,19 +226,19 @@ digraph calls {
   \"web\" -> \"api\" [label=\"3, 2 denied\", color=red];
 }
 ";
-        assert_eq!(dot(&calls), want);
+        assert_eq!(dot(&entries), want);
     }
 
     #[test]
     fn live_mode_shows_deltas() {
-        let before = [(stats_key(&call("", "web", 0, 0)), [7, 1, 0])].into();
-        assert_eq!(delta_since(&before, call("", "web", 7, 1)), None);
+        let before = [(stats_key(&entry("", "web", 0, 0)), [7, 1, 0])].into();
+        assert_eq!(delta_since(&before, entry("", "web", 7, 1)), None);
         assert_eq!(
-            delta_since(&before, call("", "web", 9, 1)).map(|stats| stats.allowed),
+            delta_since(&before, entry("", "web", 9, 1)).map(|stats| stats.allowed),
             Some(2)
         );
         assert_eq!(
-            delta_since(&before, call("", "web", 3, 0)).map(|stats| stats.allowed),
+            delta_since(&before, entry("", "web", 3, 0)).map(|stats| stats.allowed),
             Some(3),
             "the counters were reset"
         );
@@ -243,11 +249,11 @@ digraph calls {
         let row = row(&TrafficStats {
             unlisted: 2,
             open: 1,
-            ..call("web", "api", 4, 0)
+            ..entry("web", "api", 4, 0)
         });
         assert_eq!(
             row.cells[..7],
-            ["web", "api:80", "-", "4", "1", "2 would be", "10 ms"]
+            ["web", "api:80", "-", "4", "1", "0 (2 if enforced)", "10 ms"]
         );
     }
 }

@@ -154,7 +154,7 @@ fn every_manager_records_each_operation_once() {
     let managers = verified["managers"].as_array().expect("a list");
     assert_eq!(managers.len(), 3, "{verified}");
     assert!(
-        managers.iter().all(|manager| manager["agrees"] == true),
+        managers.iter().all(|manager| manager["matches"] == true),
         "{verified}"
     );
     // A saved head with a different hash means a different history.

@@ -236,7 +236,7 @@ pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) 
     eventually(&format!("phase {phase} waits for {nodes:?}"), || {
         let status = cluster.json("cluster ca status");
         let all = status["nodes"].as_array().expect("a list");
-        let lags = |node: &&Value| node["waited_for"] == true && node["lags"] != "";
+        let lags = |node: &&Value| node["waited_for"] == true && node["lag_reason"] != "";
         let lagging: Vec<String> = all.iter().filter(lags).map(|node| text(node, "name")).collect();
         (status["phase"] == phase && lagging == nodes)
             .then_some(())

@@ -258,7 +258,7 @@ fn root_rotates_after_restore(cluster: &TestCluster) {
     );
     eventually("the post-restore rotation completes", || {
         let status = cluster.json("cluster ca status");
-        let over = status["phase"].is_null() && !status["former_until"].is_null();
+        let over = status["phase"].is_null() && !status["previous_root_expires_at"].is_null();
         over.then_some(()).ok_or(status.to_string())
     });
     assert_eq!(text(&cluster.json("cluster status"), "cluster_id"), before);

@@ -102,7 +102,7 @@ fn until_signer(cluster: &TestCluster, fails: bool) {
         let signer = &status["signers"][0];
         let known = match fails {
             true => !signer["failing_since"].is_null(),
-            false => signer["failing_since"].is_null() && !signer["worked_at"].is_null(),
+            false => signer["failing_since"].is_null() && !signer["last_success_at"].is_null(),
         };
         known.then_some(()).ok_or(status.to_string())
     });
@@ -280,7 +280,7 @@ fn waits_for_its_signer(cluster: &TestCluster, address: &str) {
         let nodes = status["nodes"].as_array().expect("a list");
         let ready = nodes
             .iter()
-            .all(|node| node["waited_for"] != true || node["lags"] == "");
+            .all(|node| node["waited_for"] != true || node["lag_reason"] == "");
         let paused = status["paused"]
             .as_str()
             .is_some_and(|why| why.contains("signer is failing"));

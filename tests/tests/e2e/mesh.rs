@@ -170,7 +170,7 @@ fn each_request_is_authorized_by_upstream_policy() {
             (text(row, "from"), text(row, "to"), text(row, "request"))
                 == (from.into(), to.into(), request.into())
         });
-        found.map(|row| (row["passed"].as_u64(), row["refused"].as_u64()))
+        found.map(|row| (row["allowed"].as_u64(), row["denied"].as_u64()))
     };
     let calls = cluster.list("traffic");
     assert_eq!(

@@ -277,7 +277,7 @@ fn json(verdict: &Verification) -> Value {
             HeadComparison::Behind(sequence) => (false, Some(*sequence), Some("before the retained records")),
             HeadComparison::Unavailable(why) => (false, None, Some(why.as_str())),
         };
-        json!({ "manager": who, "agrees": agrees, "sequence": sequence, "why_not": why })
+        json!({ "manager": who, "matches": agrees, "sequence": sequence, "skip_reason": why })
     });
     json!({
         "first": verdict.anchor.sequence + 1,
@@ -285,7 +285,7 @@ fn json(verdict: &Verification) -> Value {
         "anchor": verdict.anchor.to_string(),
         "head": verdict.head.to_string(),
         "managers": managers.collect::<Vec<_>>(),
-        "earlier_head": verdict.earlier.map(|head| head.to_string()),
+        "saved_head": verdict.earlier.map(|head| head.to_string()),
     })
 }
 

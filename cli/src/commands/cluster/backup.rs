@@ -215,7 +215,7 @@ fn format_json(
         "recovery_key": fingerprint(&header.recovery_key),
         "images": header.images,
         "level": header.feature_version,
-        "program_version": header.binary_version,
+        "binary_version": header.binary_version,
         "bytes": bytes,
         "verified": held.is_some(),
         "root": held.as_ref().map(|held| &held.root),

@@ -299,14 +299,7 @@ fn format_text(status: &RotationStatus) -> String {
         let role = text::role(node.role());
         Vec::from([&node.name, role, trusts, uses, waited, &node.lag_reason].map(str::to_owned))
     };
-    let headers = [
-        "NODE",
-        "ROLE",
-        "TRUSTS NEW",
-        "USES NEW",
-        "WAITED FOR",
-        "WHY NOT YET",
-    ];
+    let headers = ["NODE", "ROLE", "TRUSTS NEW", "USES NEW", "WAITED FOR", "REASON"];
     lines(&out) + "\n" + &table(&headers, status.nodes.iter().map(row))
 }
 
@@ -332,7 +325,7 @@ pub(super) fn signers_json(signers: &[SignerStatus]) -> Value {
             "url": signer.url,
             "failing_since": text::time(signer.failing_since),
             "reason": (!signer.reason.is_empty()).then_some(&signer.reason),
-            "worked_at": text::time(signer.worked_at),
+            "last_success_at": text::time(signer.worked_at),
         })
     };
     signers.iter().map(of).collect()
@@ -351,12 +344,12 @@ fn json(status: &RotationStatus) -> Value {
         "new_root": (!status.next.is_empty()).then(|| root(&status.next)),
         "started_at": text::time(status.started_at),
         "deadline": text::time(status.deadline),
-        "former_until": text::time(status.previous_root_expires_at),
+        "previous_root_expires_at": text::time(status.previous_root_expires_at),
         "paused": (!status.paused.is_empty()).then_some(&status.paused),
         "signers": signers_json(&status.signers),
         "nodes": status.nodes.iter().map(|node| json!({
             "id": text::id(&node.node_id), "name": node.name, "role": text::role(node.role()),
-            "trusts": node.trusts, "uses": node.uses, "waited_for": node.waited_for, "lags": node.lag_reason,
+            "trusts": node.trusts, "uses": node.uses, "waited_for": node.waited_for, "lag_reason": node.lag_reason,
         })).collect::<Vec<_>>(),
     })
 }

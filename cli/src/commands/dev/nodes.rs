@@ -43,7 +43,7 @@ pub(super) async fn status(
         });
     }
     let listing = Listing {
-        headers: &["NODE", "ROLE", "ADDRESS", "STATE", "PROGRAMS"],
+        headers: &["NODE", "ROLE", "ADDRESS", "STATE", "PROCESSES"],
         keys: &["id", "name", "role", "address", "state", "leader"],
         rows,
     };
@@ -71,7 +71,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
     let detail = status.map(|status| status.detail.as_str()).unwrap_or_default();
     let mut cell = state.to_owned();
     if leader {
-        cell.push_str(", leads");
+        cell.push_str(", leader");
     }
     if !detail.is_empty() {
         cell = format!("{cell}: {detail}");
@@ -88,7 +88,7 @@ fn row(node: &Node, is_running: bool, status: Option<&LocalStatus>, processes: &
         json: json!({
             "id": node.name, "name": node.name, "role": role, "address": node.address.to_string(),
             "state": state, "leader": leader, "detail": detail,
-            "programs": ours.map(|p| json!({ "name": p.program, "pid": p.pid })).collect::<Vec<_>>(),
+            "processes": ours.map(|p| json!({ "name": p.program, "pid": p.pid })).collect::<Vec<_>>(),
         }),
     }
 }

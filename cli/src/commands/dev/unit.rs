@@ -40,7 +40,7 @@ pub(super) fn exit_history(log: &Path) -> (usize, String) {
 /// Returns the path of a binary in the same directory as this one.
 pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
     let own = std::env::current_exe()
-        .map_err(|e| CliError::new(Code::DevFailed, "programs", e.to_string(), "is /proc mounted?"))?;
+        .map_err(|e| CliError::new(Code::DevFailed, "dev", e.to_string(), "is /proc mounted?"))?;
     let path = own.with_file_name(name);
     if path.is_file() {
         return Ok(path);

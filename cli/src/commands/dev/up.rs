@@ -47,8 +47,8 @@ pub(super) struct Up {
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=simulated::MAX_WORKERS))]
     simulated_workers: u16,
     /// Allowlist of host directories and devices for the workers, in the format of /etc/bulkhead/allowlist
-    #[arg(long = "allowlist", value_name = "FILE")]
-    offers: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    allowlist: Option<PathBuf>,
     /// Destination to which the workers forward task logs, in the format of bulkhead-worker's --send-logs
     #[arg(long, value_name = "DESTINATION")]
     send_logs: Option<String>,
@@ -100,7 +100,7 @@ pub(super) async fn run(directory: &ClusterDir, options: Up, app: &mut App<'_>) 
         check_free(manager)?;
     }
     directory.create(&cluster)?;
-    if let Some(file) = &options.offers {
+    if let Some(file) = &options.allowlist {
         std::fs::copy(file, directory.allowlist()).map_err(|e| io_error(file, &e))?;
     }
     let started = tokio::time::Instant::now();
@@ -225,7 +225,7 @@ async fn join_node(
         require_name: true,
     };
     let program = Connection::to_socket(&directory.socket(node));
-    progress.borrow_mut().set(&node.name, "joins");
+    progress.borrow_mut().set(&node.name, "joining");
     // A single join prints a line per step. With many nodes, only failures are printed.
     let on_step = |step: &JoinProgress, line: &str| {
         if step.state() == StepState::Failed {

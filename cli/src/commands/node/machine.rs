@@ -10,7 +10,7 @@ use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// The JSON fields of a machine that come from its manager's record.
-const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "wanted_role", "voter", "member_id"];
+const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "desired_role", "voter", "member_id"];
 
 /// A machine with its roles.
 #[derive(Debug)]

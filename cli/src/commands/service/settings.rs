@@ -435,7 +435,7 @@ pub(crate) fn json(spec: &ServiceSpec) -> Value {
     });
     let second_half = json!({
         "ports": list(&spec.ports, port_json),
-        "calls": list(&spec.upstreams, value::upstream_text),
+        "upstreams": list(&spec.upstreams, value::upstream_text),
         "allow_from": spec.allow_from,
         "egress": list(&spec.egress, value::egress_text),
         "workload_api": spec.workload_api,

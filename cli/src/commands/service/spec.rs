@@ -56,7 +56,7 @@ pub(crate) struct Create {
     /// Allow connections to another service: 'api' (any port), 'db:5432' (one port) or 'database=db:5432'
     /// (with a DNS alias). That service must list this one in --allow-from
     #[arg(long = "upstream", value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
-    calls: Vec<Upstream>,
+    upstreams: Vec<Upstream>,
     /// Allow connections from these services. This does not restrict published ports, which are open to any
     /// client that can reach a worker
     #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
@@ -184,15 +184,11 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "PORT", value_parser = field::host_port)]
     publish_rm: Vec<HostPort>,
     /// Allow connections to a service; see --upstream of 'service create'
-    #[arg(long = "upstream-add", value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
-    calls_add: Vec<Upstream>,
+    #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
+    upstream_add: Vec<Upstream>,
     /// Remove a service, or one of its ports, from --upstream
-    #[arg(
-        long = "upstream-rm",
-        value_name = "[ALIAS=]SERVICE[:PORT]",
-        value_delimiter = ','
-    )]
-    calls_rm: Vec<String>,
+    #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',')]
+    upstream_rm: Vec<String>,
     /// Allow connections from a service, without restarting the tasks
     #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
     allow_from_add: Vec<String>,
@@ -249,7 +245,7 @@ impl Create {
             constraints: self.constraint,
             networks: self.network,
             ports: self.publish.concat(),
-            upstreams: self.calls,
+            upstreams: self.upstreams,
             allow_from: self.allow_from,
             egress: self.egress,
             workload_api: self.workload_api,
@@ -347,10 +343,10 @@ impl Changes {
             spec.ports.retain(|existing| !existing.overlaps(&port));
             spec.ports.push(port);
         }
-        remove(&mut spec.upstreams, &self.calls_rm, matches_upstream)
+        remove(&mut spec.upstreams, &self.upstream_rm, matches_upstream)
             .map_err(|name| missing("--upstream-rm", format!("has no upstream '{name}'")))?;
-        let callee = |upstream: &Upstream| (upstream.service.clone(), upstream.port);
-        replace(&mut spec.upstreams, &self.calls_add, callee);
+        let destination = |upstream: &Upstream| (upstream.service.clone(), upstream.port);
+        replace(&mut spec.upstreams, &self.upstream_add, destination);
         remove(&mut spec.allow_from, &self.allow_from_rm, String::eq).map_err(|name| {
             missing(
                 "--allow-from-rm",
@@ -496,7 +492,7 @@ mod tests {
             ("/restart/max_attempts", json!(3)),
             ("/labels/a", json!("b")),
             ("/user", json!("1000")),
-            ("/calls", json!(["api", "db:5432"])),
+            ("/upstreams", json!(["api", "db:5432"])),
             ("/allow_from", json!(["proxy"])),
             ("/tmpfs/0/path", json!("/cache")),
             ("/stop_grace_ms", json!(3000)),
@@ -608,8 +604,8 @@ mod tests {
             .unwrap_or_default();
         assert_eq!((limits.pids, limits.memory_bytes), (7, 64 << 20));
         assert!(update("--env-rm Z").is_err());
-        let calls = update("--upstream-add api,db:5432 --allow-from-add a,b").expect("a good line");
-        assert_eq!((calls.upstreams.len(), calls.allow_from.len()), (2, 2));
+        let updated = update("--upstream-add api,db:5432 --allow-from-add a,b").expect("a good line");
+        assert_eq!((updated.upstreams.len(), updated.allow_from.len()), (2, 2));
         assert!(update("--upstream-rm api").is_err() && update("--allow-from-rm a").is_err());
         let reach =
             update("--egress-add a.org:1,any --publish-add 80:1 --publish-add 80:2").expect("a good line");
