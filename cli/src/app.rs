@@ -218,13 +218,13 @@ impl<'a> App<'a> {
             ))
         };
         if !self.environment.stdin_terminal {
-            return not_confirmed("stdin is not a terminal, so this question cannot be asked");
+            return not_confirmed("cannot prompt for confirmation, because stdin is not a terminal");
         }
         let _ = write!(self.err, "{} [y/N] ", printable(question)).and_then(|()| self.err.flush());
         let mut answer = String::new();
         match std::io::stdin().read_line(&mut answer) {
             Ok(_) if matches!(answer.trim(), "y" | "yes") => Ok(()),
-            _ => not_confirmed("the answer to this question was not 'yes'"),
+            _ => not_confirmed("canceled at the prompt"),
         }
     }
 }

@@ -49,13 +49,13 @@ enum RootCommand {
     /// Manage nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Manage services
+    /// Manage services, which run replicated containers
     #[command(subcommand)]
     Service(service::ServiceCommand),
     /// Deploy and manage applications from stack (Compose) files
     #[command(subcommand)]
     Stack(stack::StackCommand),
-    /// Manage networks, within which services can connect to each other
+    /// Manage networks, in which services connect to each other by DNS name over mTLS
     #[command(subcommand)]
     Network(network::NetworkCommand),
     /// Manage policies, which define the requests that a service accepts
@@ -63,12 +63,12 @@ enum RootCommand {
     Policy(policy::PolicyCommand),
     /// Show the traffic between services, including denied traffic
     Traffic(traffic::TrafficOptions),
-    /// List and inspect the tasks of services
+    /// List and inspect tasks, the containers of services
     #[command(subcommand)]
     Task(task::TaskCommand),
     /// List running tasks; same as 'task ls'
     Ps(task::Ls),
-    /// Run a command in a running task
+    /// Run a command in a running task's container
     Exec(exec::Exec),
     /// Copy files between this machine and a running task
     Cp(copy::Cp),

@@ -116,7 +116,7 @@ pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
     let (code, help) = match status.code() {
         Grpc::NotFound => (
             Code::NotFound,
-            "the 'ls' command of this kind of object lists what exists",
+            "run the corresponding 'ls' command to list the existing objects",
         ),
         Grpc::AlreadyExists => (Code::NameTaken, "choose another name"),
         Grpc::PermissionDenied => (
@@ -127,9 +127,9 @@ pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
             Code::UnknownCaller,
             "request a new certificate: 'bulkhead operator issue'",
         ),
-        Grpc::FailedPrecondition => (Code::InUse, "first remove whatever still uses it"),
+        Grpc::FailedPrecondition => (Code::InUse, "first remove the objects that use it"),
         Grpc::Aborted => (Code::Conflict, "inspect the object and try again"),
-        Grpc::InvalidArgument => (Code::Invalid, "correct it and try again"),
+        Grpc::InvalidArgument => (Code::Invalid, "correct the value and try again"),
         Grpc::ResourceExhausted => (Code::OverLimit, "reduce the size of the request"),
         Grpc::Unimplemented => (
             Code::Unsupported,
@@ -149,7 +149,7 @@ pub(crate) fn from_status(status: &Status, place: &str) -> CliError {
     };
     // A server that does not know the gRPC service sends no message.
     let why = match (status.code(), status.message()) {
-        (Grpc::Unimplemented, "") => "the daemon does not serve that request, or not yet",
+        (Grpc::Unimplemented, "") => "the daemon does not support this request, or is not ready yet",
         (_, message) => message,
     };
     let code = bulkhead_proto::status_error::code(status).unwrap_or(code);
@@ -164,23 +164,23 @@ mod tests {
 
     #[test]
     fn error_shows_code_location_reason_and_hint() {
-        let refusal = CliError::new(
+        let error = CliError::new(
             Code::Unreadable,
             "a.tar",
             "it is a directory\u{1b}[2J",
             "name a file",
         );
         assert_eq!(
-            refusal.to_string(),
+            error.to_string(),
             "error[BH-E0010]: cannot read\n  where: a.tar\n  why:   it is a directory\\u{1b}[2J\n  help:  name a file"
         );
     }
 
     #[test]
     fn empty_unimplemented_status_gets_a_default_reason() {
-        let refusal = from_status(&Status::unimplemented(""), "cluster status").to_string();
-        assert!(refusal.contains("does not serve that"), "{refusal}");
-        assert!(refusal.contains("bulkhead health"), "{refusal}");
+        let error = from_status(&Status::unimplemented(""), "cluster status").to_string();
+        assert!(error.contains("does not support this request"), "{error}");
+        assert!(error.contains("bulkhead health"), "{error}");
     }
 
     #[test]
@@ -191,9 +191,9 @@ mod tests {
             .insert(CODE_KEY, "BH-E0064".parse().expect("ASCII"));
         let hint = tonic::metadata::MetadataValue::from_bytes("remove 'web' – first".as_bytes());
         status.metadata_mut().insert_bin(HINT_KEY, hint);
-        let refusal = from_status(&status, "secret db");
+        let error = from_status(&status, "secret db");
         assert_eq!(
-            refusal.to_string(),
+            error.to_string(),
             "error[BH-E0064]: still in use\n  where: secret db\n  why:   service web uses it\n  help:  remove 'web' – first"
         );
         assert_eq!(

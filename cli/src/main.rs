@@ -23,10 +23,10 @@ fn main() -> ExitCode {
     let (mut out, mut err) = (std::io::stdout().lock(), std::io::stderr().lock());
     match run(&CommandLine::parse, &mut out, &mut err) {
         Ok(code) => code,
-        Err(refusal) => {
+        Err(error) => {
             drop(err);
-            eprintln!("{refusal}");
-            refusal.exit().into()
+            eprintln!("{error}");
+            error.exit().into()
         }
     }
 }

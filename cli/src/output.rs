@@ -71,14 +71,14 @@ impl Filters {
 }
 
 fn filter(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, like name=web")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, like name=web")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// One object of a list.
 #[derive(Debug, Clone)]
 pub(crate) struct Row {
-    /// The id that `-q` prints.
+    /// The ID that `-q` prints.
     pub(crate) id: String,
     /// The table cells.
     pub(crate) cells: Vec<String>,
@@ -138,7 +138,7 @@ fn natural_sort_key(name: &str) -> Vec<(String, u64)> {
     parts
 }
 
-/// Returns whether an object matches a filter: ids by prefix, names by substring, labels by key or pair,
+/// Returns whether an object matches a filter: IDs by prefix, names by substring, labels by key or pair,
 /// other fields exactly.
 fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
     let text = |v: &Value| match v {

@@ -34,7 +34,7 @@ pub(crate) trait Printable: Stored {
 /// Command-line arguments that select objects of one kind.
 #[derive(Debug, Args)]
 pub(crate) struct Selectors<T: Stored> {
-    /// Names or ids; the first 12 characters of an id are enough
+    /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true, value_name = &*T::ABOUT.noun.to_uppercase().leak())]
     pub(crate) selectors: Vec<String>,
     #[arg(skip)]
@@ -128,7 +128,7 @@ pub(crate) async fn inspect_as(
     app.inspect(&found)
 }
 
-/// Removes the selected objects, and prints the id or name of each.
+/// Removes the selected objects, and prints the ID or name of each.
 pub(crate) async fn rm(
     app: &mut App<'_>,
     what: KindInfo,
@@ -186,7 +186,7 @@ pub(crate) async fn prune<T: Stored>(
             Ok(()) => app.print(&format!("{name}\n"))?,
             // A stopping task or an older spec still uses it, or it was removed concurrently.
             Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.info(&kept.to_string()),
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         }
     }
     Ok(())

@@ -36,7 +36,7 @@ impl Context {
         Identity::new(file.credentials).map_err(|e| corrupt_key_file(&path, &e.to_string()))
     }
 
-    /// Returns the cluster id and the expiry of the operator's certificate, in Unix milliseconds.
+    /// Returns the cluster ID and the expiry of the operator's certificate, in Unix milliseconds.
     pub(crate) fn subject(&self) -> Result<(ClusterId, i64), CliError> {
         let file = read(&self.key_file())?;
         let ends = file.credentials.certificate.not_after_ms();

@@ -25,7 +25,7 @@ pub(crate) struct AuditOptions {
     /// operator/ID
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
-    /// Show only records about this object. KIND is cluster, node, operator, join token (join token), secret or
+    /// Show only records about this object. KIND is cluster, node, operator, token (a join token), secret or
     /// service; NAME is a name or ID
     #[arg(long, value_name = "KIND/NAME", value_parser = parse_object_filter)]
     object: Option<ObjectFilter>,

@@ -60,7 +60,7 @@ pub(crate) enum ConfigCommand {
         /// Name or ID; the first 12 characters of an ID are enough
         config: String,
     },
-    /// Show detailed information about configs
+    /// Show detailed information on configs
     Inspect(Selectors<Config>),
     /// Remove configs that no service uses
     #[command(visible_alias = "remove")]

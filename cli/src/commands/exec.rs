@@ -32,7 +32,7 @@ const SIGNAL_EXIT_OFFSET: i32 = 128;
 /// Flags of `exec`.
 #[derive(Debug, Args)]
 pub(crate) struct Exec {
-    /// A service (any of its running tasks), a specific task (web.2), or a task id
+    /// A service (any of its running tasks), a specific task (web.2), or a task ID
     target: String,
     /// Command and arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -40,7 +40,7 @@ pub(crate) struct Exec {
     /// Set an environment variable, overriding the task's
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<String>,
-    /// User name or id in the image, optionally with a group [default: the task's]
+    /// User name or ID in the image, optionally with a group [default: the task's]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// Working directory [default: the task's]

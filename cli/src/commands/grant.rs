@@ -30,14 +30,14 @@ pub(crate) enum GrantCommand {
     Ls(Filters),
     /// Show detailed information on grants
     Inspect {
-        /// Grant ids; the first 12 characters are enough
+        /// Grant IDs; the first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },
     /// Revoke grants and stop the tasks that use them
     #[command(visible_aliases = ["remove", "revoke"])]
     Rm {
-        /// Grant ids; the first 12 characters are enough
+        /// Grant IDs; the first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },

@@ -56,7 +56,7 @@ pub(crate) enum NodeCommand {
     Ls(Filters),
     /// List the tasks of nodes, including stopped tasks
     Ps {
-        /// Names or ids; the first 12 characters of an id are enough
+        /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         #[command(flatten)]
@@ -64,7 +64,7 @@ pub(crate) enum NodeCommand {
     },
     /// Show detailed information on nodes
     Inspect {
-        /// Names or ids; the first 12 characters of an id are enough
+        /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         /// Also show which secrets the nodes hold or held, and why
@@ -100,7 +100,7 @@ pub(crate) enum NodeCommand {
     },
     /// Demote a manager to a standby, and rotate the key ring and the root CA that it had access to
     Demote {
-        /// Name or id; the first 12 characters of an id are enough
+        /// Name or ID; the first 12 characters of an ID are enough
         node: String,
         /// Skip key rotation: trust the machine to keep no copy of what it could decrypt
         #[arg(long)]
@@ -143,7 +143,7 @@ pub(crate) struct NodesAndWait {
 /// Machines whose join is pending approval.
 #[derive(Debug, Args)]
 pub(crate) struct PendingNodes {
-    /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key are enough
+    /// Names, IDs or keys that 'node ls' shows as waiting; 12 characters of an ID or key are enough
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -151,7 +151,7 @@ pub(crate) struct PendingNodes {
 /// Flags of `node update`.
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Name or id; the first 12 characters of an id are enough
+    /// Name or ID; the first 12 characters of an ID are enough
     node: String,
     /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value)]
@@ -262,7 +262,7 @@ async fn report_manager_exposure(connection: &mut Connection, app: &mut App<'_>)
     Ok(())
 }
 
-/// Changes a node's role or membership, and returns its id.
+/// Changes a node's role or membership, and returns its ID.
 async fn send_node_change(
     connection: &mut Connection,
     selector: &str,
@@ -615,7 +615,7 @@ fn availability_word(node: &Node) -> &'static str {
 
 /// Returns a short description of a node, for events.
 pub(crate) fn summary(node: &Node) -> String {
-    let clone = node.clone_seen.as_ref().map_or("", |_| " with a clone");
+    let clone = node.clone_seen.as_ref().map_or("", |_| " (clone detected)");
     let role = text::role(node.role());
     format!("{role} {} {}{clone}", state(node), availability_word(node))
 }

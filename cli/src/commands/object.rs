@@ -40,7 +40,7 @@ pub(crate) struct Objects {
     /// The kind, like network
     #[arg(value_parser = kind)]
     kind: KindInfo,
-    /// Names or ids; the first 12 characters of an id are enough
+    /// Names or IDs; the first 12 characters of an ID are enough
     #[arg(required = true)]
     objects: Vec<String>,
 }

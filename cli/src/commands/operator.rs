@@ -45,7 +45,7 @@ pub(crate) enum OperatorCommand {
     /// Permanently revoke the access of operators
     #[command(visible_alias = "rm")]
     Revoke {
-        /// Names or ids; the first 12 characters of an id are enough
+        /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "OPERATOR")]
         operators: Vec<String>,
     },

@@ -29,7 +29,7 @@ pub(crate) enum PolicyCommand {
     /// connect, and may send only the requests that its permissions allow. '@outside' matches clients of a
     /// published port. The method CONNECT with a resource like tcp/5432 allows all traffic on that port.
     Set {
-        /// Name or id
+        /// Name or ID
         service: String,
         /// File with the permissions, '-' for stdin [default: keep the current permissions]
         file: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) enum PolicyCommand {
     },
     /// Print the permissions of a service in the format of 'policy set'
     Show {
-        /// Name or id
+        /// Name or ID
         service: String,
     },
     /// List the services that have a policy
@@ -53,7 +53,7 @@ pub(crate) enum PolicyCommand {
     /// only in the policy may no longer connect
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids
+        /// Names or IDs
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
@@ -77,7 +77,7 @@ pub(crate) enum PolicyCommand {
     },
     /// Suggest permissions for the requests that a service has received; review them before 'policy set'
     Suggest {
-        /// Name or id
+        /// Name or ID
         service: String,
     },
 }
@@ -205,8 +205,14 @@ struct RequestPattern {
 fn read(file: &str) -> Result<Vec<Permission>, CliError> {
     let text = input::read_required(Path::new(file), limits::MAX_SPEC_BYTES)?;
     let text = String::from_utf8(text);
-    let text =
-        text.map_err(|_| CliError::new(Code::Unreadable, file, "it is not UTF-8", "check the path"))?;
+    let text = text.map_err(|_| {
+        CliError::new(
+            Code::Unreadable,
+            file,
+            "the file is not valid UTF-8",
+            "check the path",
+        )
+    })?;
     parse(file, &text)
 }
 

@@ -100,15 +100,20 @@ fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
         bytes.pop();
     }
     if bytes.is_empty() {
-        let help = "pipe it in, or name its file with --password-file";
-        return Err(CliError::new(Code::BadField, "password", "it is empty", help));
+        let help = "pass the password on stdin, or use --password-file";
+        return Err(CliError::new(
+            Code::BadField,
+            "password",
+            "the password is empty",
+            help,
+        ));
     }
     Ok(bytes)
 }
 
 fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
     let Input { source: place, bytes } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
-    pem::certificate(&bytes).or_cli_error(Code::BadField, place, "name a PEM file with one certificate")
+    pem::certificate(&bytes).or_cli_error(Code::BadField, place, "specify a PEM file with one certificate")
 }
 
 fn trust(registry: &Registry) -> &'static str {

@@ -53,7 +53,7 @@ pub(crate) enum SecretCommand {
     Inspect(Selectors<Secret>),
     /// Show which nodes hold or held a secret, since when, and why
     Trace {
-        /// Name or id; the first 12 characters of an id are enough
+        /// Name or ID; the first 12 characters of an ID are enough
         secret: String,
         #[command(flatten)]
         filters: Filters,
@@ -181,7 +181,7 @@ async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(),
     Ok(())
 }
 
-/// Stores a secret and returns its id. With `replace`, it replaces the secret of that name, unless the value
+/// Stores a secret and returns its ID. With `replace`, it replaces the secret of that name, unless the value
 /// is unchanged.
 pub(crate) async fn store(
     connection: &mut Connection,
@@ -217,8 +217,13 @@ pub(crate) fn read_bounded(
 ) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let Input { source: place, bytes } = input::read(file, limit, CHECK_PATH_HINT)?;
     if bytes.is_empty() {
-        let help = format!("pipe the value in, like: bulkhead {noun} create NAME - < FILE");
-        return Err(CliError::new(Code::BadField, place, "it is empty", help));
+        let help = format!("pass the value on stdin, for example: bulkhead {noun} create NAME - < FILE");
+        return Err(CliError::new(
+            Code::BadField,
+            place,
+            format!("the {noun} is empty"),
+            help,
+        ));
     }
     if bytes.len() > limit {
         let reason = format!("the {noun} exceeds the limit of {limit} bytes");

@@ -42,7 +42,7 @@ pub(crate) enum ServiceCommand {
     Update(Box<Update>),
     /// Roll a service back to an earlier spec
     Rollback {
-        /// The service's name or id; the first 12 characters of an id are enough
+        /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
         /// A number that 'bulkhead service history' shows [default: the previous spec]
         #[arg(long, value_name = "NUMBER")]
@@ -52,14 +52,14 @@ pub(crate) enum ServiceCommand {
     },
     /// List the specs that a service can roll back to
     History {
-        /// The service's name or id; the first 12 characters of an id are enough
+        /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
         #[command(flatten)]
         filters: Filters,
     },
     /// Show the differences between two specs of a service
     Diff {
-        /// The service's name or id; the first 12 characters of an id are enough
+        /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
         /// A number that 'bulkhead service history' shows [default: the previous spec]
         #[arg(long, value_name = "NUMBER")]
@@ -73,7 +73,7 @@ pub(crate) enum ServiceCommand {
     Rebalance(rebalance::Rebalance),
     /// Restart the tasks of services, following their update policies
     Restart {
-        /// Names or ids of services; the first 12 characters of an id are enough
+        /// Names or IDs of services; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -81,7 +81,7 @@ pub(crate) enum ServiceCommand {
     },
     /// Set the number of replicas of services
     Scale {
-        /// SERVICE=REPLICAS
+        /// Service and its new number of replicas, like web=3
         #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = value::scale)]
         targets: Vec<(String, u32)>,
         #[command(flatten)]
@@ -95,7 +95,7 @@ pub(crate) enum ServiceCommand {
     },
     /// List the tasks of services, including stopped tasks
     Ps {
-        /// Names or ids of services; the first 12 characters of an id are enough
+        /// Names or IDs of services; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -103,7 +103,7 @@ pub(crate) enum ServiceCommand {
     },
     /// Show detailed information on services
     Inspect {
-        /// Names or ids of services; the first 12 characters of an id are enough
+        /// Names or IDs of services; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
@@ -114,7 +114,7 @@ pub(crate) enum ServiceCommand {
     /// Remove services and their tasks, and wait until they are gone
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids of services; the first 12 characters of an id are enough
+        /// Names or IDs of services; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -122,7 +122,7 @@ pub(crate) enum ServiceCommand {
     },
     /// Explain for each node whether it can run a replica, and why
     Explain {
-        /// The service's name or id; the first 12 characters of an id are enough
+        /// The service's name or ID; the first 12 characters of an ID are enough
         service: String,
     },
 }
@@ -130,7 +130,7 @@ pub(crate) enum ServiceCommand {
 /// Flags of `service update`.
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// The service's name or id; the first 12 characters of an id are enough
+    /// The service's name or ID; the first 12 characters of an ID are enough
     service: String,
     #[command(flatten)]
     changes: spec::Changes,
@@ -222,7 +222,7 @@ async fn change_each<T: Copy>(
     wait_for(app, &mut connection, &names, waiting).await
 }
 
-/// Prints the id of a rotated secret or config, and waits until the services that use it have been updated.
+/// Prints the ID of a rotated secret or config, and waits until the services that use it have been updated.
 pub(crate) async fn wait_for_rotation(
     app: &mut App<'_>,
     connection: &mut Connection,
@@ -277,7 +277,7 @@ pub(crate) async fn wait_for(
     wait::with_timeout(waiting.patience, &place, &help, all).await
 }
 
-/// Creates a service, and returns its id.
+/// Creates a service, and returns its ID.
 pub(crate) async fn send_create(
     connection: &mut Connection,
     spec: &ServiceSpec,

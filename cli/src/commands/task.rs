@@ -21,13 +21,13 @@ pub(crate) enum TaskCommand {
     Ls(Ls),
     /// Show detailed information on tasks
     Inspect {
-        /// Ids or unique prefixes of ids
+        /// IDs or unique prefixes of IDs
         #[arg(required = true, value_name = "TASK")]
         tasks: Vec<String>,
     },
     /// Explain why a task runs on its node, or why it is not scheduled
     Explain {
-        /// Id or unique prefix of an id
+        /// ID or unique prefix of an ID
         task: String,
     },
 }

@@ -48,7 +48,7 @@ pub(crate) enum VolumeCommand {
     /// Remove volumes that no service uses, with their data
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids; the first 12 characters of an id are enough
+        /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
         /// Remove them immediately, even if their node does not respond; their data then stays on its disk
@@ -58,7 +58,7 @@ pub(crate) enum VolumeCommand {
     /// Write a volume's content to stdout as a tar archive that preserves ownership; first stop the tasks
     /// that write to it
     Export {
-        /// Name or id; the first 12 characters of an id are enough
+        /// Name or ID; the first 12 characters of an ID are enough
         volume: String,
     },
     /// Extract a tar archive from stdin into a volume, adding to its files; a missing volume is created
@@ -101,7 +101,7 @@ pub(crate) async fn run(verb: VolumeCommand, app: &mut App<'_>) -> Result<(), Cl
             let mut unused: Vec<Volume> = resource::unused(&mut connection).await?;
             unused.retain(|volume| !volume.removing);
             unused.sort_by_key(|volume| volume.name.clone());
-            resource::prune(app, &mut connection, &unused, " and everything on them").await
+            resource::prune(app, &mut connection, &unused, " and all their data").await
         }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn parent_directory(path: &Path) -> &Path {
 /// Returns the error for a file that cannot be written.
 pub(crate) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
     let place = path.display().to_string();
-    let help = "use -o to name a new file in a writable directory";
+    let help = "use -o to specify a new file in a writable directory";
     CliError::new(Code::Unwritable, place, error.to_string(), help)
 }
 

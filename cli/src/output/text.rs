@@ -8,17 +8,17 @@ use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::{Label, Role};
 use serde_json::Value;
 
-/// Formats an object id. An empty id gives an empty string.
+/// Formats an object ID. An empty ID gives an empty string.
 pub(crate) fn id(bytes: &[u8]) -> String {
     base32_lower().encode(bytes)
 }
 
-/// Truncates an id for display in a table.
+/// Truncates an ID for display in a table.
 pub(crate) fn short(id: &str) -> String {
     id.chars().take(SHORT_ID_CHARS).collect()
 }
 
-/// Generates a random object or request id. The client chooses both, so that retries are idempotent.
+/// Generates a random object or request ID. The client chooses both, so that retries are idempotent.
 pub(crate) fn new_id() -> [u8; ID_BYTES] {
     let mut bytes = [0; ID_BYTES];
     SystemEntropy
@@ -116,7 +116,7 @@ pub(crate) fn role(role: Role) -> &'static str {
     }
 }
 
-/// Formats bytes as hex, for digests and key ids.
+/// Formats bytes as hex, for digests and key IDs.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

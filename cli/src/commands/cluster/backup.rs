@@ -308,7 +308,7 @@ fn kind(object: &Object) -> String {
     match &object.object {
         Some(Any::Node(node)) => plural(text::role(node.role())),
         Some(Any::Image(_)) => "image records".to_owned(),
-        Some(Any::Volume(_)) => "records of volumes".to_owned(),
+        Some(Any::Volume(_)) => "volume records".to_owned(),
         Some(other) => plural(noun(other.kind())),
         None => "objects of a newer version".to_owned(),
     }

@@ -69,7 +69,7 @@ impl UnitProcesses {
     }
 }
 
-/// Returns the real user id of a process from proc_pid_status(5). Its directory in /proc may be owned by
+/// Returns the real user ID of a process from proc_pid_status(5). Its directory in /proc may be owned by
 /// root.
 fn user_of(pid: i32) -> Option<u32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

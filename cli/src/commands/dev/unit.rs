@@ -20,7 +20,7 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Exit codes of a manager that a restart cannot fix: a corrupt store and an invalid configuration.
 const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
 
-/// Offset from a worker's user id to that of its proxy. Larger than the maximum number of nodes.
+/// Offset from a worker's user ID to that of its proxy. Larger than the maximum number of nodes.
 const PROXY_UID_OFFSET: u32 = 0x100;
 /// Prefix of the log lines that the unit itself writes.
 const EXIT_LOG_PREFIX: &str = "unit: ";

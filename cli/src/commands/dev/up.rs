@@ -178,8 +178,14 @@ async fn start_cluster(
     .await?;
 
     let first = cluster.of(Kind::Manager).next();
-    let first = first
-        .ok_or_else(|| CliError::new(Code::Internal, "dev up", "no manager was planned", "report it"))?;
+    let first = first.ok_or_else(|| {
+        CliError::new(
+            Code::Internal,
+            "dev up",
+            "no manager was planned",
+            "report this bug",
+        )
+    })?;
     app.global.socket = Some(directory.socket(first));
     app.global.context = Some(cluster.context.clone());
     let init = InitArgs::local(first.listen(), first.name.clone(), timeouts);
@@ -248,5 +254,5 @@ async fn wait_until_ready(directory: &ClusterDir, node: &Node) -> Result<(), Cli
             tokio::time::sleep(nodes::POLL_INTERVAL).await;
         }
     };
-    nodes::wait_for_node(READY_TIMEOUT, node, "it is not ready", ready).await
+    nodes::wait_for_node(READY_TIMEOUT, node, "the node is not ready", ready).await
 }

@@ -29,7 +29,7 @@ const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  sudo bulkhead doctor")]
 pub(crate) struct DoctorOptions {
-    /// Also checks the path to the managers in this join token; '-' reads it from stdin
+    /// Also check connectivity to the managers in this join token; '-' reads it from stdin
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
@@ -268,7 +268,7 @@ async fn check_sandbox() -> Vec<Finding> {
         let fix = "add landlock to the kernel's lsm= parameter";
         Finding::warning(
             "Landlock",
-            "not enabled; tasks have one layer of isolation less",
+            "not enabled; tasks run without this layer of isolation",
             fix,
         )
     });
@@ -283,8 +283,8 @@ fn check_data_directory(directory: &Path) -> Finding {
         return Finding::error(CHECK, format!("cannot examine {shown}"), fix);
     };
     let unsuitable = [
-        (statfs::TMPFS_MAGIC, "tmpfs, which loses its content at a reboot"),
-        (RAMFS_MAGIC, "ramfs, which loses its content at a reboot"),
+        (statfs::TMPFS_MAGIC, "tmpfs, which loses its content on reboot"),
+        (RAMFS_MAGIC, "ramfs, which loses its content on reboot"),
         (
             statfs::OVERLAYFS_SUPER_MAGIC,
             "overlayfs, which cannot hold image layers",

@@ -30,7 +30,7 @@ pub(crate) struct NodeOptions {
     /// Name of the node [default: the host name]
     #[arg(long, value_parser = node_name)]
     pub(super) name: Option<String>,
-    /// Runs only a manager, so that the machine runs no tasks
+    /// Run only a manager, so that the machine runs no tasks
     #[arg(long)]
     pub(super) no_worker: bool,
 }
@@ -43,7 +43,7 @@ pub(crate) struct NodeOptions {
 pub(crate) struct InitOptions {
     #[command(flatten)]
     node: NodeOptions,
-    /// Creates the cluster on this server through ssh, and selects a context for it here
+    /// Create the cluster on this server over SSH, and select a context for it here
     #[arg(long, value_name = "[USER@]HOST", value_parser = ssh::destination)]
     ssh: Option<String>,
     /// Debian package to install on the server first
@@ -227,7 +227,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
         return Err(CliError::new(
             Code::AlreadyMember,
             "this host",
-            "it was demoted to a standby",
+            "the node was demoted to a standby",
             help,
         ));
     }
@@ -239,7 +239,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
         .is_some_and(|address| *address != record.address)
     {
         return Err(already_member(&format!(
-            "it already advertises {}",
+            "the node already advertises {}",
             record.address
         )));
     }
@@ -311,7 +311,7 @@ async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, C
     }
     if node.name.as_ref().is_some_and(|name| *name != status.name) {
         return Err(already_member(&format!(
-            "it is already the node '{}'",
+            "this host is already the node '{}'",
             status.name
         )));
     }
@@ -326,7 +326,7 @@ async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), CliError>
         {
             let cluster = text::id(&status.cluster_id);
             return Err(already_member(&format!(
-                "it is the {} '{}' of cluster {cluster}",
+                "this host is the {} '{}' of cluster {cluster}",
                 daemon.name(),
                 status.name
             )));
@@ -356,7 +356,10 @@ pub(super) fn token_hints(text: &str) -> Result<JoinHints, CliError> {
     let token = text
         .parse::<JoinToken>()
         .or_cli_error(Code::BadJoinToken, "join token", help)?;
-    let hints = token.hints().cloned().ok_or("it contains no manager address");
+    let hints = token
+        .hints()
+        .cloned()
+        .ok_or("the token contains no manager address");
     hints.or_cli_error(Code::BadJoinToken, "join token", help)
 }
 

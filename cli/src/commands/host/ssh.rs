@@ -51,7 +51,7 @@ pub(crate) struct AddOptions {
 /// Validates an ssh destination. One that starts with a dash would be an option of `ssh`.
 pub(crate) fn destination(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('-') || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("write [USER@]HOST, like root@server1".into());
+        return Err("expected [USER@]HOST, like root@server1".into());
     }
     Ok(text.to_owned())
 }
@@ -145,7 +145,7 @@ pub(crate) async fn add_manager(
     let status = run(destination, &health, b"", app).await?;
     let status: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
     if status["node_id"] != text::id(&worker.id) {
-        let reason = format!("it does not run the worker of node {}", worker.name);
+        let reason = format!("this server does not run the worker of node {}", worker.name);
         let help = "pass the address of that node's machine to --ssh";
         return Err(CliError::new(Code::BadField, destination, reason, help));
     }

@@ -36,7 +36,7 @@ impl Machine {
             .collect()
     }
 
-    /// Fetches the machine that a name or the id of either record selects.
+    /// Fetches the machine that a name or the ID of either record selects.
     pub(crate) async fn get(connection: &mut Connection, selector: &str) -> Result<Self, CliError> {
         let node: Node = connection.get(selector).await?;
         if node.companion_id.is_empty() {

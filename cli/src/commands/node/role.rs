@@ -134,14 +134,14 @@ pub(super) async fn leave_quorum(
     let volumes: Vec<Volume> = connection.all().await?;
     let obstacle = if machine.node.availability() != Availability::Drain {
         Some((
-            "it is not drained",
+            "the node is not drained",
             format!("run 'bulkhead node drain {name}' first"),
         ))
     } else if volumes.iter().any(|volume| volume.node_id == machine.node.id) {
         let help = format!(
             "remove its volumes, or run 'bulkhead node demote {name}' and repeat with --force to lose them"
         );
-        Some(("it has the only copy of a volume", help))
+        Some(("the node has the only copy of a volume", help))
     } else {
         None
     };
@@ -169,7 +169,7 @@ pub(super) async fn leave_quorum(
             Err(CliError::new(
                 Code::NotConverged,
                 format!("node {name}"),
-                "it is still a manager",
+                "the node is still a manager",
                 help,
             ))
         }

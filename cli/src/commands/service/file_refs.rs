@@ -47,7 +47,7 @@ fn parse_options(text: &str) -> Result<FileOptions, String> {
         }
     }
     match all.source.is_empty() {
-        true => Err("the name is missing: write NAME or source=NAME".into()),
+        true => Err("the name is missing: expected NAME or source=NAME".into()),
         false => Ok(all),
     }
 }
@@ -85,7 +85,7 @@ pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
 }
 
 fn path(text: &str) -> Result<String, String> {
-    let help = "write an absolute path, like /etc/app.conf";
+    let help = "expected an absolute path, like /etc/app.conf";
     validate_mount_path("target", text, help).map_err(|refusal| refusal.one_line())
 }
 

@@ -20,7 +20,7 @@ use crate::output::{Format, json_line, text};
 /// Flags of `service logs`.
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// The service's name or id; the first 12 characters of an id are enough
+    /// The service's name or ID; the first 12 characters of an ID are enough
     service: String,
     #[command(flatten)]
     lines: LogOptions,
@@ -38,7 +38,7 @@ pub(crate) struct StackLogs {
 /// Flags that filter and format log lines.
 #[derive(Debug, Args)]
 struct LogOptions {
-    /// Show only this task: its slot, like 2, its name, like web.2, or a prefix of its id
+    /// Show only this task: its slot, like 2, its name, like web.2, or a prefix of its ID
     #[arg(long, value_name = "TASK")]
     task: Option<String>,
     /// Follow log output
@@ -138,7 +138,7 @@ async fn follow(
     }
 }
 
-/// Returns whether the selector `wanted` matches a task with this id and a title like `web.2@worker-1`.
+/// Returns whether the selector `wanted` matches a task with this ID and a title like `web.2@worker-1`.
 fn matches_task(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
     let name = title
         .and_then(|title| title.split('@').next())
@@ -148,7 +148,7 @@ fn matches_task(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
     wanted == name || wanted == slot || is_id
 }
 
-/// Fetches the display names of the tasks, by id.
+/// Fetches the display names of the tasks, by ID.
 async fn titles(
     connection: &mut Connection,
     of: &LogsRequest,

@@ -14,7 +14,7 @@ use crate::output::text;
 /// Flags of `service rebalance`.
 #[derive(Debug, Args)]
 pub(crate) struct Rebalance {
-    /// Names or ids of services; the first 12 characters of an id are enough [default: all services]
+    /// Names or IDs of services; the first 12 characters of an ID are enough [default: all services]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Show what would move without moving it; exits with 11 if anything would

@@ -21,7 +21,7 @@ use crate::output::text;
 /// All groups of settings.
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Run as USER[:GROUP], by name or id. An empty value restores the image's user
+    /// Run as USER[:GROUP], by name or ID. An empty value restores the image's user
     #[arg(short, long)]
     user: Option<String>,
     /// Sandbox profile: 'baseline' lets root change file ownership and switch users, as the entrypoint
@@ -81,7 +81,7 @@ struct RolloutFlags {
     at_most_once: Option<bool>,
     /// Run the service as a job on a cron schedule: minute, hour, day, month, day of the week and a time
     /// zone, like '0 3 * * * Europe/Berlin'. 'service restart' triggers an extra run; '' removes the schedule
-    #[arg(long, value_name = "TIMES")]
+    #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
     /// Action when a run is due while the previous run is still in progress
     #[arg(long, value_name = "skip|wait|replace", value_parser = OVERLAP.parser())]
@@ -236,7 +236,7 @@ struct ResourceFlags {
     /// Limit the number of processes per task
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     limit_pids: Option<u32>,
-    /// A generic resource that each task needs, like gpu=1 or licence=1; a count of 0 removes it. A node's administrator declares how many it has
+    /// A generic resource that each task needs, like gpu=1 or license=1; a count of 0 removes it. A node's administrator declares how many it has
     #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource")]
     resource: Vec<GenericResource>,
     /// Priority, from -1000 to 1000 [default: 0]. If no node has capacity, tasks of services with a lower
@@ -335,7 +335,7 @@ impl HealthFlags {
 struct ProcessFlags {
     /// Override the image's entrypoint; the image's command is then ignored too. Repeat the flag to add
     /// leading arguments. An empty value only removes the image's entrypoint
-    #[arg(long, value_name = "WORD")]
+    #[arg(long, value_name = "ARG")]
     entrypoint: Vec<String>,
     /// Override the image's working directory
     #[arg(short, long, value_name = "DIR")]
@@ -352,7 +352,7 @@ struct ProcessFlags {
     /// Set a namespaced kernel parameter, like net.core.somaxconn=1024
     #[arg(long, value_name = "NAME=VALUE", value_parser = value::sysctl)]
     sysctl: Vec<Sysctl>,
-    /// Size of /dev/shm, like 256m; it counts towards the task's memory
+    /// Size of /dev/shm, like 256m; it counts toward the task's memory
     #[arg(long, value_name = "SIZE", value_parser = clap_parser(size))]
     shm_size: Option<u64>,
     /// Add a capability to the defaults of root in the 'baseline' sandbox, like NET_RAW

@@ -16,11 +16,13 @@ pub(super) type Command = Vec<String>;
 pub(super) type Ports = Vec<PublishedPort>;
 
 pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
-    let (service, count) = text.split_once('=').ok_or("write SERVICE=REPLICAS, like web=3")?;
+    let (service, count) = text
+        .split_once('=')
+        .ok_or("expected SERVICE=REPLICAS, like web=3")?;
     match count.parse::<u32>() {
         Ok(count) if count <= limits::MAX_REPLICAS && !service.is_empty() => Ok((service.to_owned(), count)),
         _ => Err(format!(
-            "write SERVICE=REPLICAS with at most {} replicas",
+            "expected SERVICE=REPLICAS with at most {} replicas",
             limits::MAX_REPLICAS
         )),
     }
@@ -42,10 +44,10 @@ pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
 /// Parses a command as in a Dockerfile: a list is executed directly, and a string by the image's shell.
 pub(super) fn health_command(text: &str) -> Result<Command, String> {
     if text.trim_start().starts_with('[') {
-        return serde_json::from_str(text).map_err(|_| "write a list like [\"/app\", \"check\"]".into());
+        return serde_json::from_str(text).map_err(|_| "expected a list like [\"/app\", \"check\"]".into());
     }
     match text.trim() {
-        "" => Err("name a command; --no-healthcheck turns the check off".into()),
+        "" => Err("expected a command; use --no-healthcheck to disable the check".into()),
         _ => Ok(shell_command(text)),
     }
 }
@@ -58,23 +60,23 @@ pub(super) fn health_http(text: &str) -> Result<HttpCheck, String> {
             port: port.into(),
             path: format!("/{path}"),
         }),
-        _ => Err("write a port and a path, like 8080/ready".into()),
+        _ => Err("expected a port and a path, like 8080/ready".into()),
     }
 }
 
 pub(super) fn resource(text: &str) -> Result<GenericResource, &'static str> {
     let (name, amount) = text.split_once('=').unwrap_or((text, "1"));
     let (name, amount) = (name.to_owned(), amount.parse().ok().filter(|_| !name.is_empty()));
-    let amount = amount.ok_or("write NAME=COUNT, like gpu=1")?;
+    let amount = amount.ok_or("expected NAME=COUNT, like gpu=1")?;
     Ok(GenericResource { name, amount })
 }
 
 pub(super) fn stop_signal(text: &str) -> Result<u32, &'static str> {
-    signal::number(text).ok_or("write a signal like SIGINT, or its number")
+    signal::number(text).ok_or("expected a signal like SIGINT, or its number")
 }
 
 pub(super) fn ulimit(text: &str) -> Result<Ulimit, &'static str> {
-    const HELP: &str = "write NAME=SOFT or NAME=SOFT:HARD, like nofile=1024:2048; -1 for no limit";
+    const HELP: &str = "expected NAME=SOFT or NAME=SOFT:HARD, like nofile=1024:2048; -1 for no limit";
     let number = |text: &str| match text {
         "-1" | "unlimited" => Ok(u64::MAX),
         number => number.parse().or(Err(HELP)),
@@ -89,7 +91,7 @@ pub(super) fn ulimit(text: &str) -> Result<Ulimit, &'static str> {
 }
 
 pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
-    let help = "write NAME=VALUE, like net.core.somaxconn=1024";
+    let help = "expected NAME=VALUE, like net.core.somaxconn=1024";
     let (name, value) = text.split_once('=').ok_or(help)?;
     let name = name.to_owned();
     let value = value.to_owned();
@@ -100,7 +102,7 @@ pub(super) fn capability(text: &str) -> Result<String, String> {
     let name = capability_name(text);
     match !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_') {
         true => Ok(name),
-        false => Err("write the name of a capability, like NET_RAW".into()),
+        false => Err("expected the name of a capability, like NET_RAW".into()),
     }
 }
 
@@ -111,7 +113,7 @@ pub(super) fn upstream(text: &str) -> Result<Upstream, String> {
     let mut parts = text.splitn(2, ':');
     let service = parts.next().unwrap_or_default();
     if let Some(port) = parts.next() {
-        let wrong = |_| format!("'{port}' is not a port; write SERVICE or SERVICE:PORT, like db:5432");
+        let wrong = |_| format!("'{port}' is not a port; expected SERVICE or SERVICE:PORT, like db:5432");
         call.port = port.parse::<NonZeroU16>().map_err(wrong)?.get().into();
     }
     call.service = member_name(service)?;
