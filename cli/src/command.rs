@@ -2,6 +2,8 @@
 
 pub mod complete;
 mod examples;
+#[cfg(test)]
+mod golden;
 
 use std::io::Write;
 use std::process::ExitCode;
