@@ -87,6 +87,12 @@ impl CommandOutput {
         self
     }
 
+    /// Asserts that the command-line parser rejected `argument`. Parser errors have exit code 2 and no error code.
+    pub fn assert_usage_error(self, argument: &str) -> Self {
+        assert_eq!(self.code, 2, "{}", self.describe());
+        self.assert_contains(argument)
+    }
+
     /// Asserts that standard output or standard error contains `text`.
     pub fn assert_contains(self, text: &str) -> Self {
         let everything = format!("{}{}", self.out, self.err);

@@ -173,5 +173,5 @@ fn every_manager_records_each_operation_once() {
     assert!(again["last"].as_u64() >= verified["last"].as_u64(), "{again}");
     cluster
         .run("audit --object colour/red")
-        .assert_contains("one of cluster");
+        .assert_usage_error("--object");
 }

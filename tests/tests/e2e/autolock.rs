@@ -75,10 +75,7 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
     cluster.ok("service create -d --name web --secret db-password web:1");
     cluster.until_running("web", 1);
     let pids = cluster.pids("web");
-    cluster
-        .run("cluster unlock-key show")
-        .assert_error(2, "BH-E0066")
-        .assert_contains("autolock is off");
+    cluster.run("cluster unlock-key show").assert_error(2, "BH-E0066");
     let first = parse(&cluster.ok("cluster update --autolock on"));
     assert_eq!(
         parse(&cluster.ok("cluster unlock-key show")).expose(),

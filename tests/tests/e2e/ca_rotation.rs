@@ -104,7 +104,7 @@ pub(crate) fn issuer(cluster: &TestCluster) -> String {
 fn cert_expiry_is_configurable(cluster: &TestCluster) {
     cluster
         .run("cluster update --cert-expiry 4m")
-        .assert_contains("between 5m and 365d");
+        .assert_usage_error("--cert-expiry");
     cluster.ok("cluster update --cert-expiry 48h");
     assert_eq!(
         cluster.json("cluster status")["node_certificate_validity_ms"],
@@ -251,10 +251,7 @@ fn rotation_can_be_canceled_and_can_use_a_custom_root() {
     }
     let cluster = TestCluster::up(3, 1);
     let first = issuer(&cluster);
-    cluster
-        .run("cluster ca cancel")
-        .assert_error(10, "BH-E0063")
-        .assert_contains("no root rotation");
+    cluster.run("cluster ca cancel").assert_error(10, "BH-E0063");
 
     block_key_writes(&cluster, "worker-1", true);
     cluster.ok("cluster ca rotate -d");

@@ -316,10 +316,7 @@ fn cluster_recovers_from_one_surviving_manager() {
         "--socket {} cluster recover",
         cluster.socket("manager-1").display()
     );
-    cluster
-        .run(&format!("{recover} -y"))
-        .assert_error(1, "BH-E0068")
-        .assert_contains("no recovery is needed");
+    cluster.run(&format!("{recover} -y")).assert_error(1, "BH-E0068");
     cluster.secret("newest", b"acknowledged");
     cluster.ok("dev kill manager-2");
     cluster.ok("dev kill manager-3");

@@ -69,8 +69,7 @@ fn bad_input(cluster: &TestCluster) {
         ("secret create x", "FILE"),
         ("imgae ls", "imgae"),
     ] {
-        let output = cluster.run(line).assert_contains(expected);
-        assert_eq!(output.code, 2, "{}", output.describe());
+        let output = cluster.run(line).assert_usage_error(expected);
         assert_eq!(output.out, "", "stdout is only for results");
     }
     // Flags can appear anywhere, and nothing after -- is parsed as a flag.

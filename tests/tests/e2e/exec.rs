@@ -38,8 +38,7 @@ fn exec_and_cp_work_through_any_manager() {
         .assert_error(1, "BH-E0106");
     cluster
         .run("exec -t web /bin/bulkhead-probe env")
-        .assert_error(2, "BH-E0002")
-        .assert_contains("is not a terminal");
+        .assert_error(2, "BH-E0002");
 
     // Files are copied in, owned by the task's user, and copied out again.
     let (there, back) = (

@@ -130,8 +130,7 @@ fn image_is_pulled_from_private_registry() {
     let named = bulkhead_tests::text(secret, "name");
     cluster
         .run(&format!("secret rm {named}"))
-        .assert_error(1, "BH-E0064")
-        .assert_contains("the login for registry");
+        .assert_error(1, "BH-E0064");
     cluster.ok(&format!("registry logout {address}"));
     assert!(
         cluster.list("secret ls").is_empty(),

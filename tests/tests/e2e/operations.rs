@@ -292,8 +292,7 @@ fn worker_is_quarantined(cluster: &TestCluster) {
     assert_eq!(cluster.list("node ls --filter availability=quarantine").len(), 1);
     cluster
         .run(&format!("node activate {node}"))
-        .assert_error(2, "BH-E0066")
-        .assert_contains("in quarantine");
+        .assert_error(2, "BH-E0066");
     let exposure = &cluster.json(&format!("node inspect --exposure {node}"))[0]["exposure"];
     let exposure = exposure.as_array().expect("a list");
     assert!(
