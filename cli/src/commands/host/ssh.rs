@@ -35,10 +35,10 @@ const INSTALL: &str = r#"file=$(mktemp) && trap 'rm -f "$file"' EXIT && cat >"$f
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  bulkhead node add root@server2 --package bulkhead_0.1.0_amd64.deb")]
 pub(crate) struct AddOptions {
-    /// The server, as ssh names it. A user other than root needs sudo without a password
+    /// SSH destination of the server. A user other than root needs passwordless sudo
     #[arg(value_name = "[USER@]HOST", value_parser = destination)]
     destination: String,
-    /// manager (which also runs tasks) or worker
+    /// Role of the new node: manager (which also runs tasks) or worker
     #[arg(long, default_value = "manager", value_parser = join_token::parse_node_role)]
     role: Role,
     /// Debian package to install on the server first
