@@ -242,9 +242,9 @@ mod tests {
         assert_eq!(shell_exit_code(&end(Some(0), None, ""), "x"), Ok(0));
         assert_eq!(shell_exit_code(&end(Some(7), None, ""), "x"), Ok(7));
         assert_eq!(shell_exit_code(&end(None, Some(15), ""), "x"), Ok(143));
-        let refusal = shell_exit_code(&end(None, None, "no such file"), "x").expect_err("it never ran");
+        let error = shell_exit_code(&end(None, None, "no such file"), "x").expect_err("it never ran");
         assert_eq!(
-            (refusal.code(), refusal.reason()),
+            (error.code(), error.reason()),
             (Code::NotExecuted, "no such file")
         );
         assert!(shell_exit_code(&end(None, None, ""), "x").is_err());

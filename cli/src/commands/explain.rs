@@ -72,9 +72,9 @@ pub(crate) fn format_node_table(response: &ExplainResponse) -> String {
         if node.failures.is_empty() {
             add([&node.node_name, "-", "fits", ""]);
         }
-        for (at, refusal) in node.failures.iter().enumerate() {
+        for (at, failure) in node.failures.iter().enumerate() {
             let name = if at == 0 { &node.node_name } else { "" };
-            add([name, &refusal.filter, &refusal.reason, &refusal.fix]);
+            add([name, &failure.filter, &failure.reason, &failure.fix]);
         }
     }
     if rows.is_empty() {
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn every_filter_reason_of_every_node_is_shown() {
-        let refusal = |filter: &str, reason: &str| Filtered {
+        let failure = |filter: &str, reason: &str| Filtered {
             filter: filter.into(),
             reason: reason.into(),
             fix: "ask for less".into(),
@@ -122,8 +122,8 @@ mod tests {
                 NodeVerdict {
                     node_name: "worker-1".into(),
                     failures: vec![
-                        refusal("memory", "900 GiB of 2 GiB"),
-                        refusal("ready", "it is down"),
+                        failure("memory", "900 GiB of 2 GiB"),
+                        failure("ready", "it is down"),
                     ],
                     ..Default::default()
                 },

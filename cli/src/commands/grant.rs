@@ -85,7 +85,7 @@ pub(crate) struct Create {
 fn lifetime(text: &str) -> Result<Duration, String> {
     match quantity::duration(text) {
         Ok(Duration::ZERO) => Err("a grant needs a duration greater than zero".into()),
-        read => read.map_err(|refusal| refusal.one_line()),
+        read => read.map_err(|error| error.one_line()),
     }
 }
 

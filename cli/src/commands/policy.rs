@@ -583,18 +583,15 @@ mod tests {
     #[test]
     fn all_validation_errors_are_reported_together() {
         let text = SLIDE.replace("GET", "get").replace("/user/.*", "/user/(");
-        let refusal = parse("policy.json", &text).expect_err("two mistakes").to_string();
+        let error = parse("policy.json", &text).expect_err("two mistakes").to_string();
         assert!(
-            refusal.contains("permission 1: 'get'") && refusal.contains("permission 3:"),
-            "{refusal}"
+            error.contains("permission 1: 'get'") && error.contains("permission 3:"),
+            "{error}"
         );
-        let refusal = parse("policy.json", r#"[{"allow": []}]"#)
+        let error = parse("policy.json", r#"[{"allow": []}]"#)
             .expect_err("a mistake")
             .to_string();
-        assert!(
-            refusal.contains("missing field `permission` at line 1"),
-            "{refusal}"
-        );
+        assert!(error.contains("missing field `permission` at line 1"), "{error}");
     }
 
     #[test]

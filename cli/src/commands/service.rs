@@ -312,7 +312,7 @@ pub(crate) async fn apply(
             version: service.meta.as_ref().map_or(0, |m| m.version),
         };
         match connection.change(&place, request, Control::update_service).await {
-            Err(refusal) if refusal.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
+            Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
             response => return response.map(|_| spec),
         }
     }

@@ -149,7 +149,7 @@ async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Resu
     }
     let mut connection = app.connect()?;
     match create(&mut connection, create_request(volume.clone(), node)).await {
-        Err(refusal) if refusal.code() != Code::NameTaken => return Err(refusal),
+        Err(error) if error.code() != Code::NameTaken => return Err(error),
         _ => {}
     }
     let start = copy::start(String::new(), volume, Way::All(true));

@@ -92,7 +92,7 @@ pub(super) async fn demote(
         let help = "the demotion continues: 'bulkhead node ls' shows its role";
         let demoted = wait_for_role_change(app, &mut connection, &id, demotion_step);
         match wait::with_timeout(waiting.patience, "node demote", help, demoted).await {
-            Err(refusal) if refusal.code() == Code::NotFound => app.info(
+            Err(error) if error.code() == Code::NotFound => app.info(
                 "the host did not complete the demotion, so the cluster removed it and no longer accepts \
                  it; until the host is wiped it still has the manager's data. It can rejoin with a standby \
                  join token",

@@ -86,7 +86,7 @@ pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
 
 fn path(text: &str) -> Result<String, String> {
     let help = "expected an absolute path, like /etc/app.conf";
-    validate_mount_path("target", text, help).map_err(|refusal| refusal.one_line())
+    validate_mount_path("target", text, help).map_err(|error| error.one_line())
 }
 
 fn owner(file_owner: FileOwner) -> Value {
