@@ -32,9 +32,9 @@ pub(crate) use verifier::verifying_servers;
 pub const ALPN_H2: &[u8] = b"h2";
 /// HTTP/2 for clients that may know only an old root: joining and re-enrolling nodes. After a rotation, the
 /// cross-certificate from the previous root is presented only here, not on ordinary connections.
-pub const ALPN_ENROL: &[u8] = b"bulkhead-enroll";
-/// Like [`ALPN_ENROL`], for clients that pin manager keys. Managers also present their key rollover notes.
-pub const ALPN_KNOWN: &[u8] = b"bulkhead-known";
+pub const ALPN_ENROLL: &[u8] = b"bulkhead-enroll";
+/// Like [`ALPN_ENROLL`], for clients that pin manager keys. Managers also present their key rollover notes.
+pub const ALPN_PINNED: &[u8] = b"bulkhead-pinned";
 
 /// Returns the key and the certificates to present for `protocol`.
 pub fn presented(credentials: &Credentials, protocol: &[u8]) -> Arc<CertifiedKey> {

@@ -284,7 +284,7 @@ fn to_node_key(order: &CertificateTemplate, der: Vec<u8>) -> Result<NodeKey, CaE
 pub(crate) fn signing_error_status(what: &'static str, error: &CaError) -> Status {
     match error {
         CaError::Signer { source, .. } => error_status(
-            Code::SignerFails,
+            Code::SignerFailed,
             tonic::Code::Unavailable,
             format_error_chain(error),
             source.hint(),

@@ -236,7 +236,7 @@ impl From<BlobError> for Status {
                 "reduce the size of the layer, or split it",
             ),
             BlobError::Corrupt(_) => (
-                Code::DamagedBlob,
+                Code::CorruptBlob,
                 Grpc::DataLoss,
                 "send the image again; if the error persists, its source is corrupt",
             ),

@@ -260,7 +260,7 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
     assert_eq!(
         (
             status.members.iter().filter(|member| member.voter).count(),
-            status.can_lose
+            status.failure_tolerance
         ),
         (3, 1)
     );

@@ -107,11 +107,11 @@ codes! {
     /// A file could not be written.
     Unwritable = "BH-E0011", Failed, "cannot write";
     /// `image pack` accepts only static binaries.
-    NotStaticProgram = "BH-E0020", Failed, "not a static binary";
+    NotStaticBinary = "BH-E0020", Failed, "not a static binary";
     /// The archive or directory is not an OCI layout.
     NotOciLayout = "BH-E0021", Failed, "not an OCI image layout";
     /// The content does not match its digest or size.
-    DamagedBlob = "BH-E0022", Failed, "content does not match its descriptor";
+    CorruptBlob = "BH-E0022", Failed, "content does not match its descriptor";
     /// An image that this cluster cannot run.
     UnsupportedImage = "BH-E0023", Failed, "image not supported";
     /// The layout has several images and none was selected.
@@ -165,13 +165,13 @@ codes! {
     /// The requested changes have been compacted.
     Compacted = "BH-E0069", Failed, "history is no longer kept";
     /// An external registry did not return the image.
-    RegistryFails = "BH-E0070", Failed, "registry request failed";
+    RegistryFailed = "BH-E0070", Failed, "registry request failed";
     /// The registry requires credentials, or rejected them.
     RegistryLogin = "BH-E0071", Denied, "registry login required";
     /// The join token is malformed or mistyped.
     BadJoinToken = "BH-E0080", Denied, "malformed join token";
     /// The join token is unknown, or its secret is wrong.
-    JoinTokenRefused = "BH-E0081", Denied, "join token rejected";
+    JoinTokenRejected = "BH-E0081", Denied, "join token rejected";
     /// The join token has expired.
     JoinTokenExpired = "BH-E0082", Denied, "join token expired";
     /// The join token has no uses left.
@@ -195,19 +195,19 @@ codes! {
     /// An imported root or its key is not usable as the cluster's root.
     BadRoot = "BH-E0092", Failed, "root certificate rejected";
     /// The root that the join token refers to has been retired.
-    JoinTokenOld = "BH-E0093", Denied, "join token predates the current root";
+    JoinTokenOutdated = "BH-E0093", Denied, "join token predates the current root";
     /// The join token is for another node name, or that name is taken.
     JoinTokenName = "BH-E0094", Denied, "join token for another name";
     /// An operator rejected the join.
     JoinRejected = "BH-E0095", Denied, "join rejected by an operator";
     /// The external signer failed, or returned a certificate other than the requested one.
-    SignerFails = "BH-E0096", Failed, "external signer failed";
+    SignerFailed = "BH-E0096", Failed, "external signer failed";
     /// A newer key of this node is in use, so the holder of this key is a clone.
     SupersededKey = "BH-E0097", Denied, "superseded key";
     /// The file is not a backup, or has an unsupported version.
     NotBackup = "BH-E0110", Failed, "not a backup";
     /// The backup is truncated, modified or incomplete.
-    DamagedBackup = "BH-E0111", Failed, "corrupt backup";
+    CorruptBackup = "BH-E0111", Failed, "corrupt backup";
     /// The backup is encrypted to a different key.
     WrongRecoveryKey = "BH-E0112", Denied, "wrong recovery key";
     /// The cluster has no recovery key, so a backup could not be decrypted.
@@ -223,7 +223,7 @@ codes! {
     /// The operator stopped waiting.
     Interrupted = "BH-E0103", Interrupted, "interrupted";
     /// A replica keeps exiting.
-    DoesNotStay = "BH-E0105", NotConverged, "tasks keep exiting";
+    CrashLoop = "BH-E0105", NotConverged, "tasks keep exiting";
     /// The selected task is not running.
     NotRunning = "BH-E0106", Failed, "not running";
     /// A command could not be executed in a task.
@@ -239,7 +239,7 @@ codes! {
     /// A process of the local cluster failed.
     DevFailed = "BH-E0123", Failed, "the local cluster failed";
     /// A check of `doctor` failed, or a systemd unit did not start.
-    HostUnfit = "BH-E0124", Failed, "host check failed";
+    HostCheckFailed = "BH-E0124", Failed, "host check failed";
     /// `ssh`, or the command that it ran on a server, failed.
     RemoteFailed = "BH-E0125", Failed, "remote command failed";
     /// A destructive operation needs confirmation.

@@ -10,13 +10,14 @@ use data_encoding::{Encoding, HEXLOWER, Specification};
 use sha2::{Digest as _, Sha256};
 use std::sync::LazyLock;
 
-use crate::selector::SHORT_ID_CHARS;
 use crate::wire;
 
 /// Bytes of an object id.
 pub const ID_BYTES: usize = 16;
 /// Characters of an object id as text.
 pub const ID_CHARS: usize = 26;
+/// The length of the short ids in tables, and the minimum length of an id prefix for kinds that have names.
+pub const SHORT_ID_CHARS: usize = 12;
 
 static BASE32_LOWER: LazyLock<Encoding> = LazyLock::new(|| {
     let mut spec = Specification::new();

@@ -5,7 +5,7 @@
 pub mod audit;
 pub mod code;
 pub mod constraint;
-mod digest_of_state;
+mod state_digest;
 pub mod egress;
 pub mod grant;
 pub mod ids;
@@ -26,7 +26,7 @@ pub mod timeouts;
 pub mod wire;
 
 pub use code::{CODE_KEY, Code, Exit, HINT_KEY};
-pub use digest_of_state::StateDigest;
+pub use state_digest::StateDigest;
 pub use ids::{
     ClusterId, Digest, ImageId, JoinTokenId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId,
     TaskId, VolumeId,

@@ -1,7 +1,7 @@
 //! Mutants: bugs that can be enabled one at a time to test the tests. A test campaign that misses them proves
 //! nothing.
 //!
-//! They are compiled in only with the `injected` feature, which is forbidden in release builds.
+//! They are compiled in only with the `mutants` feature, which is forbidden in release builds.
 
 #[cfg(all(feature = "mutants", not(debug_assertions)))]
 compile_error!("the feature `mutants` injects bugs on purpose and is only for debug builds");
@@ -16,9 +16,9 @@ pub enum Part {
     /// Scheduling and dispatching of tasks.
     Tasks,
     /// A manager's defenses against remote attackers.
-    Doors,
+    Defenses,
     /// Traffic between tasks.
-    Calls,
+    Traffic,
 }
 
 macro_rules! bugs {
@@ -69,7 +69,7 @@ bugs! {
         /// which Jepsen reported.
         ReadsWithoutQuorum,
         /// A read uses a stale read index.
-        ReadsTooOld,
+        UsesStaleReadIndex,
         /// A version in a precondition is not compared.
         IgnoresPrecondition,
         /// A retried request is applied twice: as jetcd#1444, after a Jepsen report.
@@ -79,9 +79,9 @@ bugs! {
         /// An entry is skipped now and then.
         SkipsEntry,
         /// A successful write is reported as rejected.
-        CallsMadeRefused,
+        ReportsSuccessAsRejected,
         /// A write with an unknown outcome is reported as successful.
-        CallsUnknownMade,
+        ReportsUnknownAsSuccess,
         /// A machine that lost its disk rejoins as the same member with an empty log: as rethinkdb#5289. In
         /// store-only simulations, the simulation assigns the ids instead of the state machine.
         ReusesMemberId,
@@ -99,11 +99,11 @@ bugs! {
         /// etcd#13766.
         SavesOldState,
         /// After a restart, the whole log is treated as committed: as goraft#69.
-        TakesLogForCommitted,
+        TreatsLogAsCommitted,
         /// A voter does not compare the candidate's log with its own: as jgroups-raft#14.
         VotesForStaleLog,
         /// A candidate counts every response as a granted vote: as jgroups-raft#65.
-        CountsRefusedVotes,
+        CountsDeniedVotes,
         /// A follower serves a read from its local state.
         ReadsAtFollower,
         /// A read does not wait for the read index to be applied.
@@ -112,11 +112,11 @@ bugs! {
         /// redisraft#316.
         LeadsBeforeApplied,
         /// A rejected write is reported as successful.
-        CallsRefusedMade,
+        ReportsRejectedAsSuccess,
         /// A write with an unknown outcome is reported as rejected.
-        CallsUnknownRefused,
+        ReportsUnknownAsRejected,
         /// The response to a write has the index of the previous entry.
-        AnswersEarlierIndex,
+        ReturnsPreviousIndex,
         /// An updated object keeps its previous version number.
         KeepsVersion,
         /// A frame of the log is marked as acknowledged before it is written.
@@ -124,7 +124,7 @@ bugs! {
         /// The directory is not flushed after a log segment is renamed: as etcd#6368.
         SkipsSegmentDirectoryFlush,
         /// A torn write at the end of the log is treated as corruption: as etcd#5230.
-        CallsTornTailDamage,
+        TreatsTornWriteAsCorruption,
         /// A watcher that fell too far behind is not notified: as etcd#17529.
         WatchLosesEvent,
         /// A watch that starts just before the retained history misses the first change: as etcd#18089.
@@ -136,57 +136,57 @@ bugs! {
         /// A voter is removed before its replacement becomes a voter.
         RemovesBeforeAdding,
         /// A term from another member is accepted however high it is.
-        BelievesAnyTerm,
+        AcceptsAnyTerm,
         /// An append response is accepted without validation.
-        BelievesAnyAnswer,
+        AcceptsAnyAppendResponse,
         /// The leader named in a response is accepted, even for a term without an election.
-        BelievesWhoLeads,
+        AcceptsAnyLeader,
     }
     Rotation {
         /// A root rotation does not wait for any node.
-        RotationWaitsForNobody,
+        RotationSkipsWaiting,
         /// A rotation continues at its deadline even without a majority of the managers.
         RotationNeedsNoMajority,
         /// A rotation waits forever for an unresponsive node: as moby#45027.
         RotationHasNoDeadline,
         /// After a rotation, no cross-certificate links the old root to the new one.
-        RotationForgetsFormerRoot,
+        RotationDropsPreviousRoot,
         /// A rotation completes with the old root's key.
         RotationKeepsOldKey,
         /// Nodes are not told to trust the new root before it signs.
-        RotationTellsNobody,
+        RotationSkipsBundleUpdate,
         /// A certificate is issued without the cross-certificate from the old root.
         CertificateWithoutCross,
         /// Managers do not accept a previous root from each other.
-        ForgetsFormerRoot,
+        RejectsPreviousRoot,
     }
     Tasks {
         /// A worker's reports are acknowledged and not committed.
         AcknowledgesLostReports,
         /// The scheduler cache misses node changes.
-        BoardMissesNodes,
+        CacheMissesNodeChanges,
         /// A terminated task's reservation is released twice.
-        GivesRoomBackTwice,
+        ReleasesReservationTwice,
         /// Tasks are placed using the spec of the previous task.
-        PlacesAllAlike,
+        SchedulesWithPreviousSpec,
     }
-    Doors {
+    Defenses {
         /// Any manager certificate is accepted for Raft, without a membership check.
-        HearsAnyManager,
+        SkipsRaftMembershipCheck,
         /// Two processes with the same worker key both receive its tasks.
         ServesCopiedKeys,
         /// Log lines are attributed to whichever task they name.
-        TakesForeignLines,
+        AcceptsForeignLogLines,
         /// A worker's reports are not rate-limited.
-        SlowsNobody,
+        SkipsReportRateLimit,
     }
-    Calls {
+    Traffic {
         /// A task accepts any client with a task certificate, regardless of its service's allowed clients.
-        AsksNoPolicy,
+        SkipsInboundPolicy,
         /// A Workload API certificate is accepted as the task's own certificate.
-        TakesProgramsForTasks,
+        AcceptsWorkloadCertificateAsTask,
         /// A node is not told when a service's endpoints change.
-        KeepsOldReplicas,
+        KeepsStaleEndpoints,
     }
 }
 
@@ -205,7 +205,7 @@ static MUTANT: std::sync::LazyLock<std::sync::atomic::AtomicU8> = std::sync::Laz
 
 /// Enables `bug` in this process and disables any other. `None` disables all mutants.
 #[cfg(feature = "mutants")]
-pub fn plant(bug: Option<Bug>) {
+pub fn inject(bug: Option<Bug>) {
     MUTANT.store(
         bug.map_or(NONE, |bug| bug as u8),
         std::sync::atomic::Ordering::Relaxed,

@@ -12,12 +12,11 @@
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 
+pub use crate::ids::SHORT_ID_CHARS;
 use crate::ids::{ID_BYTES, ID_CHARS, base32_lower};
 use crate::limits::MAX_NAME_CHARS;
 use crate::text::quoted;
 
-/// The length of the short ids in tables, and the minimum length of an id prefix for kinds that have names.
-pub const SHORT_ID_CHARS: usize = 12;
 
 /// A user's reference to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

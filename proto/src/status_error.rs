@@ -35,7 +35,7 @@ impl Code {
             Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
             Code::Denied | Code::UnknownCaller | Code::CertificateTime => tonic::Code::PermissionDenied,
             Code::NoQuorum | Code::OutcomeUnknown | Code::NotReady => tonic::Code::Unavailable,
-            Code::Unreachable | Code::SignerFails => tonic::Code::Unavailable,
+            Code::Unreachable | Code::SignerFailed => tonic::Code::Unavailable,
             Code::Busy | Code::StorageFull => tonic::Code::ResourceExhausted,
             Code::NotFound => tonic::Code::NotFound,
             Code::NameTaken => tonic::Code::AlreadyExists,

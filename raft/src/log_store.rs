@@ -301,7 +301,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let now = self.checkpoint();
-        Ok(match is_injected(Bug::TakesLogForCommitted) {
+        Ok(match is_injected(Bug::TreatsLogAsCommitted) {
             true => now.last,
             false => now.committed,
         })

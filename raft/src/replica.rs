@@ -332,10 +332,10 @@ impl Replica {
         let error = match timeout(PROPOSAL_TIMEOUT, write).await {
             Ok(Ok(written)) => {
                 let mut outcome = written.data.0;
-                if is_injected(Bug::CallsMadeRefused) && outcome.index.is_multiple_of(61) {
+                if is_injected(Bug::ReportsSuccessAsRejected) && outcome.index.is_multiple_of(61) {
                     return Err(ProposeError::Busy);
                 }
-                if is_injected(Bug::AnswersEarlierIndex) {
+                if is_injected(Bug::ReturnsPreviousIndex) {
                     outcome.index = outcome.index.saturating_sub(1);
                 }
                 return Ok(outcome);
@@ -347,11 +347,11 @@ impl Replica {
             Ok(Err(RaftError::Fatal(_))) => ProposeError::Stopped,
         };
         match error {
-            ProposeError::Unknown if is_injected(Bug::CallsUnknownMade) => Ok(Outcome {
+            ProposeError::Unknown if is_injected(Bug::ReportsUnknownAsSuccess) => Ok(Outcome {
                 index: self.index(),
                 rejection: None,
             }),
-            _ if is_injected(Bug::CallsUnknownRefused) => Err(ProposeError::Busy),
+            _ if is_injected(Bug::ReportsUnknownAsRejected) => Err(ProposeError::Busy),
             error => Err(error),
         }
     }
@@ -380,7 +380,7 @@ impl Replica {
         let request = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
         let response = timeout(self.freshness(), request).await;
         match response.map_err(|_| ReadError::NoQuorum)? {
-            Ok((read, _)) if is_injected(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
+            Ok((read, _)) if is_injected(Bug::UsesStaleReadIndex) => Ok(read.index().saturating_sub(3)),
             Ok((read, _)) => Ok(read.index()),
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
             Err(RaftError::APIError(_)) if is_injected(Bug::ReadsAtFollower) => Ok(self.index()),

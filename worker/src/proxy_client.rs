@@ -10,7 +10,7 @@ use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::discovery_client::DiscoveryClient;
-use bulkhead_proto::wire::discovery_response::Answer;
+use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::to_proxy::Message as To;
@@ -100,12 +100,12 @@ async fn serve_proxy(
             changed = carried.changed() => {
                 changed.map_err(io::Error::other)?;
                 let carried = carried.borrow_and_update().clone();
-                (0, To::Carried(carried.as_deref().cloned().unwrap_or_default()))
+                (0, To::Config(carried.as_deref().cloned().unwrap_or_default()))
             }
-            Some(answer) = pending.join_next() => answer.map_err(io::Error::other)?,
+            Some(response) = pending.join_next() => response.map_err(io::Error::other)?,
             Some(counts) = counts.recv() => {
                 counting.push_back(counts);
-                (0, To::Count(StatsRequest {}))
+                (0, To::GetStats(StatsRequest {}))
             }
             received = link.recv() => {
                 let FromProxy { number, message } = received?;
@@ -116,19 +116,19 @@ async fn serve_proxy(
                         port_errors.send_replace(ports.collect());
                     }
                     // The proxy responds to statistics requests in order.
-                    From::Counted(counted) => {
+                    From::Stats(counted) => {
                         let counts: StatsReply = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
                         let _ = counts.send(counted.stats); // the requester may be gone
                     }
-                    request @ (From::Certify(_) | From::Look(_)) => {
+                    request @ (From::Certify(_) | From::Discovery(_)) => {
                         let connected = member.connected.borrow().clone();
                         let is_full = pending.len() >= MAX_PENDING_REQUESTS;
                         pending.spawn(async move {
-                            let answer = match is_full {
+                            let response = match is_full {
                                 true => To::Failure("too many concurrent requests to the managers; try again later".into()),
                                 false => forward_to_manager(connected, request).await,
                             };
-                            (number, answer)
+                            (number, response)
                         });
                     }
                 }
@@ -154,28 +154,28 @@ fn membership(member: &Member) -> Membership {
 
 /// Forwards a certificate or discovery request to the manager of this node's session.
 async fn forward_to_manager(connected: Option<ManagerConnection>, message: From) -> To {
-    let answer = async {
+    let response = async {
         let none = || Status::unavailable("this node has no session with a manager");
         let channel = connected.ok_or_else(none)?.channel;
         let request = match message {
             From::Certify(request) => {
-                let answer = DispatcherClient::new(channel).certify_tasks(request).await?;
-                return Ok(To::Certified(answer.into_inner()));
+                let response = DispatcherClient::new(channel).certify_tasks(request).await?;
+                return Ok(To::Certified(response.into_inner()));
             }
-            From::Look(request) => request,
-            From::Unopened(_) | From::Counted(_) => {
+            From::Discovery(request) => request,
+            From::Unopened(_) | From::Stats(_) => {
                 return Err(Status::internal("not a request"));
             }
         };
         let mut client = DiscoveryClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
-        let answer = Some(match request.kind() {
-            Kind::Cluster => Answer::Status(client.status(request).await?.into_inner()),
-            _ => Answer::List(client.list(request).await?.into_inner()),
+        let payload = Some(match request.kind() {
+            Kind::Cluster => Payload::Status(client.status(request).await?.into_inner()),
+            _ => Payload::List(client.list(request).await?.into_inner()),
         });
-        Ok(To::Seen(DiscoveryResponse { answer }))
+        Ok(To::Discovery(DiscoveryResponse { payload }))
     };
-    match timeout(RESPONSE_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => answer,
+    match timeout(RESPONSE_TIMEOUT, response).await {
+        Ok(Ok(response)) => response,
         Ok(Err(status)) => To::Failure(status.message().to_owned()),
         Err(_elapsed) => To::Failure("the request to the manager timed out".into()),
     }

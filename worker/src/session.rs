@@ -317,7 +317,7 @@ impl Session {
                     let now = self.clock.now_ms();
                     // If the queue is full, the stream has stalled and the heartbeat timeout will close the
                     // session.
-                    let _ = up.try_send(message(Up::Alive(wire::Heartbeat { now })));
+                    let _ = up.try_send(message(Up::Heartbeat(wire::Heartbeat { now })));
                 }
                 _ = stream.rekeyed.changed() => return Err(SessionError::Rekeyed),
                 true = host_shutdown(&mut self.agent_summary), if !stream.announced_shutdown => return Err(SessionError::HostShutdown),
@@ -336,7 +336,7 @@ impl Session {
                     last_received = Instant::now();
                     let down = down.map_err(Box::new)?.ok_or(SessionError::Closed)?;
                     match down.message {
-                        Some(Down::Beat(beat)) => {
+                        Some(Down::Heartbeat(beat)) => {
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }

@@ -79,7 +79,7 @@ async fn run_session(
             biased;
             received = down.message() => received.map_err(closed)?.context(STOPPED_MESSAGE)?,
             _ = heartbeat.tick() => {
-                send(Up::Alive(Heartbeat { now: clock.now_ms() })).await?;
+                send(Up::Heartbeat(Heartbeat { now: clock.now_ms() })).await?;
                 continue;
             }
         };
@@ -100,7 +100,7 @@ async fn run_session(
             }
             Some(Down::Logs(request)) => drop(tokio::spawn(reject_logs(request.stream, client.clone()))),
             Some(Down::Exec(request)) => drop(tokio::spawn(reject_exec(request.stream, client.clone()))),
-            Some(Down::StatusAck(_) | Down::Beat(_) | Down::Published(_)) | None => {}
+            Some(Down::StatusAck(_) | Down::Heartbeat(_) | Down::Published(_)) | None => {}
         }
     }
 }

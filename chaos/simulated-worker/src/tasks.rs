@@ -41,7 +41,7 @@ pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64)
         }));
     }
     if !assignments.drop.is_empty() {
-        messages.push(Up::VolumesGone(VolumesRemoved {
+        messages.push(Up::VolumesRemoved(VolumesRemoved {
             volumes: assignments.drop,
         }));
     }

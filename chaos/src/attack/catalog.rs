@@ -217,7 +217,7 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         name: "wrong-tokens",
         attack: "guesses join tokens from a shared address to lock out other nodes",
         capabilities: NOTHING,
-        expected: Coded(Code::JoinTokenRefused),
+        expected: Coded(Code::JoinTokenRejected),
         slow: false,
         run: |ground| unauthenticated::wrong_join_tokens(ground).boxed_local(),
     },

@@ -69,7 +69,7 @@ impl Session {
         let message = message
             .map_err(|_| Rejection::TimedOut)??
             .ok_or(Rejection::Closed)?;
-        self.send(Up::Alive(Heartbeat { now: now_ms() })).await?;
+        self.send(Up::Heartbeat(Heartbeat { now: now_ms() })).await?;
         message.message.ok_or(Rejection::Closed)
     }
 
@@ -95,13 +95,13 @@ impl Session {
     pub(super) async fn certify(
         &mut self,
         task_id: Vec<u8>,
-        program: bool,
+        for_application: bool,
         key: &Key,
     ) -> Result<(Vec<u8>, Vec<Vec<u8>>), Rejection> {
         let task = TaskKey {
             task_id,
             public_key: key.public(),
-            program,
+            for_application,
         };
         let request = CertifyTasksRequest { tasks: vec![task] };
         let mut response = self.client.certify_tasks(request).await?.into_inner();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use bulkhead_proto::mutants::{Bug, Part, VARIABLE, plant};
+use bulkhead_proto::mutants::{Bug, Part, VARIABLE, inject};
 
 use super::jobs;
 use super::sim::shrink_failure;
@@ -39,17 +39,17 @@ const SERVICES_CALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/serv
 
 fn detector_for(bug: Bug) -> Detector {
     match bug {
-        Bug::HearsAnyManager => Detector::Campaign(&["attack", "--only", "forged-manager-leads"]),
+        Bug::SkipsRaftMembershipCheck => Detector::Campaign(&["attack", "--only", "forged-manager-leads"]),
         Bug::ServesCopiedKeys => Detector::Campaign(&["attack", "--only", "copied-worker"]),
-        Bug::TakesForeignLines => Detector::Campaign(&["attack", "--only", "foreign-log"]),
-        Bug::SlowsNobody => Detector::Campaign(&["attack", "--only", "flood-of-reports"]),
-        Bug::AsksNoPolicy => Detector::Campaign(&["attack", "--only", "uninvited-task"]),
-        Bug::TakesProgramsForTasks => Detector::Campaign(&["attack", "--only", "program-calls"]),
-        Bug::KeepsOldReplicas => Detector::Campaign(&["run", SERVICES_CALL]),
+        Bug::AcceptsForeignLogLines => Detector::Campaign(&["attack", "--only", "foreign-log"]),
+        Bug::SkipsReportRateLimit => Detector::Campaign(&["attack", "--only", "flood-of-reports"]),
+        Bug::SkipsInboundPolicy => Detector::Campaign(&["attack", "--only", "uninvited-task"]),
+        Bug::AcceptsWorkloadCertificateAsTask => Detector::Campaign(&["attack", "--only", "program-calls"]),
+        Bug::KeepsStaleEndpoints => Detector::Campaign(&["run", SERVICES_CALL]),
         _ => match bug.part() {
             Part::Rotation => Detector::Tests,
             Part::Tasks => Detector::Seeds(Level::Wire),
-            Part::Store | Part::Doors | Part::Calls => Detector::Seeds(Level::Core),
+            Part::Store | Part::Defenses | Part::Traffic => Detector::Seeds(Level::Core),
         },
     }
 }
@@ -120,9 +120,9 @@ impl Mutants {
             let verdict = if found { "found" } else { "NOT FOUND" };
             writeln!(out, "{name:<28} {verdict} by {by}")?;
             if let Some(plan) = shown {
-                plant(Some(*bug));
+                inject(Some(*bug));
                 shrink_failure(plan, out)?;
-                plant(None);
+                inject(None);
             }
         }
         taken.sort_unstable();
@@ -142,7 +142,7 @@ impl Mutants {
 
     /// Returns the first seed that detects `bug`, and the violated invariant.
     fn first_failing_seed(&self, bug: Bug, level: Level) -> Option<(u64, &'static str)> {
-        plant(Some(bug));
+        inject(Some(bug));
         let mut first: Option<(u64, &'static str)> = None;
         let run = |seed| plan(level, seed).run();
         sweep(0..self.seeds, jobs(None), run, |report| {
@@ -153,7 +153,7 @@ impl Mutants {
             first = first.into_iter().chain(found).min();
             found.is_none()
         });
-        plant(None);
+        inject(None);
         first
     }
 }

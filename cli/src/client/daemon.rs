@@ -137,12 +137,12 @@ impl Daemon {
             .args([verb, "--now", "--quiet", &unit])
             .output()
             .await;
-        let output = output.or_cli_error(Code::HostUnfit, "systemctl", &help)?;
+        let output = output.or_cli_error(Code::HostCheckFailed, "systemctl", &help)?;
         if output.status.success() {
             return Ok(());
         }
         let reason = String::from_utf8_lossy(&output.stderr);
-        Err(CliError::new(Code::HostUnfit, unit, reason.trim(), help))
+        Err(CliError::new(Code::HostCheckFailed, unit, reason.trim(), help))
     }
 }
 

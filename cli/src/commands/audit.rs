@@ -149,7 +149,7 @@ fn detail(record: &AuditRecord) -> String {
     let related = related.map(|object| format_object(object, &record.related_name, Role::Unspecified));
     let related = related.map(|related| match record.action() {
         AuditAction::Join => format!("by {related}"),
-        AuditAction::Refuse => format!("claims to be {related}"),
+        AuditAction::Deny => format!("claims to be {related}"),
         AuditAction::Unlock => format!("of {related}"),
         _ => format!("to {related}"),
     });
@@ -239,7 +239,7 @@ mod tests {
 
     fn denial() -> AuditRecord {
         AuditRecord {
-            action: AuditAction::Refuse.into(),
+            action: AuditAction::Deny.into(),
             actor: "anonymous".into(),
             address: "10.0.0.9".into(),
             related: reference(Kind::Node, 2),

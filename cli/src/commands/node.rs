@@ -444,7 +444,7 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         .map(|machine| row(app, machine, &status))
         .collect();
     let waiting = join_tokens.iter().filter(|token| token.expires_at > now);
-    let waiting = waiting.flat_map(|join_token| join_token.waiting.iter().map(move |who| (join_token, who)));
+    let waiting = waiting.flat_map(|join_token| join_token.pending_joins.iter().map(move |who| (join_token, who)));
     rows.extend(
         waiting
             .clone()
@@ -468,7 +468,7 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         }
         for (_, who) in waiting {
             let name = &who.name;
-            let from = or_unknown(&who.seen);
+            let from = or_unknown(&who.source_address);
             let key = text::hex(&who.key_id);
             app.info(&format!(
                 "{name} is waiting for 'bulkhead node approve {name}' or 'node reject {name}': from \
@@ -520,7 +520,7 @@ pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, 
 
 /// Returns the warning for a node whose key has been cloned.
 fn clone_warning(node: &Node) -> Option<String> {
-    let clone = node.clone_seen.as_ref()?;
+    let clone = node.clone_alarm.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));
     let at = text::date(clone.at);
     let next = match node.quarantined_at {
@@ -545,7 +545,7 @@ fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::Pendi
         "name": pending.name,
         "role": text::role(join_token.role()),
         "state": "waiting",
-        "address": pending.seen,
+        "address": pending.source_address,
         "advertised": pending.address,
         "key_id": text::hex(&pending.key_id),
         "token": text::id(&join_token.id),
@@ -562,7 +562,7 @@ fn pending_join_row(app: &App<'_>, join_token: &JoinToken, pending: &wire::Pendi
         text::role(join_token.role()).into(),
         "waiting".into(),
         "-".into(),
-        pending.seen.clone(),
+        pending.source_address.clone(),
         String::new(),
         "-".into(),
         "-".into(),
@@ -615,7 +615,7 @@ fn availability_word(node: &Node) -> &'static str {
 
 /// Returns a short description of a node, for events.
 pub(crate) fn summary(node: &Node) -> String {
-    let clone = node.clone_seen.as_ref().map_or("", |_| " (clone detected)");
+    let clone = node.clone_alarm.as_ref().map_or("", |_| " (clone detected)");
     let role = text::role(node.role());
     format!("{role} {} {}{clone}", state(node), availability_word(node))
 }
@@ -652,7 +652,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
             "not_before": text::time(key.not_before),
             "not_after": text::time(key.not_after),
         })).collect::<Vec<_>>(),
-        "clone_seen": node.clone_seen.as_ref().map(|clone| json!({
+        "clone_alarm": node.clone_alarm.as_ref().map(|clone| json!({
             "at": text::time(clone.at),
             "address": clone.address,
             "key_id": text::hex(&clone.key_id),

@@ -157,7 +157,7 @@ fn row(stats: &TrafficStats) -> Row {
 /// Returns the mean duration of the completed connections or requests, in milliseconds.
 fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
     let completed = stats.allowed.saturating_sub(stats.open.into());
-    stats.lasted_ms.checked_div(completed)
+    stats.total_duration_ms.checked_div(completed)
 }
 
 fn json(stats: &TrafficStats) -> Value {
@@ -204,7 +204,7 @@ mod tests {
             port: 80,
             allowed,
             denied,
-            lasted_ms: 30,
+            total_duration_ms: 30,
             ..Default::default()
         }
     }

@@ -121,7 +121,7 @@ impl JoinError {
     pub fn code(&self) -> Code {
         match self {
             Self::Dial(DialError::WrongRoot { .. }) => Code::RootMismatch,
-            Self::Dial(DialError::RetiredRoot { .. }) => Code::JoinTokenOld,
+            Self::Dial(DialError::RetiredRoot { .. }) => Code::JoinTokenOutdated,
             Self::Dial(DialError::Name { .. } | DialError::Tcp { .. }) => Code::Unreachable,
             Self::Dial(DialError::Tls { .. } | DialError::Protocol { .. }) => Code::WrongPeer,
             Self::Dial(DialError::Address(_)) => Code::Invalid,
@@ -176,7 +176,7 @@ pub async fn enroll(
     };
     let steps = ProgressReporter(Some(steps));
     let verified = match joiner.try_managers(&steps).await {
-        Ok(verified) if verified.response.waits_until != 0 => {
+        Ok(verified) if verified.response.pending_until != 0 => {
             attempts.persist(&request);
             Box::pin(joiner.wait_for_approval(&verified.response, &steps)).await
         }
@@ -232,15 +232,15 @@ impl Joiner<'_> {
         const STEP: &str = "approval";
         // Show the command that an operator must run, and the key that identifies this node.
         let name = quoted(&first.name);
-        let until = time_text(first.waits_until);
+        let until = time_text(first.pending_until);
         let key = self.attempt.key.key_id();
         let detail = format!("for 'bulkhead node approve {name}', until {until}; this node's key is {key}");
         steps.report(STEP, StepState::Waiting, detail, None).await;
         let decision = loop {
             tokio::time::sleep(APPROVAL_POLL_INTERVAL).await;
             match Box::pin(self.try_managers(&ProgressReporter(None))).await {
-                Ok(verified) if verified.response.waits_until != 0 => {}
-                Err(error) if error.is_retryable() && self.clock.now_ms() <= first.waits_until => {}
+                Ok(verified) if verified.response.pending_until != 0 => {}
+                Err(error) if error.is_retryable() && self.clock.now_ms() <= first.pending_until => {}
                 Err(error) if error.is_retryable() => {
                     let message = "no operator approved this node before its join token expired";
                     let hint = "create a new join token with a longer --ttl: bulkhead cluster join-token create --approve";
@@ -396,7 +396,7 @@ fn classify_status(address: &str, status: &Status) -> JoinError {
     let hint = hint.and_then(|value| value.to_bytes().ok()).unwrap_or_default();
     let hint = quoted(&String::from_utf8_lossy(&hint));
     let hint = match (hint.as_str(), code) {
-        ("", Code::JoinTokenExpired | Code::JoinTokenUsed | Code::JoinTokenRefused) => {
+        ("", Code::JoinTokenExpired | Code::JoinTokenUsed | Code::JoinTokenRejected) => {
             "create a new one on a manager: bulkhead cluster join-token create"
         }
         ("", _) => "read the manager's log for the reason",

@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::server::as_tls;
-use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_client, presented, verifying_servers};
+use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_client, presented, verifying_servers};
 use crate::enrollment::join_token::JoinToken;
 use crate::peers::key_rollover::key_lineage;
 use crate::x509::bundle::{MAX_ROOTS, VerifyError};
@@ -190,7 +190,7 @@ pub async fn fetch_clock(address: &str) -> Result<i64, DialError> {
 async fn get_root_unverified(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
     // Any certificate is accepted, because the response is checked against the join token's digest.
     let unverified_before_root_digest = verifying_servers(Box::new(|_, _, _| Ok(())));
-    let mut config = finish_client(unverified_before_root_digest, None, ALPN_ENROL);
+    let mut config = finish_client(unverified_before_root_digest, None, ALPN_ENROLL);
     config.enable_sni = false;
     let stream = handshake(address, stream, Arc::new(config), "manager.unknown".into()).await?;
     let mut client = EnrollmentClient::new(channel_over(address, stream).await?)
@@ -222,8 +222,8 @@ pub(crate) fn client_config(
 ) -> ClientConfig {
     let protocol = match (&expect, own) {
         (ExpectedServer::AnyManager, Some(_)) => ALPN_H2,
-        (ExpectedServer::AnyManager, None) => ALPN_ENROL,
-        (ExpectedServer::Pinned(_) | ExpectedServer::Manager(..), _) => ALPN_KNOWN,
+        (ExpectedServer::AnyManager, None) => ALPN_ENROLL,
+        (ExpectedServer::Pinned(_) | ExpectedServer::Manager(..), _) => ALPN_PINNED,
     };
     let bundle = bundle.clone();
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {

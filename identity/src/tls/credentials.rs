@@ -27,12 +27,12 @@ pub struct Credentials {
 
 impl Credentials {
     /// Returns the DER certificates to present for an ALPN protocol: the leaf, and the cross-certificates
-    /// whose issuers are still trusted. With [`crate::tls::ALPN_ENROL`] all cross-certificates are included, and
-    /// with [`crate::tls::ALPN_KNOWN`] also the key rollover notes.
+    /// whose issuers are still trusted. With [`crate::tls::ALPN_ENROLL`] all cross-certificates are included, and
+    /// with [`crate::tls::ALPN_PINNED`] also the key rollover notes.
     pub fn presented(&self, protocol: &[u8]) -> impl Iterator<Item = &[u8]> {
         let is_presented = move |der: &&Vec<u8>| match protocol {
-            tls::ALPN_KNOWN => true,
-            tls::ALPN_ENROL => !is_note(der),
+            tls::ALPN_PINNED => true,
+            tls::ALPN_ENROLL => !is_note(der),
             _ => self.bundle.issued(der),
         };
         std::iter::once(self.certificate.der())

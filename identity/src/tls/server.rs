@@ -17,7 +17,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::connection_limit::{ConnectionLimiter, ConnectionLimits, TrackedConnection};
 use super::verifier::Verifier;
-use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_server, presented};
+use super::{ALPN_ENROLL, ALPN_H2, ALPN_PINNED, finish_server, presented};
 use crate::peer::Connection;
 use crate::peers::key_rollover::key_lineage;
 use crate::x509::bundle::VerifyError;
@@ -212,10 +212,10 @@ pub(crate) fn server_config(credentials: &Credentials) -> ServerConfig {
     }));
     let own = AlpnCertResolver {
         ordinary: presented(credentials, ALPN_H2),
-        enroll: presented(credentials, ALPN_ENROL),
-        known: presented(credentials, ALPN_KNOWN),
+        enroll: presented(credentials, ALPN_ENROLL),
+        known: presented(credentials, ALPN_PINNED),
     };
-    let protocols = [ALPN_H2, ALPN_ENROL, ALPN_KNOWN];
+    let protocols = [ALPN_H2, ALPN_ENROLL, ALPN_PINNED];
     finish_server(Arc::new(clients), Arc::new(own), &protocols)
 }
 
@@ -232,8 +232,8 @@ impl ResolvesServerCert for AlpnCertResolver {
         let mut offered = hello.alpn().into_iter().flatten();
         // If the client offers several protocols, use the ordinary chain.
         let selected = match (offered.next(), offered.next()) {
-            (Some(ALPN_ENROL), None) => &self.enroll,
-            (Some(ALPN_KNOWN), None) => &self.known,
+            (Some(ALPN_ENROLL), None) => &self.enroll,
+            (Some(ALPN_PINNED), None) => &self.known,
             _ => &self.ordinary,
         };
         Some(selected.clone())

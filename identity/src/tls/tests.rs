@@ -552,7 +552,7 @@ async fn all_rotation_stages_connect_until_old_root_is_retired() {
         let credentials = stands(stand, Role::Manager, 1);
         let shown = |protocol| presented(&credentials, protocol).cert.len();
         assert_eq!(
-            (shown(ALPN_H2), shown(ALPN_ENROL)),
+            (shown(ALPN_H2), shown(ALPN_ENROLL)),
             (ordinary, enroll),
             "{stand:?}"
         );

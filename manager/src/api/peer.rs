@@ -218,11 +218,11 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::HasSessionRequest>,
     ) -> RpcResult<wire::HasSessionResponse> {
-        let serves = match NodeId::try_from(request.get_ref().node_id.as_slice()) {
+        let has_session = match NodeId::try_from(request.get_ref().node_id.as_slice()) {
             Ok(node) => self.context.sessions.is_active(node).await,
             Err(_) => false,
         };
-        Ok(Response::new(wire::HasSessionResponse { serves }))
+        Ok(Response::new(wire::HasSessionResponse { has_session }))
     }
 
     async fn replicate_blob(

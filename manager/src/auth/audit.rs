@@ -116,7 +116,7 @@ struct NoteTable {
 impl NoteTable {
     fn new(others_are: &str) -> Self {
         let others = AuditNote {
-            action: AuditAction::Refuse.into(),
+            action: AuditAction::Deny.into(),
             actor: others_are.into(),
             detail: "further clients or reasons, too many to record individually".into(),
             ..Default::default()
@@ -172,7 +172,7 @@ impl AuditBuffer {
     /// Records a denied request. `what` must not contain text chosen by the client, so that identical denials
     /// are aggregated.
     pub(crate) fn record_denial(&self, actor: &str, from: Option<IpAddr>, what: impl fmt::Display) {
-        self.note(AuditAction::Refuse, actor, from, what.to_string());
+        self.note(AuditAction::Deny, actor, from, what.to_string());
     }
 
     /// Records that this manager was unlocked with the unlock key.
@@ -230,7 +230,7 @@ mod tests {
 
     fn denial(actor: &str, address: impl ToString, detail: &str) -> AuditNote {
         AuditNote {
-            action: AuditAction::Refuse.into(),
+            action: AuditAction::Deny.into(),
             actor: actor.into(),
             address: address.to_string(),
             detail: detail.into(),

@@ -105,7 +105,7 @@ impl InitialMembers {
         let mut nodes = vec![Node {
             address: self.advertise.clone(),
             envelope_key: self.ring.public().to_vec(),
-            opened_epoch: self.ring.newest(cluster)?,
+            decrypted_epoch: self.ring.newest(cluster)?,
             unlock_key_generation: autolock::generation(cluster),
             resealed: cluster.reseal,
             description: Some(self.description.clone()),

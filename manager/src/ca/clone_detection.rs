@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::wire::{CloneSeen, Node, NodeKey, Role as WireRole, SupersededKey};
+use bulkhead_proto::wire::{CloneAlarm, Node, NodeKey, Role as WireRole, SupersededKey};
 use bulkhead_proto::{Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::{State, replace, unchanged};
 use tokio::sync::Notify;
@@ -118,11 +118,11 @@ pub(crate) struct CloneReport {
 pub(crate) fn alarm(state: &State, report: &CloneReport, now_ms: i64) -> Option<Step> {
     let record = state.node(report.node)?;
     let key = superseded(record, report.key)?;
-    if record.clone_seen.is_some() || !is_clone(key, report.opened_ms) {
+    if record.clone_alarm.is_some() || !is_clone(key, report.opened_ms) {
         return None;
     }
     let flagged = Node {
-        clone_seen: Some(CloneSeen {
+        clone_alarm: Some(CloneAlarm {
             at: now_ms,
             key_id: report.key.to_wire(),
             address: report.address.map_or_else(String::new, |ip| ip.to_string()),

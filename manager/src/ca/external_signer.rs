@@ -113,7 +113,7 @@ pub(crate) struct Health {
     /// Time of the last request, in milliseconds since 1970.
     last_request_at: i64,
     /// Time of the last success; 0 if there was none.
-    worked_at: i64,
+    last_success_at: i64,
     /// Start time of the current failure, and the latest error.
     failing: Option<(i64, String)>,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Health {
 impl Health {
     /// Returns whether the last request succeeded.
     fn is_healthy(&self) -> bool {
-        self.failing.is_none() && self.worked_at != 0
+        self.failing.is_none() && self.last_success_at != 0
     }
 
     /// Returns whether the next probe is due.
@@ -138,7 +138,7 @@ impl Health {
         self.last_request_at = now_ms;
         match result {
             Ok(()) => {
-                self.worked_at = now_ms;
+                self.last_success_at = now_ms;
                 self.failing = None;
             }
             Err(reason) => {
@@ -242,7 +242,7 @@ impl SignerClient {
             url: signer.url.clone(),
             failing_since,
             reason,
-            worked_at: health.worked_at,
+            last_success_at: health.last_success_at,
         }
     }
 

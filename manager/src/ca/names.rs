@@ -78,7 +78,7 @@ fn looks_like_id(state: &State, name: &str) -> bool {
     let is_key = |id: &[u8]| begins(HEXLOWER.encode(id));
     let mut nodes = state.nodes();
     let mut join_tokens = state.join_tokens();
-    let mut waiting = state.join_tokens().flat_map(|token| &token.waiting);
+    let mut waiting = state.join_tokens().flat_map(|token| &token.pending_joins);
     nodes.any(|node| is_node(&node.id) || node.keys.iter().any(|key| is_key(&key.key_id)))
         || waiting.any(|pending| is_node(&pending.node_id) || is_key(&pending.key_id))
         || join_tokens.any(|token| token.rejected.iter().any(|key| is_key(key)))
@@ -138,7 +138,7 @@ mod tests {
         };
         let join_token = JoinToken {
             id: vec![3; 16],
-            waiting: vec![waits],
+            pending_joins: vec![waits],
             ..Default::default()
         };
         apply(&mut state, 4, vec![create(join_token)]);

@@ -141,7 +141,7 @@ impl Bootstrap {
             operator,
             node_id: member.node.to_wire(),
             name: member.key_store.name(),
-            raised: Some(report),
+            summary: Some(report),
         })
     }
 
@@ -229,7 +229,7 @@ fn invalid_backup(error: &ReadError) -> Status {
             "specify the recovery key that was in use when the backup was created",
         ),
         ReadError::File(_) | ReadError::State(_) | ReadError::Manifest | ReadError::Header => (
-            Code::DamagedBackup,
+            Code::CorruptBackup,
             "use another copy of it, or an older backup; `bulkhead cluster backup verify` checks one without a cluster",
         ),
     };

@@ -174,7 +174,7 @@ impl local_server::Local for LocalService {
         let actor = actor(&request);
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
-        let Some(wire::restore_request::Message::Order(order)) = first else {
+        let Some(wire::restore_request::Message::Options(order)) = first else {
             let why = "the first message must contain the restore options";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
@@ -210,7 +210,7 @@ impl local_server::Local for LocalService {
         check_forget_count(&forget)?;
         let order = recover::RecoveryOptions { forget, actor };
         let response = wire::RecoverResponse {
-            raised: Some(recover::preview(&member, &order)?),
+            summary: Some(recover::preview(&member, &order)?),
             name: member.key_store.name(),
             cluster_id: member.key_store.identity.subject().cluster.to_wire(),
         };

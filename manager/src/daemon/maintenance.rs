@@ -186,7 +186,7 @@ async fn report(member: &Member, cluster: &Cluster) {
         );
         node.unlock_key_generation = locked_with(member);
         // Without an envelope for the latest epoch, keep the previously reported one.
-        node.opened_epoch = member.key_ring.newest(cluster).unwrap_or(node.opened_epoch);
+        node.decrypted_epoch = member.key_ring.newest(cluster).unwrap_or(node.decrypted_epoch);
     });
     updated.await;
 }

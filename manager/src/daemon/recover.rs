@@ -79,7 +79,7 @@ fn plan_recovery(
     let mut own = own.context("the cluster no longer lists this manager")?;
     anyhow::ensure!(own.quarantined_at == 0, "this manager is in quarantine");
     let closed = "this manager cannot decrypt the key ring: secrets and the root's key would be lost";
-    own.opened_epoch = ring.newest(cluster).context(closed)?;
+    own.decrypted_epoch = ring.newest(cluster).context(closed)?;
     own.envelope_key = ring.public().to_vec();
     let options = new_epoch::NewEpochOptions {
         keep: Some(ring.node()),

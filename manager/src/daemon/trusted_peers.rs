@@ -193,7 +193,7 @@ impl BindPeer for TrustedPeers {
             return false;
         }
         let is_trusted = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
-            || is_injected(Bug::HearsAnyManager);
+            || is_injected(Bug::SkipsRaftMembershipCheck);
         if !is_trusted {
             self.unknown_peer.notify_one();
         }

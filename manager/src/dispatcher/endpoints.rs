@@ -52,7 +52,7 @@ pub(super) fn services_for_node(state: &State, node: NodeId) -> UpstreamServices
             let entry = services.entry(&own.name).or_insert_with(|| empty_entry(own));
             let members = network_peers(state, own).map(|(_, spec)| &spec.name);
             let members = members.filter(|name| !own.allow_from.contains(name));
-            entry.callers = own.allow_from.iter().chain(members).cloned().collect();
+            entry.allow_from = own.allow_from.iter().chain(members).cloned().collect();
             entry.policy.clone_from(&own.policy);
         }
         let declared = spec
@@ -338,7 +338,7 @@ fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKey) -> Optio
     let task = ownership::assigned_task(state, node, id).ok()??;
     let spec = queries::spec_of(state, task).filter(|_| task.is_live())?;
     let service = queries::newest_spec_of(state, task)?.name.clone();
-    match task_key.program {
+    match task_key.for_application {
         true => spec.workload_api.then_some(WorkloadPath::Application { service }),
         false => Some(WorkloadPath::Task { service, task: id }),
     }
@@ -467,7 +467,7 @@ mod tests {
         let sent = services_for_node(state, NodeId::from_bytes([node; 16]));
         let one = |service: &ServiceEndpoints| {
             let tasks: Vec<_> = service.tasks.iter().map(|task| &*task.address).collect();
-            let (callers, here) = (service.callers.join(","), service.local_sources.join(","));
+            let (callers, here) = (service.allow_from.join(","), service.local_sources.join(","));
             format!(
                 "{} from {callers} here {here} at {}",
                 service.name,
@@ -641,7 +641,7 @@ mod tests {
         let identity = |task_id: &[u8], program| {
             let task_key = TaskKey {
                 task_id: task_id.into(),
-                program,
+                for_application: program,
                 ..Default::default()
             };
             authorized_identity(&state, node, &task_key)

@@ -44,7 +44,7 @@ pub(super) fn assigned_task(state: &State, node: NodeId, id: TaskId) -> Result<O
 /// timestamp that they received, so a line from the future would hide later lines of all tasks.
 pub(super) fn validate_log(mut part: LogUp, requested: TaskId, now_ms: i64) -> Result<LogUp, NotOwnerError> {
     let foreign = part.lines.iter().any(|line| line.task_id != requested.as_bytes());
-    if foreign && !is_injected(Bug::TakesForeignLines) {
+    if foreign && !is_injected(Bug::AcceptsForeignLogLines) {
         return Err(NotOwnerError::Line);
     }
     let latest = now_ms.saturating_add(millis(limits::MAX_CLOCK_SKEW));

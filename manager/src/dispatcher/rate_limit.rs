@@ -31,7 +31,7 @@ pub(super) struct ReportRateLimiter(BTreeMap<NodeId, Duration>);
 impl ReportRateLimiter {
     /// Returns how long a worker must wait before it may commit more reports. Usually zero.
     pub(super) fn wait(&self, worker: NodeId, now: Duration) -> Duration {
-        if is_injected(Bug::SlowsNobody) {
+        if is_injected(Bug::SkipsReportRateLimit) {
             return Duration::ZERO;
         }
         let used = self.0.get(&worker).copied().unwrap_or_default();

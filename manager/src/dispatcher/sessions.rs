@@ -167,7 +167,7 @@ impl Sessions {
             client.has_session(request),
         )
         .await;
-        matches!(response, Ok(Ok(response)) if response.get_ref().serves)
+        matches!(response, Ok(Ok(response)) if response.get_ref().has_session)
     }
 
     /// Returns whether the worker has a session on this manager.

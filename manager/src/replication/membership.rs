@@ -43,7 +43,7 @@ fn plan(state: &State, raft: &Members) -> Option<MembershipAction> {
     let all: BTreeSet<u64> = raft.voters.union(&raft.learners).copied().collect();
     let newest = cluster.key_ring.iter().map(|epoch| epoch.epoch).max();
     let ready = managers.iter().filter(|(member, node)| {
-        let holds_ring = Some(node.opened_epoch) >= newest && !node.envelope_key.is_empty();
+        let holds_ring = Some(node.decrypted_epoch) >= newest && !node.envelope_key.is_empty();
         all.contains(member) && holds_ring && !is_leaving(node)
     });
     let mut next: BTreeSet<u64> = ready.map(|(member, _)| *member).collect();
@@ -123,7 +123,7 @@ fn leave(state: &State, member: u64, alive: &BTreeSet<u64>) -> Result<Step, Leav
     let mut step = Step::replacing(cluster, new);
     step.replace(Node {
         availability: Availability::Drain.into(),
-        opened_epoch: 0,
+        decrypted_epoch: 0,
         envelope_key: Vec::new(),
         ..Node::clone(node)
     });
@@ -181,7 +181,7 @@ pub(crate) fn readmit(
     let new = Node {
         store: store.to_vec(),
         // The new member reports these again.
-        opened_epoch: 0,
+        decrypted_epoch: 0,
         resealed: 0,
         ..record.clone()
     };
@@ -219,7 +219,7 @@ fn remove_or_demote(node: &Node) -> Step {
         keys,
         skip_key_rotation: false,
         // While leaving, the manager may have reported again that it can open the key ring.
-        opened_epoch: 0,
+        decrypted_epoch: 0,
         envelope_key: Vec::new(),
         unlock_key_generation: 0,
         resealed: 0,
@@ -252,7 +252,7 @@ mod tests {
             role: Role::Manager.into(),
             member_id: member,
             envelope_key: if opened > 0 { vec![1; 32] } else { Vec::new() },
-            opened_epoch: opened,
+            decrypted_epoch: opened,
             ..Default::default()
         };
         create(node)
@@ -394,7 +394,7 @@ mod tests {
         assert!(again.is_some());
         let record = managers(&taken).into_values().find(|node| node.id == [3; 16]);
         let record = record.expect("its record").clone();
-        assert!(record.member_id > 3 && record.opened_epoch == 0);
+        assert!(record.member_id > 3 && record.decrypted_epoch == 0);
 
         let (left, step) = settle(taken, &raft(&[&[1, 2, 3]], &[1, 2, 3]));
         assert_eq!(step, reconcile(&[1, 2], &[3]), "the former member leaves");
@@ -404,7 +404,7 @@ mod tests {
         assert_eq!(step, None, "the new member has not opened the key ring yet");
         let proved = managers(&left)[&fresh].clone();
         let proved = Node {
-            opened_epoch: 1,
+            decrypted_epoch: 1,
             ..proved
         };
         let left = apply(left, vec![replace(proved)]);

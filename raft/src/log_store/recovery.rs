@@ -293,7 +293,7 @@ impl<'a> LogScanner<'a> {
         if acknowledged >= self.tail.next.number
             || whole
             || self.has_later_frame(behind)
-            || (torn && is_injected(Bug::CallsTornTailDamage))
+            || (torn && is_injected(Bug::TreatsTornWriteAsCorruption))
         {
             return corrupt(self.stop);
         }

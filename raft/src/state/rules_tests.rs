@@ -323,7 +323,7 @@ fn join_token(edit: impl FnOnce(&mut JoinToken)) -> State {
 fn use_token(waiting: Option<u8>) -> Step {
     Step::UseJoinToken(JoinTokenUse {
         join_token_id: vec![1; 16],
-        waiting: waiting.map(|key| PendingJoin {
+        pending_join: waiting.map(|key| PendingJoin {
             key_id: vec![key; 32],
             ..Default::default()
         }),
@@ -463,7 +463,7 @@ fn pending_and_rejected_lists_are_bounded() {
         panic!("expected a join token");
     };
     assert_eq!(
-        (found.waiting.len(), found.rejected.len()),
+        (found.pending_joins.len(), found.rejected.len()),
         (0, limits::MAX_PENDING_JOINS)
     );
 }
@@ -667,10 +667,10 @@ fn manager_with_new_store_gets_new_member_id() {
             other => panic!("{other:?}"),
         }
     };
-    let with_store = |state: &State, n: u8, store: u8, opened_epoch: u32| {
+    let with_store = |state: &State, n: u8, store: u8, decrypted_epoch: u32| {
         let node = Node {
             store: vec![store; 16],
-            opened_epoch,
+            decrypted_epoch,
             ..*record(state, n)
         };
         Step::Replace(object(Any::Node(Box::new(node))))

@@ -257,7 +257,7 @@ fn join_token_enforces_use_limit_and_counts_retry_once() {
     let spend = || {
         Step::UseJoinToken(JoinTokenUse {
             join_token_id: id(1),
-            waiting: None,
+            pending_join: None,
         })
     };
     assert_eq!(
@@ -291,7 +291,7 @@ fn join_token_enforces_use_limit_and_counts_retry_once() {
     );
     let spend = Step::UseJoinToken(JoinTokenUse {
         join_token_id: id(2),
-        waiting: None,
+        pending_join: None,
     });
     assert_eq!(apply(&mut state, 5, vec![spend]), Some(RejectionCode::JoinToken));
 }
@@ -317,7 +317,7 @@ fn different_node_with_reused_request_id_is_not_a_retry() {
         vec![
             Step::UseJoinToken(JoinTokenUse {
                 join_token_id: id(1),
-                waiting: None,
+                pending_join: None,
             }),
             Step::Create(node(n)),
         ]
@@ -482,7 +482,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         2 => any_object.prop_map(Step::Replace),
         2 => (0..9i32, small()).prop_map(|(kind, n)| Step::Delete(bulkhead_proto::wire::ObjectRef { kind, id: id(n) })),
         2 => (small(), small(), states).prop_map(|(t, n, state)| observed(t, n, state)),
-        1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|join_token_id| Step::UseJoinToken(JoinTokenUse { join_token_id, waiting: None })),
+        1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|join_token_id| Step::UseJoinToken(JoinTokenUse { join_token_id, pending_join: None })),
     ]
 }
 

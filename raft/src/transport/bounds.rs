@@ -123,7 +123,7 @@ impl Bounds {
     pub(super) fn check_term(&self, term: u64) -> Result<(), InvalidMessageError> {
         let most = self.term;
         require(
-            term <= most || is_injected(Bug::BelievesAnyTerm),
+            term <= most || is_injected(Bug::AcceptsAnyTerm),
             InvalidMessageError::Term { term, most },
         )
     }

@@ -160,13 +160,13 @@ impl InFlight {
             Err(StreamAppendError::HigherVote(vote)) => {
                 bounds.check_term(vote.leader_id().term)?;
                 let vote = votes::sanitize_vote(&asked.vote, self.member, *vote);
-                return match vote > asked.vote || is_injected(Bug::BelievesAnyAnswer) {
+                return match vote > asked.vote || is_injected(Bug::AcceptsAnyAppendResponse) {
                     true => Ok(Some(Err(StreamAppendError::HigherVote(vote)))),
                     false => Err(InvalidMessageError::ConflictingLeader),
                 };
             }
         };
-        if !fits && !is_injected(Bug::BelievesAnyAnswer) {
+        if !fits && !is_injected(Bug::AcceptsAnyAppendResponse) {
             return Err(InvalidMessageError::Contradiction);
         }
         if let Ok(matching) = &response {

@@ -23,7 +23,7 @@ pub(super) fn adjust_request(request: VoteRequest<TypeConfig>) -> VoteRequest<Ty
 /// otherwise it would follow the named member, which may never have been a candidate.
 pub(super) fn sanitize_vote(sent: &Vote, by: u64, vote: Vote) -> Vote {
     let term = vote.leader_id().term;
-    match term > sent.leader_id().term && !is_injected(Bug::BelievesWhoLeads) {
+    match term > sent.leader_id().term && !is_injected(Bug::AcceptsAnyLeader) {
         true => Vote::new(term, by),
         false => vote,
     }
@@ -35,7 +35,7 @@ pub(super) fn adjust_response(
     by: u64,
     response: VoteResponse<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
-    match is_injected(Bug::CountsRefusedVotes) {
+    match is_injected(Bug::CountsDeniedVotes) {
         true => VoteResponse {
             vote: sent,
             vote_granted: true,

@@ -58,7 +58,7 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
     cluster.until_logged("worker-2", "a newer key of this node is in use");
     let listed = node(&cluster, "worker-2");
     assert_eq!(listed["availability"], "quarantine", "{listed}");
-    assert!(listed["clone_seen"]["at"].is_string(), "{listed}");
+    assert!(listed["clone_alarm"]["at"].is_string(), "{listed}");
     cluster
         .run("node ls")
         .assert_contains("presented a superseded key of worker-2");
@@ -104,7 +104,7 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
         .run("node ls")
         .assert_contains(&format!("--clear-alarm {victim}"));
     cluster.ok(&format!("node update --clear-alarm {victim}"));
-    assert_eq!(node(&cluster, &victim)["clone_seen"], Value::Null);
+    assert_eq!(node(&cluster, &victim)["clone_alarm"], Value::Null);
     cluster.secret("still", b"served");
 }
 

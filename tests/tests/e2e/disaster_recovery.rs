@@ -54,7 +54,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     );
     let status = cluster.json("cluster status");
     assert_eq!(
-        (status["epoch"].as_u64(), status["can_lose"].as_u64()),
+        (status["epoch"].as_u64(), status["failure_tolerance"].as_u64()),
         (Some(2), Some(0))
     );
     assert_eq!(

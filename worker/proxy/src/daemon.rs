@@ -179,17 +179,17 @@ impl ProxyState {
                     bail!("the node's identity or address has changed; restarting the proxy");
                 }
             }
-            To::Carried(config) => {
+            To::Config(config) => {
                 calls.update(&config);
                 self.config = config;
                 self.configured.cancel();
                 return Ok(self.publish(worker).await);
             }
-            To::Count(_) => {
+            To::GetStats(_) => {
                 let calls = calls.traffic_stats().await;
-                return Ok(notify_worker(worker, From::Counted(StatsResponse { stats: calls })).await);
+                return Ok(notify_worker(worker, From::Stats(StatsResponse { stats: calls })).await);
             }
-            response @ (To::Certified(_) | To::Seen(_) | To::Failure(_)) => {
+            response @ (To::Certified(_) | To::Discovery(_) | To::Failure(_)) => {
                 if let Some(reply) = self.pending.remove(&message.number) {
                     let _ = reply.send(response); // the request may have been canceled
                 }

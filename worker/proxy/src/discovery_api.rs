@@ -12,7 +12,7 @@ use crate::routing_table::TaskRoutes;
 use bulkhead_docker_api::view::{self, Addresses};
 use bulkhead_docker_api::{ApiError, Body, ClusterReader, Query, handle_get, json_body, path_segments};
 use bulkhead_proto::TaskId;
-use bulkhead_proto::wire::discovery_response::Answer;
+use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{ClusterStatus, DiscoveryRequest, DiscoveryResponse, Kind};
@@ -43,7 +43,7 @@ const NO_MANAGER: &str = "no manager is responding; try again later";
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the worker";
 
 /// A complete list or the cluster status, or an error message.
-type FetchResult = Result<Arc<Answer>, String>;
+type FetchResult = Result<Arc<Payload>, String>;
 
 /// Cache of cluster state, shared by all tasks on this node that may use the discovery API.
 #[derive(Debug)]
@@ -61,15 +61,15 @@ impl DiscoveryCache {
         }
     }
 
-    async fn fetch_page(&self, task: TaskId, kind: Kind, after: Vec<u8>) -> Result<Answer, String> {
-        let request = FromProxy::Look(DiscoveryRequest {
+    async fn fetch_page(&self, task: TaskId, kind: Kind, after: Vec<u8>) -> Result<Payload, String> {
+        let request = FromProxy::Discovery(DiscoveryRequest {
             task_id: task.to_wire(),
             kind: kind.into(),
             after,
         });
         match timeout(RESPONSE_TIMEOUT, self.worker.request(request)).await {
-            Ok(Ok(ToProxy::Seen(DiscoveryResponse {
-                answer: Some(response),
+            Ok(Ok(ToProxy::Discovery(DiscoveryResponse {
+                payload: Some(response),
             }))) => Ok(response),
             Ok(Ok(_)) => Err(UNEXPECTED_RESPONSE.into()),
             Ok(Err(reason)) => Err(reason),
@@ -91,14 +91,14 @@ impl DiscoveryCache {
     }
 
     /// Fetches all pages of a list and merges them.
-    async fn fetch_all_pages(&self, task: TaskId, kind: Kind) -> Result<Answer, String> {
+    async fn fetch_all_pages(&self, task: TaskId, kind: Kind) -> Result<Payload, String> {
         let mut all = self.fetch_page(task, kind, Vec::new()).await?;
         for _ in 0..MAX_PAGES {
-            let Answer::List(list) = &mut all else { break };
+            let Payload::List(list) = &mut all else { break };
             if list.next.is_empty() {
                 break;
             }
-            let Answer::List(page) = self
+            let Payload::List(page) = self
                 .fetch_page(task, kind, std::mem::take(&mut list.next))
                 .await?
             else {
@@ -121,7 +121,7 @@ struct TaskClusterView<'a> {
 impl TaskClusterView<'_> {
     /// Returns a fresh result. If the client disconnects, the request continues and holds its permit until it
     /// completes.
-    async fn fetch(&self, kind: Kind) -> Result<Arc<Answer>, ApiError> {
+    async fn fetch(&self, kind: Kind) -> Result<Arc<Payload>, ApiError> {
         let task = self.task.clone();
         let permit = self.permit.clone();
         let request = tokio::spawn(async move {
@@ -133,8 +133,8 @@ impl TaskClusterView<'_> {
 
     async fn status(&self) -> Result<ClusterStatus, ApiError> {
         match &*self.fetch(Kind::Cluster).await? {
-            Answer::Status(status) => Ok(status.clone()),
-            Answer::List(_) => Err(unavailable(UNEXPECTED_RESPONSE)),
+            Payload::Status(status) => Ok(status.clone()),
+            Payload::List(_) => Err(unavailable(UNEXPECTED_RESPONSE)),
         }
     }
 }
@@ -163,7 +163,7 @@ impl ClusterReader for TaskClusterView<'_> {
             Kind::Node => self.status().await?,
             _ => ClusterStatus::default(),
         };
-        let Answer::List(all) = &*self.fetch(kind).await? else {
+        let Payload::List(all) = &*self.fetch(kind).await? else {
             return Err(unavailable(UNEXPECTED_RESPONSE));
         };
         let objects = all.objects.iter();

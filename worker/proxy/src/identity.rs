@@ -142,7 +142,7 @@ impl Identities {
         let pending = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
             task_id: task.map_or_else(Vec::new, TaskId::to_wire),
             public_key: key.public(),
-            program: matches!(party, WorkloadPath::Application { .. }),
+            for_application: matches!(party, WorkloadPath::Application { .. }),
         });
         let tasks = pending.collect();
         let request = FromProxy::Certify(CertifyTasksRequest { tasks });

@@ -42,7 +42,7 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
     let convert = |service: &ServiceEndpoints| {
         let known = service.aliases.iter();
         let routes = ServiceRoutes {
-            inbound_policy: InboundPolicy::new(&service.callers, service.policy.as_ref()),
+            inbound_policy: InboundPolicy::new(&service.allow_from, service.policy.as_ref()),
             allowed_sources: service.local_sources.iter().cloned().collect(),
             tasks: parse_endpoints(&service.tasks).collect(),
             aliases: known
@@ -226,7 +226,7 @@ impl RoutingTable {
     /// clients.
     pub(crate) fn updated(&self, config: &ProxyConfig) -> Self {
         let mut services = config.upstreams.as_ref().map(parse_services).unwrap_or_default();
-        if is_injected(Bug::KeepsOldReplicas) {
+        if is_injected(Bug::KeepsStaleEndpoints) {
             services.extend(self.services.clone());
         }
         let party = |local: &ProxyTask| {
@@ -318,7 +318,7 @@ impl RoutingTable {
         if !self.local_tasks.contains_key(&destination) {
             return Access::Denied;
         }
-        if is_injected(Bug::AsksNoPolicy) {
+        if is_injected(Bug::SkipsInboundPolicy) {
             return Access::Any;
         }
         match (source, self.inbound_policy(destination)) {

@@ -191,7 +191,7 @@ impl TrafficCounters {
             destination: edge.destination.clone(),
             port: edge.port.into(),
             request: edge.request.clone(),
-            lasted_ms: millis(count.total_duration),
+            total_duration_ms: millis(count.total_duration),
             last_ms_ago: millis(count.last_seen.map(|at| at.elapsed()).unwrap_or_default()),
             ..count.stats.clone()
         };

@@ -235,7 +235,7 @@ async fn serve_tunnel(
         .and_then(|id| id.parse().ok())
         .ok_or(io::ErrorKind::InvalidData)?;
     if let WorkloadPath::Application { service } = &caller.path {
-        if !is_injected(Bug::TakesProgramsForTasks) {
+        if !is_injected(Bug::AcceptsWorkloadCertificateAsTask) {
             tracing::warn!(target: "audit", %caller, "connection denied: Workload API certificates are not accepted by the mesh");
             return Err(io::ErrorKind::PermissionDenied.into());
         }

@@ -198,7 +198,7 @@ mod tests {
                 let FromProxy::Certify(request) = question else {
                     panic!("{question:?}")
                 };
-                assert!(request.tasks[0].program);
+                assert!(request.tasks[0].for_application);
                 let service = "web".to_owned();
                 let workload = Workload {
                     cluster: CLUSTER,

@@ -182,7 +182,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
                 && let Ok(permit) = outputs.try_reserve()
             {
                 let volumes = self.removed_volumes.drain(..).map(VolumeId::to_wire).collect();
-                permit.send(Ok(Up::VolumesGone(VolumesRemoved { volumes })));
+                permit.send(Ok(Up::VolumesRemoved(VolumesRemoved { volumes })));
             }
             if self.is_shutdown_reported() {
                 self.runtime.execute(Request::ShutdownReported).await?;

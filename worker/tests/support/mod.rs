@@ -118,7 +118,7 @@ impl Session {
         let down = self.down.clone();
         tokio::spawn(async move {
             let beat = || wire::SessionDown {
-                message: Some(Down::Beat(wire::ManagerHeartbeat::default())),
+                message: Some(Down::Heartbeat(wire::ManagerHeartbeat::default())),
             };
             while down.send(Ok(beat())).await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -158,7 +158,7 @@ impl Session {
                     .expect("the stream works")
                     .expect("it is open");
                 match message.message.expect("a message") {
-                    Up::Alive(_) => {}
+                    Up::Heartbeat(_) => {}
                     other => return other,
                 }
             }
@@ -177,7 +177,7 @@ impl Session {
                     .await
                     .expect("the stream works")
                     .expect("it is open");
-                received += usize::from(matches!(message.message, Some(Up::Alive(_))));
+                received += usize::from(matches!(message.message, Some(Up::Heartbeat(_))));
             }
         })
         .await

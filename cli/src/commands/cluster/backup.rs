@@ -252,7 +252,7 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
         | BackupError::Chunk { .. }
         | BackupError::Truncated { .. }
         | BackupError::TrailingData { .. }
-        | BackupError::TooLarge => (Code::DamagedBackup, OTHER_COPY),
+        | BackupError::TooLarge => (Code::CorruptBackup, OTHER_COPY),
     };
     CliError::new(code, path.display().to_string(), error.to_string(), help)
 }
@@ -261,7 +261,7 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
 fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
     let corrupt = |reason| {
         CliError::new(
-            Code::DamagedBackup,
+            Code::CorruptBackup,
             path.display().to_string(),
             reason,
             OTHER_COPY,

@@ -306,7 +306,7 @@ fn format_text(status: &RotationStatus) -> String {
 /// Formats the status of an external signer on one line.
 pub(super) fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     let of = root(&signer.root);
-    let how = match (signer.failing_since, signer.worked_at) {
+    let how = match (signer.failing_since, signer.last_success_at) {
         (0, 0) => "has not been used yet".to_owned(),
         (0, at) => format!("signed {}", text::relative_time(at, now)),
         (since, _) => format!(
@@ -325,7 +325,7 @@ pub(super) fn signers_json(signers: &[SignerStatus]) -> Value {
             "url": signer.url,
             "failing_since": text::time(signer.failing_since),
             "reason": (!signer.reason.is_empty()).then_some(&signer.reason),
-            "last_success_at": text::time(signer.worked_at),
+            "last_success_at": text::time(signer.last_success_at),
         })
     };
     signers.iter().map(of).collect()

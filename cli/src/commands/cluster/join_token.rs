@@ -266,7 +266,7 @@ impl Printable for wire::JoinToken {
             text::or_dash(&self.for_node),
             match self.approve {
                 false => "-".into(),
-                true => format!("{} pending", self.waiting.len()),
+                true => format!("{} pending", self.pending_joins.len()),
             },
         ]
     }
@@ -275,7 +275,7 @@ impl Printable for wire::JoinToken {
         json!({
             "id": text::id(&self.id), "role": text::role(self.role()), "uses_left": self.uses_left,
             "expires_at": text::time(self.expires_at), "labels": text::labels(&self.labels),
-            "for_node": self.for_node, "approve": self.approve, "waiting": self.waiting.len(),
+            "for_node": self.for_node, "approve": self.approve, "pending_joins": self.pending_joins.len(),
         })
     }
 }

@@ -59,7 +59,7 @@ fn progress_message(status: &ClusterStatus) -> String {
         0 | 1 => describe_reencryption(status),
         _ => format!(
             "{} values are still encrypted with an older epoch",
-            status.key_ring_left
+            status.key_ring_stale_values
         ),
     }
 }
@@ -80,7 +80,7 @@ mod tests {
         let status = |epochs, resealed| ClusterStatus {
             key_ring: "epoch 2, opened by 2 of 2 managers".into(),
             key_ring_epochs: epochs,
-            key_ring_left: 5,
+            key_ring_stale_values: 5,
             reseal: 3,
             members: vec![member("m1", 3), member("m2", resealed)],
             ..Default::default()

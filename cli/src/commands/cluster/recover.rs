@@ -92,7 +92,7 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
             operator_name: operator_name(options.operator.as_deref(), app),
         };
         let file = File::open(&options.file).or_unreadable(&options.file)?;
-        let messages = std::iter::once(Message::Order(order)).chain(chunks(file).map(Message::Data));
+        let messages = std::iter::once(Message::Options(order)).chain(chunks(file).map(Message::Data));
         let messages = tokio_stream::iter(messages.map(|message| RestoreRequest {
             message: Some(message),
         }));
@@ -107,7 +107,7 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
     };
     let restored = become_operator(app, restore, |response| response.operator.clone()).await?;
     app.print_id(&restored.node_id)?;
-    let summary = restored.raised.unwrap_or_default();
+    let summary = restored.summary.unwrap_or_default();
     let when = text::from_now(header.at);
     let index = summary.from_index;
     let name = restored.name;
@@ -138,7 +138,7 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), C
 pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let preview = request_recovery(&manager, &options.forget, true).await?;
-    let summary = preview.raised.unwrap_or_default();
+    let summary = preview.summary.unwrap_or_default();
     let id = text::id(&preview.cluster_id);
     let name = preview.name;
     let index = summary.from_index;
@@ -157,7 +157,7 @@ pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), C
     }
     app.confirm("Permanently continue without the lost managers?")?;
     let response = request_recovery(&manager, &options.forget, false).await?;
-    let epoch = response.raised.unwrap_or_default().epoch;
+    let epoch = response.summary.unwrap_or_default().epoch;
     let name = response.name;
     wait_for_recovery(&manager, epoch).await?;
     app.print_id(&response.cluster_id)?;

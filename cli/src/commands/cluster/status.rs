@@ -72,7 +72,7 @@ fn format_text(status: &ClusterStatus, machines: &[Machine], now: i64) -> String
 
 fn managers(status: &ClusterStatus) -> String {
     let reachable = status.members.iter().filter(|member| member.reachable).count();
-    let margin = match status.can_lose {
+    let margin = match status.failure_tolerance {
         0 => "can lose none".to_owned(),
         more => format!("can lose {more} more"),
     };
@@ -184,7 +184,7 @@ fn epoch(status: &ClusterStatus, now: i64) -> String {
 
 fn key_ring(status: &ClusterStatus) -> String {
     let ring = &status.key_ring;
-    let left = status.key_ring_left;
+    let left = status.key_ring_stale_values;
     let epochs = status.key_ring_epochs;
     format!("{ring}; {epochs} epochs are retained, {left} values are still encrypted with an older one")
 }
@@ -257,11 +257,11 @@ fn json(status: &ClusterStatus) -> Value {
         "term": status.term,
         "leader_member": (status.leader_member != 0).then_some(status.leader_member),
         "leader": status.members.iter().find(|m| m.leader).map(|m| m.name.clone()),
-        "can_lose": status.can_lose,
+        "failure_tolerance": status.failure_tolerance,
         "allow_fault_injection": status.allow_fault_injection,
         "autolock": status.autolock,
         "key_ring_epochs": status.key_ring_epochs,
-        "key_ring_left": status.key_ring_left,
+        "key_ring_stale_values": status.key_ring_stale_values,
         "reseal": status.reseal,
         "unlock_key_pending": (status.unlock_pending != 0).then_some(status.unlock_pending),
         "unlock_key": (status.unlock_generation != 0).then_some(status.unlock_generation),
@@ -362,7 +362,7 @@ manager-3  127.77.0.3:7443  unreachable
         let renewed = ClusterStatus {
             reseal: 2,
             key_ring_epochs: 2,
-            key_ring_left: 7,
+            key_ring_stale_values: 7,
             ..status.clone()
         };
         assert!(format_text(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));

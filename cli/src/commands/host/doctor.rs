@@ -156,7 +156,7 @@ fn verdict(findings: &[Finding]) -> Result<(), CliError> {
         .find(|finding| finding.severity == Severity::Error)
     {
         Some(first) => Err(CliError::new(
-            Code::HostUnfit,
+            Code::HostCheckFailed,
             first.check,
             &first.detail,
             &first.fix,
@@ -436,7 +436,7 @@ mod tests {
         let finding = check_port(listener.local_addr().expect("bound").port());
         assert_eq!(
             verdict(&[finding]).map_err(|error| error.code()),
-            Err(Code::HostUnfit)
+            Err(Code::HostCheckFailed)
         );
     }
 }

@@ -120,7 +120,7 @@ pub(crate) async fn pull_if_missing(
     ));
     let pulled = pull(progress, connection, name, None).await;
     pulled.map(drop).map_err(|refusal| match refusal.code() {
-        Code::RegistryFails => {
+        Code::RegistryFailed => {
             let why = format!("the image is not in the cluster, and {}", refusal.reason());
             let help = "correct its name, or load it from an archive with 'bulkhead image load'";
             CliError::new(Code::UnknownReference, format!("image {name}"), why, help)

@@ -50,7 +50,7 @@ pub(crate) struct PackedImage {
 pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
     let name = &options.program_name;
     let help = "link it statically: a musl target, or -C target-feature=+crt-static";
-    let architecture = elf::static_architecture(program).or_cli_error(Code::NotStaticProgram, name, help)?;
+    let architecture = elf::static_architecture(program).or_cli_error(Code::NotStaticBinary, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";
@@ -191,7 +191,7 @@ mod tests {
             ..Default::default()
         };
         let code = |file: &[u8], name| pack(file, &named(name)).map(|_| ()).map_err(|e| e.code());
-        assert_eq!(code(&program(&[3]), "web"), Err(Code::NotStaticProgram));
+        assert_eq!(code(&program(&[3]), "web"), Err(Code::NotStaticBinary));
         for name in ["", "..", "a/b"] {
             assert_eq!(code(&program(&[1]), name), Err(Code::BadField), "{name}");
         }

@@ -203,7 +203,7 @@ impl Layout {
                     "the layer's content has digest sha256:{found}, but the image config specifies {named}"
                 );
                 return Err(CliError::new(
-                    Code::DamagedBlob,
+                    Code::CorruptBlob,
                     place,
                     reason,
                     CORRUPT_IMAGE_HINT,
@@ -342,7 +342,7 @@ impl Layout {
         if size > limit {
             let reason = format!("'{path}' has {size} bytes where at most {limit} are expected");
             let help = "recreate the archive";
-            return Err(CliError::new(Code::DamagedBlob, &self.name, reason, help));
+            return Err(CliError::new(Code::CorruptBlob, &self.name, reason, help));
         }
         let mut bytes = Vec::new();
         let read = reader.take(limit).read_to_end(&mut bytes);
@@ -390,7 +390,7 @@ impl Layout {
 
     fn corrupt_blob(&self, blob: &Blob) -> CliError {
         let reason = format!("the content of {} does not match its digest or size", blob.digest);
-        CliError::new(Code::DamagedBlob, &self.name, reason, CORRUPT_IMAGE_HINT)
+        CliError::new(Code::CorruptBlob, &self.name, reason, CORRUPT_IMAGE_HINT)
     }
 
     fn unreadable(&self, path: &str, cause: &std::io::Error) -> CliError {
@@ -485,7 +485,7 @@ mod tests {
             let mut bad = archive.clone();
             let at = usize::try_from(entry.raw_file_position()).expect("small");
             bad[at] ^= 1;
-            assert_eq!(read(&bad, None), Err(Code::DamagedBlob));
+            assert_eq!(read(&bad, None), Err(Code::CorruptBlob));
             flipped += 1;
         }
         assert_eq!(flipped, 3, "manifest, config and layer");

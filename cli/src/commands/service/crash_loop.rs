@@ -112,7 +112,7 @@ impl LastExit<'_> {
             progress.note(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
         }
         let place = format!("service {service}");
-        CliError::new(Code::DoesNotStay, place, self.reason(), self.help(service))
+        CliError::new(Code::CrashLoop, place, self.reason(), self.help(service))
     }
 
     fn reason(&self) -> String {

@@ -60,7 +60,7 @@ impl Service for FakeManager {
         if *waits > 0 {
             *waits -= 1;
             return Ok(Response::new(EnrollResponse {
-                waits_until: now_ms() + HOUR_MS,
+                pending_until: now_ms() + HOUR_MS,
                 name: "n9".into(),
                 ..Default::default()
             }));
@@ -228,7 +228,7 @@ async fn retry_after_lost_response_is_same_node() {
 #[tokio::test]
 async fn retry_after_rejection_uses_new_key() {
     let mut manager = FakeManager::new(Role::Worker);
-    manager.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenRefused));
+    manager.refusal = Some((tonic::Code::PermissionDenied, Code::JoinTokenRejected));
     let (address, _server) = manager.serve().await;
     let (attempts, clock) = (JoinAttempts::default(), SystemClock::start());
     let mut keys = Vec::new();
@@ -294,7 +294,7 @@ async fn token_for_retired_root_is_reported_as_outdated() {
     let (address, _server) = now.serve().await;
     let (outcome, _) = join(&[&address], old.join_token()).await;
     let error = outcome.expect_err("an old join token");
-    assert_eq!(error.code(), Code::JoinTokenOld);
+    assert_eq!(error.code(), Code::JoinTokenOutdated);
     assert!(
         error.to_string().contains("older than the cluster's root"),
         "{error}"

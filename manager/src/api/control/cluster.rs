@@ -267,7 +267,7 @@ pub(super) fn root_creation_error(error: &CaError) -> Status {
 /// signer failed.
 pub(super) fn cross_signing_error(cluster: &Cluster, error: &CaError) -> Status {
     match (error, &cluster.external_signer) {
-        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFails.to_status(
+        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFailed.to_status(
             format!(
                 "the current root's signer failed to cross-certify the new root: {}",
                 format_error_chain(&**source)
@@ -530,11 +530,11 @@ mod tests {
             source: Box::new(external_signer::SignerError::Timeout),
         };
         let status = cross_signing_error(&cluster, &error);
-        assert_error(&status, Code::SignerFails, "did not respond", "start the signer");
+        assert_error(&status, Code::SignerFailed, "did not respond", "start the signer");
         cluster.external_signer = Some(signer("https://signer.example:8443"));
         assert_error(
             &cross_signing_error(&cluster, &error),
-            Code::SignerFails,
+            Code::SignerFailed,
             "did not respond",
             "--compromised",
         );

@@ -50,7 +50,7 @@ pub(super) fn image_error_status(image: impl std::fmt::Display, error: ImageErro
     let (code, hint) = match error {
         ImageError::Blob(error) => return error.into(),
         ImageError::TooLarge { .. } => return check::over_limit("image", &why),
-        ImageError::Size { .. } => (Code::DamagedBlob, "rebuild the image and push it again"),
+        ImageError::Size { .. } => (Code::CorruptBlob, "rebuild the image and push it again"),
         ImageError::Malformed { .. } | ImageError::Unsupported(_) => (
             Code::UnsupportedImage,
             "convert it to an OCI image for linux with `skopeo copy … oci:DIR:NAME`",

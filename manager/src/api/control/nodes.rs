@@ -75,7 +75,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
     check::labels(&request.label_add)?;
     let mut new = node.clone();
     if request.clear_alarm {
-        new.clone_seen = None;
+        new.clone_alarm = None;
     }
     if availability != Availability::Unspecified {
         new.set_availability(availability);
@@ -347,7 +347,7 @@ pub(super) fn plan_removal(state: &State, node: &Node, now_ms: i64) -> Result<Pl
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{CloneSeen, Label, NodeKey, SupersededKey};
+    use bulkhead_proto::wire::{CloneAlarm, Label, NodeKey, SupersededKey};
 
     use super::super::remove::remove;
     use super::super::testing::{apply_plan, assert_error, node, plan, state};
@@ -549,7 +549,7 @@ mod tests {
                 key_id: vec![key; 32],
                 ..Default::default()
             });
-            node.clone_seen = Some(CloneSeen::default());
+            node.clone_alarm = Some(CloneAlarm::default());
         }
         object
     }
@@ -569,7 +569,7 @@ mod tests {
         let decided = plan(update(&state, &clear("boss")).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
         let cleared = find::<Node>(&state, "boss").expect("there");
-        assert_eq!(cleared.clone_seen, None);
+        assert_eq!(cleared.clone_alarm, None);
         assert_eq!(
             cleared.superseded.len(),
             1,

@@ -81,7 +81,7 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
     };
     let mut found = Vec::new();
     for join_token in state.join_tokens() {
-        let waiting = join_token.waiting.iter().filter(|pending| is_match(pending));
+        let waiting = join_token.pending_joins.iter().filter(|pending| is_match(pending));
         found.extend(waiting.map(|pending| JoinMatch::Pending(join_token, pending)));
     }
     let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));
@@ -120,7 +120,7 @@ mod tests {
         };
         let join_token = Any::JoinToken(Box::new(JoinToken {
             id: vec![3; 16],
-            waiting: vec![waits(0xA5, "db"), waits(0xC3, name)],
+            pending_joins: vec![waits(0xA5, "db"), waits(0xC3, name)],
             ..Default::default()
         }));
         let join_token = bulkhead_proto::wire::Object {

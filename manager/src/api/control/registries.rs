@@ -127,9 +127,9 @@ pub(super) fn registry_error_status(registry: &str, error: &RemoteError) -> Stat
     };
     let (code, grpc) = match error {
         RemoteError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),
-        RemoteError::NotFound => (Code::RegistryFails, tonic::Code::NotFound),
-        RemoteError::RateLimited(_) => (Code::RegistryFails, tonic::Code::ResourceExhausted),
-        _ => (Code::RegistryFails, tonic::Code::FailedPrecondition),
+        RemoteError::NotFound => (Code::RegistryFailed, tonic::Code::NotFound),
+        RemoteError::RateLimited(_) => (Code::RegistryFailed, tonic::Code::ResourceExhausted),
+        _ => (Code::RegistryFailed, tonic::Code::FailedPrecondition),
     };
     error_status(code, grpc, message, hint)
 }

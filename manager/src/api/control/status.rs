@@ -54,14 +54,14 @@ pub(super) fn status(context: &Context, state: &State, signers: Option<&SignerCl
         stale,
         term: raft.term,
         leader_member: raft.leader.unwrap_or(0),
-        can_lose: failure_tolerance(&raft.voters, is_reachable),
+        failure_tolerance: failure_tolerance(&raft.voters, is_reachable),
         members: members.collect(),
         allow_fault_injection: cluster.allow_fault_injection,
         autolock: autolock::generation(&cluster) != 0,
         unlock_generation: autolock::generation(&cluster),
         unlock_pending: autolock::pending(&cluster),
         key_ring_epochs: u32::try_from(cluster.key_ring.len()).unwrap_or(u32::MAX),
-        key_ring_left: u32::try_from(key_ring::count_stale_values(state)).unwrap_or(u32::MAX),
+        key_ring_stale_values: u32::try_from(key_ring::count_stale_values(state)).unwrap_or(u32::MAX),
         reseal: cluster.reseal,
         roots: ca::roots(&cluster),
         issuer: ca::trust::key_id(ca::trust::issuer(&cluster).root)
@@ -109,7 +109,7 @@ fn format_key_ring_status(ring: &[bulkhead_proto::wire::KeyRingEpoch], managers:
     };
     let open = managers
         .iter()
-        .filter(|manager| manager.opened_epoch >= newest.epoch);
+        .filter(|manager| manager.decrypted_epoch >= newest.epoch);
     let open = open.count();
     let all = managers.len();
     format!("epoch {}, opened by {open} of {all} managers", newest.epoch)

@@ -109,7 +109,7 @@ fn add(all: &mut Counts, call: TrafficStats, only: Option<&str>) {
             known.denied = known.denied.saturating_add(call.denied);
             known.unlisted = known.unlisted.saturating_add(call.unlisted);
             known.open = known.open.saturating_add(call.open);
-            known.lasted_ms = known.lasted_ms.saturating_add(call.lasted_ms);
+            known.total_duration_ms = known.total_duration_ms.saturating_add(call.total_duration_ms);
             if call.last_ms_ago < known.last_ms_ago {
                 known.last_ms_ago = call.last_ms_ago;
                 known.reference = call.reference;

@@ -365,7 +365,7 @@ async fn superseded_key_is_denied_and_audited_once() {
     let record = state.node(clone.subject().node).expect("it stays");
     assert!(record.quarantined_at != 0 && record.keys.is_empty());
     assert_eq!(
-        record.clone_seen.as_ref().map(|seen| seen.address.as_str()),
+        record.clone_alarm.as_ref().map(|seen| seen.address.as_str()),
         Some("127.0.0.1")
     );
     assert_eq!(audit_count(&manager, AuditAction::Clone), 1);

@@ -241,10 +241,10 @@ fn join_is_pending_until_approved() {
         panic!("the join needs approval");
     };
     commit(&mut state, vec![*change]);
-    let Ok(Admission::Pending { waiting, until }) = decide(&state, ask(&csr)) else {
+    let Ok(Admission::Pending { pending_join, until }) = decide(&state, ask(&csr)) else {
         panic!("the join is still pending");
     };
-    assert_eq!((waiting.name.as_str(), until), ("web", NOW + 1));
+    assert_eq!((pending_join.name.as_str(), until), ("web", NOW + 1));
 
     let join_token = state
         .join_tokens()
@@ -252,14 +252,14 @@ fn join_is_pending_until_approved() {
         .expect("there")
         .clone();
     assert_eq!(
-        approve(&state, &join_token, &waiting, NOW + 1),
+        approve(&state, &join_token, &pending_join, NOW + 1),
         Err(AdmissionError::Expired(0)),
         "a pending join expires with its token"
     );
-    let new = approve(&state, &join_token, &waiting, NOW).expect("approved");
+    let new = approve(&state, &join_token, &pending_join, NOW).expect("approved");
     let node = new.node;
     let key = NodeKey {
-        key_id: waiting.key_id.clone(),
+        key_id: pending_join.key_id.clone(),
         ..Default::default()
     };
     commit(&mut state, new.changes(key, NOW));

@@ -174,7 +174,7 @@ fn cloned_worker_is_quarantined_and_cloned_manager_only_reported() {
         let step = alarm(&state, &report, AT + HOUR).expect("a clone");
         apply(&mut state, 10, step.changes);
         let after = state.node(NODE).expect("the record stays");
-        let recorded = after.clone_seen.as_ref().expect("the clone is recorded");
+        let recorded = after.clone_alarm.as_ref().expect("the clone is recorded");
         assert_eq!(
             (recorded.at, recorded.address.as_str(), recorded.key_id.as_slice()),
             (AT + HOUR, "10.0.0.9", &report.key.as_bytes()[..])

@@ -22,7 +22,7 @@ pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i
         quarantined_at: now_ms,
         // A quarantined manager receives no new key ring epochs.
         envelope_key: Vec::new(),
-        opened_epoch: 0,
+        decrypted_epoch: 0,
         availability: wire::Availability::Drain.into(),
         ..node.clone()
     };

@@ -97,7 +97,7 @@ impl SchedulerCache {
             }
             if let Some((old, new)) = difference.of::<Node>()
                 && let Some(id) = old.or(new).and_then(|node| id(&node.id))
-                && (old.is_none() || !is_injected(Bug::BoardMissesNodes))
+                && (old.is_none() || !is_injected(Bug::CacheMissesNodeChanges))
             {
                 self.nodes.set(id, difference.new.cloned());
             }

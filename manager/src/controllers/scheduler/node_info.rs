@@ -112,7 +112,7 @@ impl NodeInfo {
         self.tasks = sum(self.tasks, 1);
         self.cpu_millis = sum(self.cpu_millis, reserved.cpu_millis);
         self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
-        if count == Adjustment::Remove && is_injected(Bug::GivesRoomBackTwice) {
+        if count == Adjustment::Remove && is_injected(Bug::ReleasesReservationTwice) {
             self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
         }
         change(&mut self.replicas, service, |now| sum(now, 1));

@@ -178,7 +178,7 @@ impl<'a> TaskGroup<'a> {
     }
 
     fn includes(&self, task: &wire::Task) -> bool {
-        is_injected(Bug::PlacesAllAlike)
+        is_injected(Bug::SchedulesWithPreviousSpec)
             || self.spec_version == task.spec_version
                 && Some(self.request.service) == cache::id(&task.service_id)
     }

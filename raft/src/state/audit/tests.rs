@@ -3,7 +3,7 @@ mod log;
 use bulkhead_proto::audit::Head;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    AuditAction as Action, AuditNote, AuditRecord, Autolock, Availability, Change, CloneSeen, Cluster,
+    AuditAction as Action, AuditNote, AuditRecord, Autolock, Availability, Change, CloneAlarm, Cluster,
     ClusterSettings, DesiredState, Envelope, ExternalSigner, Image, JoinToken, JoinTokenUse, KeyRingEpoch,
     Kind, Label, Node, NodeDescription, NodeKey, NodeStatus, PreviousRoot, RejectionCode, Role, Rotation,
     RotationPhase, Sealed, Secret, SecretReference, Service, ServiceSpec, ServiceVersion, SupersededKey,
@@ -200,8 +200,8 @@ fn format_record(record: &AuditRecord) -> String {
     .join(" ")
 }
 
-fn clone_from(address: &str) -> CloneSeen {
-    CloneSeen {
+fn clone_from(address: &str) -> CloneAlarm {
+    CloneAlarm {
         at: 1_000,
         key_id: vec![7; 32],
         address: address.into(),
@@ -245,7 +245,7 @@ fn node_changes_produce_one_record_each() {
     };
     let join_token_use = Step::UseJoinToken(JoinTokenUse {
         join_token_id: id(JOIN_TOKEN),
-        waiting: None,
+        pending_join: None,
     });
     check(
         "a node joins with a join token",
@@ -296,13 +296,13 @@ fn node_changes_produce_one_record_each() {
         vec![worker(|node| {
             node.keys.clear();
             node.quarantined_at = 1_000;
-            node.clone_seen = Some(clone_from("10.0.0.9"));
+            node.clone_alarm = Some(clone_from("10.0.0.9"));
         })],
         &["clone KIND_NODE node-2 a superseded key of it was shown from 10.0.0.9; it is in quarantine"],
     );
     check(
         "a clone is only reported",
-        vec![worker(|node| node.clone_seen = Some(clone_from("")))],
+        vec![worker(|node| node.clone_alarm = Some(clone_from("")))],
         &["clone KIND_NODE node-2 a superseded key of it was shown"],
     );
     check(
@@ -348,7 +348,7 @@ fn manager_and_cluster_changes_produce_one_record_each() {
     );
     check(
         "a manager decrypts an epoch",
-        vec![manager(|node| node.opened_epoch = 1)],
+        vec![manager(|node| node.decrypted_epoch = 1)],
         &["key-ring KIND_NODE node-1 opens epoch 1"],
     );
     check(
@@ -702,9 +702,9 @@ fn note(action: Action, count: u64) -> Step {
 fn notes_are_deduplicated_truncated_and_validated() {
     let mut state = initial_state();
     let before = state.audit().head().sequence;
-    assert_eq!(apply(&mut state, 70, 1_000, vec![note(Action::Refuse, 3)]), None);
+    assert_eq!(apply(&mut state, 70, 1_000, vec![note(Action::Deny, 3)]), None);
     assert_eq!(
-        apply(&mut state, 70, 2_000, vec![note(Action::Refuse, 3)]),
+        apply(&mut state, 70, 2_000, vec![note(Action::Deny, 3)]),
         None,
         "a retry"
     );
@@ -724,7 +724,7 @@ fn notes_are_deduplicated_truncated_and_validated() {
         (Action::KeyRing, 1),
         (Action::Remove, 1),
         (Action::Unspecified, 1),
-        (Action::Refuse, 0),
+        (Action::Deny, 0),
     ] {
         let rejection = apply(&mut state, 71, 1_000, vec![note(action, count)]);
         assert_eq!(rejection, Some(RejectionCode::Invalid), "{action:?} {count}");

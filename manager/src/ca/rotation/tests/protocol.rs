@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bulkhead_identity::root_rotation::{self, RotationAction};
-use bulkhead_identity::tls::{ALPN_ENROL, ALPN_H2};
+use bulkhead_identity::tls::{ALPN_ENROLL, ALPN_H2};
 use bulkhead_identity::x509::authority::Authority;
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::x509::csr;
@@ -367,7 +367,7 @@ fn trusted(phase: u8) -> u8 {
 
 /// Returns whether a client and a manager accept each other's certificates.
 fn handshake_succeeds(caller: &Credentials, manager: &Credentials, ordinary: bool) -> bool {
-    let protocol = if ordinary { ALPN_H2 } else { ALPN_ENROL };
+    let protocol = if ordinary { ALPN_H2 } else { ALPN_ENROLL };
     let chain = |of: &Credentials| -> Vec<CertificateDer<'static>> {
         let ders = of.presented(protocol);
         ders.map(|der| CertificateDer::from(der.to_vec())).collect()

@@ -28,7 +28,7 @@ fn oldest_records_are_evicted_and_chain_still_verifies() {
     let mut request = 100;
     while state.audit().head().sequence < u64::try_from(limits::MAX_AUDIT_RECORDS).expect("small") + 50 {
         let note = || Change {
-            change: Some(note(Action::Refuse, 1)),
+            change: Some(note(Action::Deny, 1)),
         };
         let notes = (0..NOTES_PER_TRANSACTION).map(|_| note()).collect();
         request += 1;
@@ -116,8 +116,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         4 => any_object.clone().prop_map(create),
         3 => any_object.prop_map(replace),
         2 => (1..8i32, small()).prop_map(|(kind, n)| Step::Delete(bulkhead_proto::wire::ObjectRef { kind, id: id(n) })),
-        1 => Just(note(Action::Refuse, 1)),
-        1 => Just(Step::UseJoinToken(JoinTokenUse { join_token_id: id(JOIN_TOKEN), waiting: None })),
+        1 => Just(note(Action::Deny, 1)),
+        1 => Just(Step::UseJoinToken(JoinTokenUse { join_token_id: id(JOIN_TOKEN), pending_join: None })),
     ]
 }
 
@@ -247,7 +247,7 @@ fn audit_records_match_golden_hash() {
     };
     let join_token_use = Step::UseJoinToken(JoinTokenUse {
         join_token_id: id(JOIN_TOKEN),
-        waiting: None,
+        pending_join: None,
     });
     let resealed = Secret {
         value: Some(Sealed {
@@ -275,7 +275,7 @@ fn audit_records_match_golden_hash() {
                 value: "eu".into(),
             }];
         }),
-        worker(|node| node.opened_epoch = 1),
+        worker(|node| node.decrypted_epoch = 1),
         cluster(|cluster| cluster.desired_voters = vec![1, 7]),
         cluster(|cluster| cluster.settings = Some(ClusterSettings::default())),
         cluster(|cluster| {
@@ -299,7 +299,7 @@ fn audit_records_match_golden_hash() {
             create(test_task(80, Some(WORKER))),
             create(test_task(81, Some(3))),
         ],
-        vec![note(Action::Refuse, 3)],
+        vec![note(Action::Deny, 3)],
         worker(|node| node.quarantined_at = 1_000),
         vec![delete(Kind::JoinToken, JOIN_TOKEN)],
         vec![delete(Kind::Node, 4)],
