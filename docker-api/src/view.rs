@@ -8,7 +8,7 @@ use bulkhead_proto::object::{Stored, current_spec, task_template};
 use bulkhead_proto::wire::{
     Availability, ClusterStatus, Config, DesiredState, FailureAction, FileOwner, GenericResource,
     HealthCheck, Image, Label, ListItem, Network, Node, NodeStatus, PublishedPort, Resources,
-    RestartCondition, Role, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState,
+    RestartCondition, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState,
     Volume, object::Object as Any,
 };
 use prost::Message as _;
@@ -135,7 +135,7 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
     };
     let mut view = json!({
         "Spec": {
-            "Role": if node.machine_role() == Role::Manager { "manager" } else { "worker" },
+            "Role": if node.machine_role().is_raft_member() { "manager" } else { "worker" },
             "Availability": availability,
             "Labels": labels(&node.labels, ""),
         },

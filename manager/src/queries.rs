@@ -3,9 +3,7 @@
 use bulkhead_proto::NodeId;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::Timeouts;
-use bulkhead_proto::wire::{
-    Kind, Node, PublishMode, PublishedPort, Role, Service, ServiceSpec, Task, Volume,
-};
+use bulkhead_proto::wire::{Kind, Node, PublishMode, PublishedPort, Service, ServiceSpec, Task, Volume};
 use bulkhead_raft::state::{Key, State, current_spec};
 
 /// Returns the cluster's timeouts for failure detection.
@@ -15,7 +13,7 @@ pub fn timeouts(state: &State) -> Timeouts {
 
 /// Returns all managers, ordered by id.
 pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes().filter(|node| node.role() == Role::Manager)
+    state.nodes().filter(|node| node.role().is_raft_member())
 }
 
 /// Returns the stored tasks that were assigned to a node.

@@ -195,7 +195,10 @@ impl Constraint {
                 // As in Swarm, a machine that runs tasks is either a manager or a worker.
                 let role = match node.machine_role() {
                     wire::Role::Standby => node.role(),
-                    role => role,
+                    role @ (wire::Role::Manager
+                    | wire::Role::Worker
+                    | wire::Role::Operator
+                    | wire::Role::Unspecified) => role,
                 };
                 crate::Role::from_wire(role)
                     .iter()

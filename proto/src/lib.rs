@@ -5,7 +5,6 @@
 pub mod audit;
 pub mod code;
 pub mod constraint;
-mod state_digest;
 pub mod egress;
 pub mod grant;
 pub mod ids;
@@ -16,9 +15,11 @@ pub mod object;
 pub mod policy;
 pub mod port;
 pub mod restart;
+mod role;
 pub mod selector;
 pub mod signal;
 pub mod spiffe;
+mod state_digest;
 pub mod status_error;
 pub mod template;
 pub mod text;
@@ -26,9 +27,9 @@ pub mod timeouts;
 pub mod wire;
 
 pub use code::{CODE_KEY, Code, Exit, HINT_KEY};
-pub use state_digest::StateDigest;
 pub use ids::{
     ClusterId, Digest, ImageId, JoinTokenId, KeyId, MemberId, NodeId, RequestId, Role, SecretId, ServiceId,
     TaskId, VolumeId,
 };
 pub use method::{Caller, KeyCheck, Method};
+pub use state_digest::StateDigest;

@@ -390,7 +390,7 @@ impl wire::Node {
     /// Returns whether the machine's name resolves to this record. If a machine has two records, the worker's holds the
     /// name, together with the labels, the availability and the tasks.
     pub fn holds_name(&self) -> bool {
-        self.companion_id.is_empty() || self.role() == wire::Role::Worker
+        self.companion_id.is_empty() || self.role().runs_tasks()
     }
 
     /// Returns the role of the whole machine: that of its manager daemon if it has one, otherwise this record's.
@@ -403,11 +403,9 @@ impl wire::Node {
 
     /// Returns whether a second daemon with `role` can be added to this record's machine.
     pub fn accepts_companion(&self, role: wire::Role) -> bool {
-        use crate::wire::Role::{Manager, Standby, Worker};
-        let is_pair = matches!(
-            (self.role(), role),
-            (Worker, Manager | Standby) | (Manager | Standby, Worker)
-        );
+        let own = self.role();
+        let is_pair = (own.runs_tasks() && role.runs_manager_daemon())
+            || (own.runs_manager_daemon() && role.runs_tasks());
         is_pair && self.companion_id.is_empty() && self.quarantined_at == 0
     }
 }

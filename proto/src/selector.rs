@@ -17,7 +17,6 @@ use crate::ids::{ID_BYTES, ID_CHARS, base32_lower};
 use crate::limits::MAX_NAME_CHARS;
 use crate::text::quoted;
 
-
 /// A user's reference to an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selector<'a> {

@@ -242,7 +242,9 @@ async fn stale_manager_is_rejected_and_another_is_tried() {
         loop {
             // The other manager also fails until both rejections have happened.
             let session = new.session().await;
-            session.send(Down::Heartbeat(wire::ManagerHeartbeat::default())).await; // not a welcome, so also rejected
+            session
+                .send(Down::Heartbeat(wire::ManagerHeartbeat::default()))
+                .await; // not a welcome, so also rejected
             session.wait_closed().await;
         }
     };

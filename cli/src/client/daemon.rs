@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase, Role};
+use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -192,7 +192,7 @@ pub(crate) async fn check_may_leave() -> Result<(), CliError> {
     if Daemon::Manager
         .membership()
         .await
-        .is_none_or(|status| status.role() != Role::Manager)
+        .is_none_or(|status| !status.role().is_raft_member())
     {
         return Ok(());
     }

@@ -67,7 +67,7 @@ impl Context {
     /// Imports an operator's key file.
     pub(crate) fn import(&self, from: &Path) -> Result<(), CliError> {
         let file = read(from)?;
-        if file.subject().role != Role::Operator {
+        if !file.subject().role.is_user() {
             let (place, reason) = (
                 from.display().to_string(),
                 format!("the file contains the key of a {}", file.subject().role),

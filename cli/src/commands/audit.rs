@@ -195,7 +195,7 @@ fn json(record: &AuditRecord) -> Value {
         "at": text::time(record.at),
         "action": action_name(record.action()),
         "object": reference(&record.object, &record.name, record.role()),
-        "role": (record.role() != Role::Unspecified).then(|| text::role(record.role())),
+        "role": record.role().is_specified().then(|| text::role(record.role())),
         "actor": record.actor,
         "actor_name": record.actor_name,
         "address": record.address,

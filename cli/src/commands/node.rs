@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
+use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label, ListItem,
-    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState,
+    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, Task, TaskState,
     UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
@@ -324,7 +325,7 @@ async fn remove(
         };
         connection.remove(&place, request).await?;
         app.print_id(&node.id)?;
-        match (is_demoted || machine.manager().role() == Role::Manager, clean) {
+        match (is_demoted || machine.manager().role().is_raft_member(), clean) {
             (false, _) => {}
             (true, true) => app.info(
                 "no keys are rotated: anyone with its disk and its key file can still decrypt every \
@@ -363,7 +364,7 @@ async fn quarantine(
                  it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
             ),
         });
-        if machine.companion.is_some() && machine.manager().role() == Role::Manager {
+        if machine.companion.is_some() && machine.manager().role().is_raft_member() {
             report_manager_exposure(&mut connection, app).await?;
         }
     }
@@ -444,7 +445,8 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), CliError> {
         .map(|machine| row(app, machine, &status))
         .collect();
     let waiting = join_tokens.iter().filter(|token| token.expires_at > now);
-    let waiting = waiting.flat_map(|join_token| join_token.pending_joins.iter().map(move |who| (join_token, who)));
+    let waiting =
+        waiting.flat_map(|join_token| join_token.pending_joins.iter().map(move |who| (join_token, who)));
     rows.extend(
         waiting
             .clone()
@@ -622,7 +624,7 @@ pub(crate) fn summary(node: &Node) -> String {
 
 /// Returns a node's JSON representation.
 pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
-    let manager = node.role() == Role::Manager;
+    let manager = node.role().is_raft_member();
     let member = status.members.iter().find(|m| manager && m.node_id == node.id);
     let about = node.description.as_ref();
     json!({
@@ -638,7 +640,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
         "leader": member.is_some_and(|m| m.leader),
         "desired_role": match node.wanted_role() {
             Role::Unspecified => text::role(node.role()),
-            wanted => text::role(wanted),
+            wanted @ (Role::Manager | Role::Worker | Role::Operator | Role::Standby) => text::role(wanted),
         },
         "voter": member.is_some_and(|m| m.voter),
         "member_id": node.member_id,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bulkhead_identity::{Bundle, Certificate};
-use bulkhead_proto::{NodeId, Role};
+use bulkhead_proto::NodeId;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -53,7 +53,7 @@ impl ManagerVerifier {
     ) -> Option<Certificate> {
         let certificate = self.bundle.verify_client(leaf, intermediates, now).ok()?;
         let subject = certificate.subject();
-        let allowed = subject.role == Role::Manager && !self.denied.contains(&subject.node);
+        let allowed = subject.role.is_raft_member() && !self.denied.contains(&subject.node);
         allowed.then_some(certificate)
     }
 }

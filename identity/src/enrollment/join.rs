@@ -332,7 +332,7 @@ impl Joiner<'_> {
                 "create a join token for the right role: bulkhead cluster join-token create --role ROLE";
             return Err(JoinError::Final(failure(Code::JoinTokenRole, message, hint)));
         }
-        if (got == Role::Manager) != (response.member_id != 0) {
+        if got.is_raft_member() != (response.member_id != 0) {
             return Err(unusable(
                 "a member id must be set for managers, and only for them",
             ));

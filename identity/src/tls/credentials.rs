@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bulkhead_proto::Role;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
@@ -45,7 +44,7 @@ impl Credentials {
     /// # Errors
     /// Fails if signing fails.
     pub fn with_rollover_from(mut self, former: &Credentials) -> Result<Self, KeyError> {
-        if self.certificate.subject().role != Role::Manager {
+        if !self.certificate.subject().role.serves_api() {
             return Ok(self);
         }
         let notes = former.chain.iter().filter(|der| is_note(der));

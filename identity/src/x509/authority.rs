@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::ClusterId;
 use bulkhead_proto::limits::ROOT_VALIDITY;
-use bulkhead_proto::{ClusterId, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
@@ -168,7 +168,7 @@ fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<Certi
     name.push(DnType::OrganizationalUnitName, subject.role.as_str());
     name.push(DnType::CommonName, subject.node.to_string());
     params.subject_alt_names = vec![SanType::URI(subject.uri().try_into()?)];
-    if subject.role == Role::Manager {
+    if subject.role.serves_api() {
         let name = SanType::DnsName(manager_name(subject.cluster).try_into()?);
         params.subject_alt_names.push(name);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

@@ -213,7 +213,7 @@ impl Verifiers {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        if leaf.subject.role != Role::Manager {
+        if !leaf.subject.role.serves_api() {
             return Err(VerifyError::NotManager(leaf.subject.role));
         }
         let name = manager_name(leaf.subject.cluster);
@@ -383,7 +383,7 @@ impl Bundle {
     /// Returns the verifiers and the time to use for `certificate`. A manager's certificate may come from the
     /// previous root, and if it expired recently it is verified as of its expiry.
     fn lenient_verifiers(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
-        if certificate.subject.role != Role::Manager {
+        if !certificate.subject.role.serves_api() {
             return (&self.verifiers, now);
         }
         let verifiers = self

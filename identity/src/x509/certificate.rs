@@ -266,7 +266,7 @@ fn usage_matches_role(usage: &ExtendedKeyUsage<'_>, role: Role) -> bool {
         || usage.time_stamping
         || usage.ocsp_signing
         || !usage.other.is_empty();
-    !others && usage.client_auth && usage.server_auth == (role == Role::Manager)
+    !others && usage.client_auth && usage.server_auth == role.serves_api()
 }
 
 fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &Subject) -> bool {
@@ -277,7 +277,7 @@ fn sans_match_subject(names: &SubjectAlternativeName<'_>, subject: &Subject) -> 
             *first == uri && *second == dns
         }
         (Role::Worker | Role::Operator | Role::Standby, [GeneralName::URI(only)]) => *only == uri,
-        _ => false,
+        (Role::Manager | Role::Worker | Role::Operator | Role::Standby, _) => false,
     }
 }
 

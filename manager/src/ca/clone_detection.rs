@@ -59,7 +59,7 @@ pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
         return; // the common case
     }
     let role = role_of(&record.keys[position]);
-    if role.is_none_or(|role| role == Role::Operator) {
+    if role.is_none_or(Role::is_user) {
         return;
     }
     for key in older.into_iter().filter(|listed| role_of(listed) == role) {

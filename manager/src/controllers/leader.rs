@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::blocking;
-use bulkhead_proto::wire::{NodeStatus, RejectionCode, Role};
+use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
@@ -106,7 +106,7 @@ impl Leader<'_> {
             let alive = context.heartbeats.alive(now, liveness.timeout);
             liveness.retain(|node| {
                 // Raft tracks the liveness of a standby that was promoted to manager.
-                let tracked = state.node(node).filter(|record| record.role() != Role::Manager);
+                let tracked = state.node(node).filter(|record| !record.role().is_raft_member());
                 tracked.is_some_and(|record| record.status() != NodeStatus::Down || alive.contains(&node))
             });
             restarting_workers(&state).for_each(|node| liveness.record_restart(node, now));
@@ -213,9 +213,7 @@ impl Leader<'_> {
 }
 
 fn ready_workers(state: &State) -> Vec<NodeId> {
-    let tracked = state
-        .nodes()
-        .filter(|node| matches!(node.role(), Role::Worker | Role::Standby));
+    let tracked = state.nodes().filter(|node| node.role().sends_heartbeats());
     let ready = tracked.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
     ready.filter_map(|node| node.id[..].try_into().ok()).collect()
 }

@@ -66,7 +66,7 @@ enum DemotionStep {
 
 /// Returns the next step. `record` is `None` if this replica is stale.
 fn decide(record: Option<&Node>, prepared: bool) -> DemotionStep {
-    let is_demoted = record.map(|node| node.wanted_role() == WireRole::Standby);
+    let is_demoted = record.map(|node| node.is_demotion_requested());
     match (is_demoted, prepared) {
         (Some(true), false) => DemotionStep::Prepare,
         (Some(true), true) if record.is_some_and(|node| node.availability() != Availability::Drain) => {
@@ -127,7 +127,7 @@ async fn poll_role(member: &Member) -> anyhow::Result<()> {
             .await
     };
     let result = try_each(managers, RENEWAL_TIMEOUT, send_heartbeat).await;
-    if result.is_ok_and(|response| response.get_ref().role() == WireRole::Standby) {
+    if result.is_ok_and(|response| response.get_ref().role().is_promotable()) {
         tracing::info!(target: "audit", node = %member.node, "this manager is a standby now");
         let _ending = member.end.try_send(StopReason::Demoted); // a full queue already holds a reason to stop
     }

@@ -8,7 +8,7 @@ use bulkhead_identity::enrollment::join::{self, Enrolled, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, TokenFile};
 use bulkhead_identity::keys::key_file::{KeyFile, StandbyRecord};
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
-use bulkhead_proto::{Code, NodeId, Role};
+use bulkhead_proto::{Code, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::Status;
@@ -143,7 +143,7 @@ pub(super) async fn join_cluster(
     let started = async {
         let keys = save_keys(program, enrolled, StandbyRecord { listen, advertise })?;
         let node = Some(keys.subject().node);
-        if program.role == Role::Standby {
+        if program.role.is_promotable() {
             let detail = format!("waiting for 'bulkhead node promote {}'", keys.name);
             let standby = program.start_standby(keys)?;
             report(step("standby", StepState::Done, &detail, node)).await;

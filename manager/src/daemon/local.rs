@@ -9,7 +9,7 @@ use bulkhead_identity::{ConnectInfo, Peer, UnlockKey};
 use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
-use bulkhead_proto::{Code, NodeId, Role, limits};
+use bulkhead_proto::{Code, NodeId, limits};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
@@ -80,7 +80,7 @@ impl local_server::Local for LocalService {
     async fn init(&self, request: Request<wire::InitRequest>) -> RpcResult<wire::InitResponse> {
         let actor = actor(&request);
         let request = request.into_inner();
-        if self.0.role == Role::Standby {
+        if self.0.role.is_promotable() {
             return Err(invalid(
                 "this daemon was started as a standby, which can only join an existing cluster",
                 "start bulkhead-manager without --standby to create a cluster",

@@ -175,7 +175,7 @@ impl Standby {
         }
         // If the certificate of a promotion was lost in transit, the role is already manager, and it is
         // requested again.
-        let promoted = [response.wanted_role(), response.role()].contains(&Role::Manager);
+        let promoted = response.wanted_role().is_raft_member() || response.role().is_raft_member();
         let renews = key_store.is_renewal_due(self.machine.clock.now_ms())
             || next_action(&key_store.identity.current(), &trust).is_some();
         if !may_request || !(promoted || renews) {

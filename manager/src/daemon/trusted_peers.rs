@@ -14,8 +14,8 @@ use bulkhead_identity::peers::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, Peer, PinnedKeys};
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{ManagerAddress, Role as WireRole};
-use bulkhead_proto::{KeyId, NodeId, Role};
+use bulkhead_proto::wire::ManagerAddress;
+use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use bulkhead_raft::transport::BindPeer;
@@ -189,7 +189,7 @@ impl BindPeer for TrustedPeers {
             return false;
         };
         let subject = certificate.subject();
-        if subject.role != Role::Manager {
+        if !subject.role.is_raft_member() {
             return false;
         }
         let is_trusted = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
@@ -205,7 +205,7 @@ impl BindPeer for TrustedPeers {
 /// decides; newer ones were issued after this state.
 fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
     let record = state.node(node)?;
-    if record.role() != WireRole::Manager || record.quarantined_at != 0 {
+    if !record.role().is_raft_member() || record.quarantined_at != 0 {
         return None;
     }
     let is_current = keys
@@ -220,6 +220,7 @@ fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) ->
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::limits;
+    use bulkhead_proto::wire::Role as WireRole;
     use bulkhead_proto::wire::{Node, NodeKey, SupersededKey, Transaction};
     use bulkhead_raft::state::create;
     use prost::Message as _;

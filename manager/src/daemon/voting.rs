@@ -52,7 +52,9 @@ async fn advance(member: &Member) -> bool {
         Some((_, node)) if !is_in_raft || node.envelope_key != member.key_ring.public() => true,
         Some((cluster, node)) => match member.key_ring.newest(cluster) {
             Ok(epoch) if node.decrypted_epoch < epoch => {
-                member.update_own_record(|node| node.decrypted_epoch = epoch).await;
+                member
+                    .update_own_record(|node| node.decrypted_epoch = epoch)
+                    .await;
                 false
             }
             Ok(_) => return votes,

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{LogUp, Node, Role, Task, TrafficStats};
+use bulkhead_proto::wire::{LogUp, Node, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};
 use bulkhead_raft::state::State;
 
@@ -82,7 +82,7 @@ pub(super) fn validate_address(
     };
     let text = advertised.to_string();
     let taken =
-        |other: &Node| other.role() == Role::Worker && other.id != node.as_bytes() && other.address == text;
+        |other: &Node| other.role().runs_tasks() && other.id != node.as_bytes() && other.address == text;
     if source != Some(advertised) && state.nodes().any(taken) {
         Err(NotOwnerError::Address(advertised))
     } else {

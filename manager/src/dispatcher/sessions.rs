@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bulkhead_proto::wire::{
-    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Role, Task, Volume,
+    Cluster, HasSessionRequest, LogRequest, LogUp, Managers, Node, Published, Task, Volume,
     session_down::Message as Down,
 };
 use bulkhead_proto::{KeyId, NodeId, TaskId};
@@ -280,7 +280,7 @@ fn managers(state: &State) -> Option<Managers> {
 }
 
 fn affects_managers(difference: &Difference<'_>) -> bool {
-    let is_manager = |node: &Node| node.role() == Role::Manager;
+    let is_manager = |node: &Node| node.role().is_raft_member();
     let of_node = difference.of::<Node>();
     of_node.is_some_and(|(old, new)| old.is_some_and(is_manager) || new.is_some_and(is_manager))
         || difference.of::<Cluster>().is_some()

@@ -2,7 +2,7 @@
 //! desired role.
 
 use bulkhead_proto::KeyId;
-use bulkhead_proto::wire::{Node, Role, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
+use bulkhead_proto::wire::{Node, StandbyHeartbeatRequest, StandbyHeartbeatResponse};
 use tonic::Status;
 
 use super::worker::with_trust;
@@ -24,7 +24,7 @@ pub(super) fn handle_heartbeat(
     };
     // A manager that is being demoted polls for its role. It reports its trusted roots only once its store is
     // deleted and it has become a standby.
-    let is_standby = node.role() == Role::Standby && !request.trusts.is_empty();
+    let is_standby = node.role().is_promotable() && !request.trusts.is_empty();
     if is_standby {
         context.heartbeats.record(subject.node, context.clock.monotonic());
     }

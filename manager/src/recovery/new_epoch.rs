@@ -9,7 +9,7 @@
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::selector::Selector;
-use bulkhead_proto::wire::{self, Change, Cluster, Node, Role, Transaction};
+use bulkhead_proto::wire::{self, Change, Cluster, Node, Transaction};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{State, create, delete, replace};
 use prost::Message as _;
@@ -80,7 +80,7 @@ pub(crate) fn start_new_epoch(
         let named = find(from, selector)?;
         for node in [named].into_iter().chain(from.by_id(&named.companion_id)) {
             anyhow::ensure!(!is_kept(node), ForgetNodeError::Kept(selector.clone()));
-            if node.role() != Role::Manager {
+            if !node.role().is_raft_member() {
                 changes.extend(removal::remove_node(from, id(node), options.now_ms));
             }
             forgotten.push(node);
@@ -117,7 +117,7 @@ pub(crate) fn start_new_epoch(
 
     let may_rejoin = |node: &&Node| {
         let is_forgotten = forgotten.iter().any(|other| other.id == node.id);
-        matches!(node.role(), Role::Worker | Role::Standby) && node.quarantined_at == 0 && !is_forgotten
+        node.role().sends_heartbeats() && node.quarantined_at == 0 && !is_forgotten
     };
     let report = wire::RecoverySummary {
         epoch,

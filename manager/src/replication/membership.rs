@@ -207,8 +207,8 @@ fn is_leaving(node: &Node) -> bool {
 /// demoted becomes a standby instead, and keeps only its standby key.
 fn remove_or_demote(node: &Node) -> Step {
     let mut keys = node.keys.clone();
-    keys.retain(|key| role_of(key) == Some(Role::Standby));
-    if node.wanted_role() != WireRole::Standby || keys.is_empty() {
+    keys.retain(|key| role_of(key).is_some_and(Role::is_promotable));
+    if !node.is_demotion_requested() || keys.is_empty() {
         return Step::deleting(node);
     }
     let standby = Node {

@@ -8,7 +8,6 @@ use bulkhead_identity::keys::key_file::{KeyFile, StoreError};
 use bulkhead_identity::root_rotation::RotationAction;
 use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -50,7 +49,7 @@ impl KeyStore {
     fn new(path: &Path, file: KeyFile) -> anyhow::Result<KeyStore> {
         let role = file.subject().role;
         ensure!(
-            role == Role::Worker,
+            role.runs_tasks(),
             "the key file belongs to a {role}; this data directory is not a worker's"
         );
         Ok(KeyStore {

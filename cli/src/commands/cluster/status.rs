@@ -1,7 +1,7 @@
 //! `cluster status`: shows the state of the cluster on one screen.
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
-use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus, Role};
+use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus};
 use serde_json::{Value, json};
 
 use super::ca;
@@ -106,7 +106,7 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
         ));
     }
     let records = machines.iter().flat_map(Machine::records);
-    let unready = records.filter(|node| node.role() != Role::Manager && node.status() != NodeStatus::Ready);
+    let unready = records.filter(|node| !node.role().is_raft_member() && node.status() != NodeStatus::Ready);
     let unready: Vec<&Node> = unready.collect();
     for node in unready.iter().take(MAX_LISTED_NODES) {
         let reason = text::or(&node.status_reason, "it has not connected yet");
@@ -167,7 +167,7 @@ fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<Stri
         machine
             .companion
             .as_ref()
-            .is_some_and(|node| node.role() == Role::Manager)
+            .is_some_and(|node| node.role().is_raft_member())
     }) {
         items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
     }

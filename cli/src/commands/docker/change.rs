@@ -265,7 +265,7 @@ async fn create_volume(operator: &OperatorBackend, body: &Value) -> HandlerResul
 async fn update_node(operator: &OperatorBackend, selector: &str, body: &Value) -> HandlerResult {
     let mut connection = operator.connection.lock().await;
     let node: Node = connection.get(&url_decode(selector)).await?;
-    let is_manager = node.role() == bulkhead_proto::wire::Role::Manager;
+    let is_manager = node.role().is_raft_member();
     if body["Role"].is_string() && (body["Role"] == "manager") != is_manager {
         let why = "a worker cannot change its role: only standbys become managers, see 'bulkhead node promote' and \
          'demote'";

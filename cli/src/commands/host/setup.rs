@@ -222,7 +222,7 @@ fn daemons_for(role: Role, node: &NodeOptions) -> Result<&'static [Daemon], CliE
 /// Waits for the manager, adds the worker to its machine unless `--no-worker` is set, and returns the node's name.
 async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String, CliError> {
     let manager = wait_ready(Daemon::Manager, node).await?;
-    if manager.role() != wire::Role::Manager {
+    if !manager.role().is_raft_member() {
         let help = format!("run 'bulkhead node promote {}' on a manager", manager.name);
         return Err(CliError::new(
             Code::AlreadyMember,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus, Role};
+use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus};
 use serde_json::Value;
 
 use crate::client::connection::Connection;
@@ -59,7 +59,7 @@ impl Machine {
 
     /// Drops the manager's record if `worker_only` is set, which requires a worker.
     pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
-        if worker_only && self.node.role() != Role::Worker {
+        if worker_only && !self.node.role().runs_tasks() {
             let reason = format!("node {} has no worker", self.node.name);
             return Err(CliError::new(
                 Code::Invalid,

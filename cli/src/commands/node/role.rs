@@ -38,7 +38,7 @@ pub(super) async fn promote(
     for selector in nodes {
         if let Some(destination) = &ssh_destination {
             let machine = Machine::get(&mut connection, &selector).await?;
-            if machine.manager().role() == Role::Worker {
+            if machine.manager().role().runs_tasks() {
                 ssh::add_manager(destination, &machine.node, &mut connection, app).await?;
             }
         }
@@ -59,7 +59,9 @@ fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         Role::Manager if votes => None,
         Role::Manager => Some("receiving the log and the key ring"),
-        _ => Some("not yet notified of its promotion"),
+        Role::Standby | Role::Worker | Role::Operator | Role::Unspecified => {
+            Some("not yet notified of its promotion")
+        }
     }
 }
 
@@ -69,8 +71,13 @@ fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
         // It connects as a standby only after it has wiped its store.
         Role::Standby if node.status() == NodeStatus::Ready => None,
         Role::Standby => Some("wiping its store"),
-        _ if votes => Some("has not yet left the quorum"),
-        _ => Some("left the quorum"),
+        Role::Manager | Role::Worker | Role::Operator | Role::Unspecified => {
+            if votes {
+                Some("has not yet left the quorum")
+            } else {
+                Some("left the quorum")
+            }
+        }
     }
 }
 
@@ -85,7 +92,7 @@ pub(super) async fn demote(
     let was = Machine::get(&mut connection, &node).await?.manager().clone();
     let id = send_node_change(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
     app.print(&format!("{id}\n"))?;
-    if was.role() != Role::Manager {
+    if !was.role().is_raft_member() {
         return Ok(());
     }
     if !waiting.detach {
@@ -122,7 +129,7 @@ pub(super) async fn leave_quorum(
     let Some(manager) = machine
         .companion
         .as_ref()
-        .filter(|node| node.role() == Role::Manager)
+        .filter(|node| node.role().is_raft_member())
     else {
         return Ok(false);
     };

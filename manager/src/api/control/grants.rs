@@ -3,7 +3,7 @@
 
 use bulkhead_proto::grant::{HostAccess, command, covers, missing};
 use bulkhead_proto::text::is_printable;
-use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Role, Service, ServiceSpec};
+use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Service, ServiceSpec};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -51,7 +51,7 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
         return Err(check::invalid("reason", &why));
     }
     let node = find_if_named::<Node>(state, &request.node)?;
-    if node.is_some_and(|node| node.role() != Role::Worker) {
+    if node.is_some_and(|node| !node.role().runs_tasks()) {
         return Err(check::invalid("node", "tasks run on workers only"));
     }
     let ttl = i64::try_from(request.ttl_ms).unwrap_or(i64::MAX);
@@ -92,6 +92,7 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::BindMount;
+    use bulkhead_proto::wire::Role;
 
     use super::super::list::to_list_item;
     use super::super::object::Stored as _;

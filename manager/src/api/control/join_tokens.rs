@@ -36,7 +36,7 @@ pub(super) fn create(
         return Ok(Plan::about(&id).unless_changed(existing).replace(updated));
     }
     let role = Role::try_from(request.role).unwrap_or_default();
-    if role == Role::Unspecified {
+    if !role.is_specified() {
         return Err(check::invalid(
             "role",
             "the role must be manager, standby, worker or operator",
@@ -75,7 +75,7 @@ pub(super) fn create(
             ));
         }
     }
-    if role == Role::Operator && (request.approve || !request.for_node.is_empty()) {
+    if role.is_user() && (request.approve || !request.for_node.is_empty()) {
         return Err(check::invalid(
             "role",
             "approval and --for-node do not apply to operators; use `bulkhead operator issue` to issue an \

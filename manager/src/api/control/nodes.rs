@@ -1,8 +1,8 @@
 //! Nodes: availability, labels, removal.
 
+use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
-    Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Task, UpdateNodeRequest,
-    Volume,
+    Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Task, UpdateNodeRequest, Volume,
 };
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::Members;
@@ -49,7 +49,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
     }
     let availability = Availability::try_from(request.availability)
         .map_err(|_| check::invalid("availability", "must be active, pause or drain"))?;
-    if availability != Availability::Unspecified && node.role() == Role::Manager {
+    if availability != Availability::Unspecified && node.role().is_raft_member() {
         return Err(Code::Invalid.to_status(
             format!("node {} has no worker, and managers run no tasks", label(node)),
             "specify a worker; `bulkhead node ls` shows the roles",
@@ -64,7 +64,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plan,
     if availability != Availability::Unspecified && node.quarantined_at != 0 {
         return Err(quarantined_error(node, &rejoin_hint()));
     }
-    if request.clear_alarm && node.role() != Role::Manager {
+    if request.clear_alarm && !node.role().is_raft_member() {
         let why = format!(
             "node {} is not a manager: only a manager's alarm can be cleared, and any other node whose \
              key was copied stays in quarantine",
@@ -122,7 +122,7 @@ pub(super) fn promote(state: &State, request: &NodeRequest) -> Result<Plan, Stat
     let node = manager_record(state, find(state, &request.selector)?);
     let wanted = match node.role() {
         Role::Standby => Role::Manager,
-        Role::Manager if node.wanted_role() != Role::Standby => return Ok(Plan::done(node)),
+        Role::Manager if !node.is_demotion_requested() => return Ok(Plan::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => Role::Unspecified,
         Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
@@ -138,7 +138,7 @@ pub(super) fn demote(state: &State, request: &NodeRequest) -> Result<Plan, Statu
     let node = manager_record(state, find(state, &request.selector)?);
     match node.role() {
         Role::Standby => return Ok(request_role(node, Role::Unspecified, false)),
-        Role::Manager if node.wanted_role() == Role::Standby => return Ok(Plan::done(node)),
+        Role::Manager if node.is_demotion_requested() => return Ok(Plan::done(node)),
         Role::Manager if node.availability() == Availability::Drain => return Err(leaving_error(node)),
         Role::Manager => {}
         Role::Worker | Role::Operator | Role::Unspecified => return Err(not_a_manager_error(node)),
@@ -226,7 +226,7 @@ fn each_record(
     plan: impl Fn(&Node) -> Result<Plan, Status>,
 ) -> Result<Plan, Status> {
     let mut combined = plan(node)?;
-    let is_worker_only = node.role() == Role::Worker && selector != node.name;
+    let is_worker_only = node.role().runs_tasks() && selector != node.name;
     let other = companion(state, node).filter(|_| !is_worker_only);
     if let Some(other) = other.map(&plan).transpose()? {
         combined.preconditions.extend(other.preconditions);
@@ -248,7 +248,7 @@ fn remove_record(
     let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
     let is_drained = node.availability() == Availability::Drain && tasks == 0;
     let is_connected = matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady);
-    if node.role() == Role::Worker && is_connected && !is_drained && !request.force {
+    if node.role().runs_tasks() && is_connected && !is_drained && !request.force {
         return Err(Code::InUse.to_status(
             format!("node {} is ready and has {tasks} tasks", label(node)),
             format!(
@@ -269,7 +269,7 @@ fn remove_record(
         ));
     }
     let plan = plan_removal(state, node, now_ms)?;
-    let is_clean = request.clean && node.role() == Role::Manager;
+    let is_clean = request.clean && node.role().is_raft_member();
     let Some(cluster) = state.cluster().filter(|_| is_clean) else {
         return Ok(plan);
     };
@@ -304,7 +304,7 @@ pub(super) fn quarantine(
 
 /// Rejects removing a Raft member, unless `force` is set and the remaining voters have a quorum.
 fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &Members) -> Result<(), Status> {
-    let is_member = node.role() == Role::Manager && raft.nodes.contains_key(&node.member_id);
+    let is_member = node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id);
     if is_member && force && raft.leader == Some(node.member_id) {
         return Err(Code::Unsafe.to_status(
             format!("manager {} is the leader", label(node)),

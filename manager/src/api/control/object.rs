@@ -3,7 +3,7 @@
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::{KindInfo, OPERATOR, kind_info};
 use bulkhead_proto::selector::{SHORT_ID_CHARS, Selector};
-use bulkhead_proto::wire::{Kind, Node, Role, object::Object as Any};
+use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{Key, State};
 pub(super) use bulkhead_raft::state::{Stored, current_spec};
@@ -43,14 +43,14 @@ pub(super) fn all_from<'a>(
     let first = Key::parse(what.kind, id).unwrap_or(Key::first(what.kind));
     let objects = state.list_from(first).filter_map(|stored| stored.object.as_ref());
     objects.filter(move |object| match object {
-        Any::Node(node) => (node.role() == Role::Operator) == (what == OPERATOR),
+        Any::Node(node) => node.role().is_user() == (what == OPERATOR),
         _ => true,
     })
 }
 
 /// Returns all managers, standbys and workers.
 pub(super) fn machines(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes().filter(|node| node.role() != Role::Operator)
+    state.nodes().filter(|node| !node.role().is_user())
 }
 
 /// Returns the other record of a machine that has two roles.
@@ -197,6 +197,7 @@ fn is_similar(name: &str, typed: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::NodeId;
+    use bulkhead_proto::wire::Role;
 
     use super::super::testing::{assert_error, node, state};
     use super::*;

@@ -81,7 +81,10 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<JoinMatch<'a>, Status> {
     };
     let mut found = Vec::new();
     for join_token in state.join_tokens() {
-        let waiting = join_token.pending_joins.iter().filter(|pending| is_match(pending));
+        let waiting = join_token
+            .pending_joins
+            .iter()
+            .filter(|pending| is_match(pending));
         found.extend(waiting.map(|pending| JoinMatch::Pending(join_token, pending)));
     }
     let nodes = machines(state).filter(|node| parsed.matches(&node.id, Some(&node.name)));

@@ -340,7 +340,11 @@ async fn status_reports_cluster_members_and_key_ring() {
     assert_eq!(status.cluster_id, manager.cluster.as_bytes());
     assert!(!status.stale && status.allow_fault_injection);
     assert_eq!(
-        (status.members.len(), status.failure_tolerance, status.leader_member),
+        (
+            status.members.len(),
+            status.failure_tolerance,
+            status.leader_member
+        ),
         (1, 0, 1)
     );
     assert_eq!(

@@ -1,9 +1,7 @@
 //! Creates and removes named volumes. The node that hosts a volume deletes its content.
 
 use bulkhead_platform::environment::Entropy;
-use bulkhead_proto::wire::{
-    Cluster, CreateVolumeRequest, Node, Role, Secret, Service, ServiceSpec, Task, Volume,
-};
+use bulkhead_proto::wire::{Cluster, CreateVolumeRequest, Node, Secret, Service, ServiceSpec, Task, Volume};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -63,7 +61,7 @@ pub(super) fn create(
     };
     let mut plan = Plan::about(&volume.id);
     if let Some(node) = find_if_named::<Node>(state, &request.node)? {
-        if node.role() != Role::Worker {
+        if !node.role().runs_tasks() {
             return Err(Code::Invalid.to_status(
                 format!(
                     "node {} is not a worker; only workers can have volumes",
@@ -130,6 +128,7 @@ pub(super) fn mounting_services<'a>(
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 
     use super::super::object::{Stored as _, find};

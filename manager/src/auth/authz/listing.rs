@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::{Certificate, Subject};
-use bulkhead_proto::wire::{Node, Role as WireRole};
-use bulkhead_proto::{KeyId, NodeId, Role};
+use bulkhead_proto::wire::Node;
+use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::{State, Stored};
 use tokio::sync::watch;
@@ -113,7 +113,7 @@ fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> Ke
     // A promoted standby may retry a request whose response it lost, and a manager being demoted uses its
     // standby certificate to ask for its current role. The handlers decide from the node's record what each
     // may get: being listed here grants neither a manager certificate nor the right to leave the cluster.
-    let changes = subject.role == Role::Standby && role == WireRole::Manager;
+    let changes = subject.role.is_promotable() && role.is_raft_member();
     let has_role = role == subject.role.to_wire() || changes;
     match has_role && node.keys.iter().any(|listed| listed.key_id == key.as_bytes()) {
         true => KeyState::Listed,
@@ -124,6 +124,8 @@ fn key_state(state: &State, subject: &Subject, key: KeyId, opened_ms: i64) -> Ke
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::ClusterId;
+    use bulkhead_proto::Role;
+    use bulkhead_proto::wire::Role as WireRole;
     use bulkhead_proto::wire::{NodeKey, Transaction};
     use bulkhead_raft::state::create;
     use prost::Message as _;

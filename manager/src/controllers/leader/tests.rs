@@ -20,6 +20,7 @@ use crate::controllers::orchestrator::revision;
 use crate::dispatcher::{self, Sessions};
 use crate::replication::peers::{Dialer, Peers};
 use crate::{FreshnessMonitor, Proposer, testing};
+use bulkhead_proto::wire::Role;
 
 struct NoPeers;
 

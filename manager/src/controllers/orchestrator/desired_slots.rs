@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Availability, DependencyState, NodeStatus, Role, Service, ServiceSpec, Task, TaskState,
+    Availability, DependencyState, NodeStatus, Service, ServiceSpec, Task, TaskState,
 };
 use bulkhead_raft::state::State;
 
@@ -75,7 +75,7 @@ fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Sl
     let Some(request) = PlacementRequest::new(state, &service.id, spec) else {
         return BTreeSet::new();
     };
-    let workers = state.nodes().filter(|node| node.role() == Role::Worker);
+    let workers = state.nodes().filter(|node| node.role().runs_tasks());
     let up = workers.filter(|node| node.status() == NodeStatus::Ready && request.suits(node));
     let (mut free, mut paused) = (BTreeSet::new(), BTreeSet::new());
     for node in up {

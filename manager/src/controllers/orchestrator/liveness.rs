@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bulkhead_proto::ids::NodeId;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{self, NodeStatus, Role};
+use bulkhead_proto::wire::{self, NodeStatus};
 use bulkhead_raft::state::State;
 
 use super::plan::{Plan, Step};
@@ -170,7 +170,7 @@ pub(crate) fn plan_node_status(
     now_ms: i64,
 ) -> Plan {
     let mut plan = Plan::default();
-    let is_tracked = |node: &&wire::Node| matches!(node.role(), Role::Worker | Role::Standby);
+    let is_tracked = |node: &&wire::Node| node.role().sends_heartbeats();
     for node in state.nodes().filter(is_tracked) {
         let Ok(id) = NodeId::try_from(&node.id[..]) else {
             continue;
@@ -219,6 +219,7 @@ fn status_of_connected(node: &wire::Node) -> (NodeStatus, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bulkhead_proto::wire::Role;
 
     const TIMEOUT: Duration = Duration::from_millis(2_500);
     const START: Duration = Duration::from_secs(100);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
-use bulkhead_proto::wire::{Node, Object, Role, ServiceSpec};
+use bulkhead_proto::wire::{Node, Object, ServiceSpec};
 use bulkhead_raft::state::Stored as _;
 
 use super::node_info::{Adjustment, Id, Load, NodeInfo, NodeSummary};
@@ -33,7 +33,7 @@ impl NodeSet {
     /// Updates a node's record, or removes it if `node` is `None`.
     pub(super) fn set(&mut self, id: Id, node: Option<Arc<Object>>) {
         let worker = node.and_then(|object| {
-            let node = Node::of(&object).filter(|node| node.role() == Role::Worker)?;
+            let node = Node::of(&object).filter(|node| node.role().runs_tasks())?;
             Some((NodeSummary::from_node(node), object))
         });
         self.change(id, |room| room.worker = worker);

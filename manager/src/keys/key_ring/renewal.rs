@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use bulkhead_proto::wire::{Cluster, Kind, Node, Role, Sealed, Secret};
+use bulkhead_proto::wire::{Cluster, Kind, Node, Sealed, Secret};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{Key, State, Stored as _};
 use prost::Message as _;
@@ -51,7 +51,7 @@ fn due_action(state: &State, now_ms: i64) -> Option<RenewalAction> {
     let newest = cluster.key_ring.last()?;
     let is_manager = |id: &[u8]| {
         let node = Key::parse(Kind::Node, id).and_then(|key| state.one::<Node>(key));
-        node.is_some_and(|node| node.role() == Role::Manager && node.quarantined_at == 0)
+        node.is_some_and(|node| node.role().is_raft_member() && node.quarantined_at == 0)
     };
     if newest
         .envelopes
@@ -199,6 +199,7 @@ mod tests {
     use bulkhead_identity::Authority;
     use bulkhead_platform::environment::SystemEntropy;
     use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::change::Change as One;
     use bulkhead_proto::wire::{Change, Precondition, Transaction};
     use bulkhead_raft::state::{IntoObject as _, create, replace};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{Node, NodeStatus, Role};
+use bulkhead_proto::wire::{Node, NodeStatus};
 use bulkhead_raft::Members;
 use bulkhead_raft::state::State;
 
@@ -45,7 +45,7 @@ impl ManagerMonitor {
         self.silent
             .count(members.voters.difference(&members.alive).copied());
         let demoted = managers(state).into_iter();
-        let demoted = demoted.filter(|(_, node)| node.wanted_role() == Role::Standby && !is_leaving(node));
+        let demoted = demoted.filter(|(_, node)| node.is_demotion_requested() && !is_leaving(node));
         self.demoting.count(demoted.map(|(member, _)| member));
     }
 
@@ -91,6 +91,7 @@ impl ManagerMonitor {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::Cluster;
+    use bulkhead_proto::wire::Role;
     use bulkhead_raft::state::create;
 
     use super::*;

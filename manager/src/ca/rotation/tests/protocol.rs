@@ -13,6 +13,7 @@ use bulkhead_identity::x509::authority::Authority;
 use bulkhead_identity::x509::bundle::Root;
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject};
+use bulkhead_proto::wire::Role;
 use bulkhead_proto::{ClusterId, NodeId, Role as NodeRole};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
