@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(
             row(&denial()).cells[1..],
             [
-                "refuse",
+                "deny",
                 "-",
                 "anonymous from 10.0.0.9",
                 "join: BH-E0081 join token refused; claims to be node/manager-1; 40 times",

@@ -323,20 +323,20 @@ mod tests {
         for n in 0..10 * MAX_DISTINCT_NOTES {
             gathered.add(denial(ANONYMOUS_ACTOR, n, "join"));
         }
-        gathered.add(denial("worker/x", "10.0.0.2", "call: denied"));
+        gathered.add(denial("worker/x", "10.0.0.2", "rpc: denied"));
         let notes = gathered.take(Duration::ZERO);
         let recorded: Vec<_> = notes
             .iter()
             .map(|note| (note.actor.as_str(), note.detail.as_str()))
             .collect();
-        assert_eq!(recorded, [("worker/x", "call: denied")]);
+        assert_eq!(recorded, [("worker/x", "rpc: denied")]);
     }
 
     #[test]
     fn unlock_is_recorded_even_if_table_is_full() {
         let mut gathered = gathered(&[]);
         for n in 0..2 * MAX_DISTINCT_NOTES {
-            gathered.add(denial(&format!("worker/{n}"), "", "call: denied"));
+            gathered.add(denial(&format!("worker/{n}"), "", "rpc: denied"));
         }
         gathered.add(AuditNote {
             action: AuditAction::Unlock.into(),

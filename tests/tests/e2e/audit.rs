@@ -120,9 +120,9 @@ fn every_manager_records_each_operation_once() {
     assert_eq!(
         steps,
         [
-            "begun",
-            "the new root signs",
-            "ended: the old root is dropped, and its key"
+            "started",
+            "signing switched to the new root",
+            "completed: old root and its key removed"
         ]
     );
     cluster.ok("node quarantine -y worker-1");

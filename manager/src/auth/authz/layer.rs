@@ -165,9 +165,9 @@ impl RpcAuthorizer {
         let address = address.map(|socket| socket.to_string()).unwrap_or_default();
         // Log only known paths, because the caller controls all others.
         let path = method.map_or("unknown method", Method::path);
-        tracing::warn!(target: "audit", path, actor, address, "call denied");
+        tracing::warn!(target: "audit", path, actor, address, "RPC denied");
         self.notes
-            .record_denial(actor, principal.ip(), format_args!("call: {path}"));
+            .record_denial(actor, principal.ip(), format_args!("rpc: {path}"));
         Err(error)
     }
 

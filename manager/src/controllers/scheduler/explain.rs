@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{self, Node, NodeVerdict, Placement};
 use bulkhead_raft::state::State;
 
 use super::filter::filter_reasons;
-use super::filter_reason::Refusal;
+use super::filter_reason::FilterReason;
 use super::node_info::NodeInfo;
 use super::reservations::Reservations;
 use super::volumes::VolumePlacements;
@@ -27,7 +27,7 @@ const MAX_PLACEMENT_LINES: usize = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Explanation {
     /// Node names grouped by their rejection reasons. A group without reasons would accept the task.
-    pub(super) groups: Vec<(Vec<Refusal>, Vec<String>)>,
+    pub(super) groups: Vec<(Vec<FilterReason>, Vec<String>)>,
     /// The smallest change that would let the task be placed now. `None` if a node would accept it, or if
     /// there is no simple fix.
     pub(crate) nearest_fix: Option<String>,
@@ -62,9 +62,9 @@ pub(crate) fn explain(
 impl Explanation {
     /// Returns each node with its rejection reasons, for the table of `service explain`.
     pub(crate) fn verdicts(&self, state: &State) -> Vec<NodeVerdict> {
-        let verdict = |reasons: &[Refusal], name: &str| {
+        let verdict = |reasons: &[FilterReason], name: &str| {
             let words = reasons.iter().map(|reason| reason.words(name));
-            let refusals = words.map(|wording| wire::FilterFailure {
+            let filter_reasons = words.map(|wording| wire::FilterFailure {
                 filter: wording.filter.to_owned(),
                 reason: wording.reason,
                 fix: wording.advice,
@@ -74,7 +74,7 @@ impl Explanation {
                     .named::<Node>(name)
                     .map_or_else(Vec::new, |node| node.id.clone()),
                 node_name: name.to_owned(),
-                failures: refusals.collect(),
+                failures: filter_reasons.collect(),
             }
         };
         let groups = self.groups.iter();
@@ -102,8 +102,8 @@ impl Explanation {
 }
 
 /// Formats a line that gives a node count and the reasons why those nodes were rejected.
-fn line(count: usize, at_best: &str, reasons: &[Refusal]) -> String {
-    let reasons: Vec<String> = reasons.iter().map(Refusal::to_string).collect();
+fn line(count: usize, at_best: &str, reasons: &[FilterReason]) -> String {
+    let reasons: Vec<String> = reasons.iter().map(FilterReason::to_string).collect();
     let noun = if count == 1 { "node" } else { "nodes" };
     format!("{count} {noun}{at_best}: {}", reasons.join("; "))
 }
@@ -112,10 +112,10 @@ fn line(count: usize, at_best: &str, reasons: &[Refusal]) -> String {
 /// starts or stops, and thousands of tasks may be pending, so nodes that lack the same resource share one
 /// line with the best value.
 pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<String> {
-    let mut groups: BTreeMap<Vec<Refusal>, (BTreeSet<Vec<Refusal>>, usize)> = BTreeMap::new();
+    let mut groups: BTreeMap<Vec<FilterReason>, (BTreeSet<Vec<FilterReason>>, usize)> = BTreeMap::new();
     for info in infos {
         let reasons: Vec<_> = filter_reasons(info, request).collect();
-        let kind = reasons.iter().map(Refusal::kind).collect();
+        let kind = reasons.iter().map(FilterReason::kind).collect();
         let (all, count) = groups.entry(kind).or_default();
         all.insert(reasons);
         *count += 1;
@@ -134,8 +134,8 @@ pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Ve
 
 /// Groups the nodes by rejection reasons. Sorted by group size, then by reasons, so the order does not depend
 /// on how the state was built.
-fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<Refusal>, Vec<String>)> {
-    let mut groups: BTreeMap<Vec<Refusal>, Vec<String>> = BTreeMap::new();
+fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<FilterReason>, Vec<String>)> {
+    let mut groups: BTreeMap<Vec<FilterReason>, Vec<String>> = BTreeMap::new();
     for info in infos {
         let nodes = groups.entry(filter_reasons(info, request).collect()).or_default();
         nodes.push(info.node().name.clone());
@@ -146,7 +146,7 @@ fn group(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Vec<(Vec<Refusa
 }
 
 /// Returns the smallest change that would let some node accept the task now.
-fn nearest_fix(groups: &[(Vec<Refusal>, Vec<String>)]) -> Option<String> {
+fn nearest_fix(groups: &[(Vec<FilterReason>, Vec<String>)]) -> Option<String> {
     if groups.is_empty() {
         return Some(
             "would fit once a worker has joined: bulkhead cluster join-token create --role worker".to_owned(),

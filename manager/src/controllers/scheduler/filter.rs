@@ -9,7 +9,7 @@ use bulkhead_proto::{policy, wire};
 use bulkhead_raft::state::State;
 
 use super::cache;
-use super::filter_reason::Refusal;
+use super::filter_reason::FilterReason;
 use super::grants::{self, HostAccessRequest};
 use super::node_info::{Id, NodeClass, NodeInfo};
 use super::volumes::VolumeConstraint;
@@ -94,7 +94,7 @@ impl ParsedConstraint {
         }
     }
 
-    fn check(&self, node: &wire::Node, guards: SecretExposure) -> Option<Refusal> {
+    fn check(&self, node: &wire::Node, guards: SecretExposure) -> Option<FilterReason> {
         let holds = |guards| {
             self.constraint
                 .as_ref()
@@ -105,8 +105,8 @@ impl ParsedConstraint {
         }
         let text = self.text.clone();
         Some(match holds(SecretExposure::NoSecrets) {
-            true => Refusal::SelfReported { text },
-            false => Refusal::Constraint { text },
+            true => FilterReason::SelfReported { text },
+            false => FilterReason::Constraint { text },
         })
     }
 }
@@ -137,7 +137,7 @@ pub(super) fn fits(
 pub(super) fn filter_reasons<'r>(
     info: &'r NodeInfo,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = Refusal> + 'r {
+) -> impl Iterator<Item = FilterReason> + 'r {
     dynamic_reasons(info, request).chain(static_reasons(info.node(), request))
 }
 
@@ -146,25 +146,25 @@ pub(super) fn filter_reasons<'r>(
 pub(super) fn dynamic_reasons<'r>(
     info: &'r NodeInfo,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = Refusal> + 'r {
+) -> impl Iterator<Item = FilterReason> + 'r {
     let spec = request.spec;
-    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(Refusal::NotReady);
+    let unready = (info.summary().status != wire::NodeStatus::Ready).then_some(FilterReason::NotReady);
     let unavailable = match info.summary().availability {
         wire::Availability::Active => None,
         // A node with unspecified availability accepts no tasks.
-        wire::Availability::Unspecified | wire::Availability::Pause => Some(Refusal::Paused),
-        wire::Availability::Drain => Some(Refusal::Draining),
+        wire::Availability::Unspecified | wire::Availability::Pause => Some(FilterReason::Paused),
+        wire::Availability::Drain => Some(FilterReason::Draining),
     };
     let reserved = spec.reservation.unwrap_or_default();
     let wanted = reserved.cpu_millis;
     let free = info.free_cpu_millis();
-    let cpu = (wanted > free).then_some(Refusal::Cpu { wanted, free });
+    let cpu = (wanted > free).then_some(FilterReason::Cpu { wanted, free });
     let wanted = reserved.memory_bytes;
     let free = info.free_memory_bytes();
-    let memory = (wanted > free).then_some(Refusal::Memory { wanted, free });
+    let memory = (wanted > free).then_some(FilterReason::Memory { wanted, free });
     let counted = spec.resources.iter().filter_map(|resource| {
         let free = info.free(&resource.name);
-        (resource.amount > free).then(|| Refusal::Resource {
+        (resource.amount > free).then(|| FilterReason::Resource {
             name: resource.name.clone(),
             wanted: resource.amount,
             free,
@@ -175,8 +175,8 @@ pub(super) fn dynamic_reasons<'r>(
     } else {
         spec.max_replicas_per_node
     };
-    let enough =
-        (most > 0 && info.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough { most });
+    let enough = (most > 0 && info.replicas(request.service) >= u64::from(most))
+        .then_some(FilterReason::ReplicaLimit { most });
     let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
     let taken = ports.filter(|port| info.port_taken(*port, request.service));
     let volumes = request.volumes.iter();
@@ -184,7 +184,7 @@ pub(super) fn dynamic_reasons<'r>(
         .into_iter()
         .flatten()
         .chain(counted)
-        .chain(taken.map(|port| Refusal::HostPort { port }))
+        .chain(taken.map(|port| FilterReason::HostPort { port }))
         .chain(volumes.filter_map(|held| check_volume(held, info.node())))
 }
 
@@ -194,7 +194,7 @@ pub(super) fn dynamic_reasons<'r>(
 fn static_reasons<'r>(
     node: &'r wire::Node,
     request: &'r PlacementRequest<'_>,
-) -> impl Iterator<Item = Refusal> + 'r {
+) -> impl Iterator<Item = FilterReason> + 'r {
     let conditions = request.conditions.iter();
     conditions
         .filter_map(|condition| condition.check(node, request.guards))
@@ -212,7 +212,7 @@ fn static_reasons<'r>(
 fn missing_features<'r>(
     node: &'r wire::Node,
     spec: &'r wire::ServiceSpec,
-) -> impl Iterator<Item = Refusal> + 'r {
+) -> impl Iterator<Item = FilterReason> + 'r {
     let descriptions = node.description.iter();
     descriptions.flat_map(|description| {
         let limit = spec.limit.unwrap_or_default();
@@ -231,28 +231,28 @@ fn missing_features<'r>(
             .iter()
             .map(|published| published.host)
             .filter(move |port| *port < first);
-        low.map(move |port| Refusal::LowPort { port, first })
-            .chain(limits.map(|(limited, _)| Refusal::NoLimit { limited }))
-            .chain((description.no_mesh && needs_proxy).then_some(Refusal::NoCalls))
+        low.map(move |port| FilterReason::LowPort { port, first })
+            .chain(limits.map(|(limited, _)| FilterReason::NoLimit { limited }))
+            .chain((description.no_mesh && needs_proxy).then_some(FilterReason::NoMesh))
     })
 }
 
-fn check_volume(held: &VolumeConstraint, node: &wire::Node) -> Option<Refusal> {
+fn check_volume(held: &VolumeConstraint, node: &wire::Node) -> Option<FilterReason> {
     let volume = held.volume.clone();
     match &held.node_name {
-        _ if held.removing => Some(Refusal::VolumeRemoving { volume }),
+        _ if held.removing => Some(FilterReason::VolumeRemoving { volume }),
         _ if held.node == node.id => None,
         _ if held.node.is_empty() => {
             let sizeless = node
                 .description
                 .as_ref()
                 .is_some_and(|description| description.no_volume_size);
-            sizeless.then_some(Refusal::NoVolumeSize { volume })
+            sizeless.then_some(FilterReason::NoVolumeSize { volume })
         }
-        Some(home) => Some(Refusal::VolumeElsewhere {
+        Some(home) => Some(FilterReason::VolumeElsewhere {
             volume,
             home: home.clone(),
         }),
-        None => Some(Refusal::VolumeLost { volume }),
+        None => Some(FilterReason::VolumeLost { volume }),
     }
 }

@@ -21,9 +21,9 @@ pub(super) struct ReasonText {
     pub(super) fix: Option<Fix>,
 }
 
-/// Declares [`Refusal`] and the [`ReasonText`] of each variant. The texts may use the variant's fields and
+/// Declares [`FilterReason`] and the [`ReasonText`] of each variant. The texts may use the variant's fields and
 /// the node's name.
-macro_rules! refusals {
+macro_rules! filter_reasons {
     (on $node:ident; $(
         $name:ident $({ $($field:ident: $type:ty),* })? in $filter:literal {
             reason: $reason:expr, advice: $advice:expr, fix: $fix:expr,
@@ -31,9 +31,9 @@ macro_rules! refusals {
     )*) => {
         /// The reason why a filter rejects a node for a task.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-        pub(super) enum Refusal { $($name $({ $($field: $type),* })?,)* }
+        pub(super) enum FilterReason { $($name $({ $($field: $type),* })?,)* }
 
-        impl Refusal {
+        impl FilterReason {
             /// Returns the user-facing text of this reason for the named node.
             pub(super) fn words(&self, $node: &str) -> ReasonText {
                 match self {$(
@@ -46,7 +46,7 @@ macro_rules! refusals {
     };
 }
 
-refusals! {
+filter_reasons! {
     on node;
     NotReady in "ready" {
         reason: "not ready",
@@ -92,7 +92,7 @@ refusals! {
         fix: change_spec(format!("the constraint {text} selects the node by node.id or a label")),
     }
     // The service has reached its maximum number of replicas on the node.
-    Enough { most: u32 } in "replicas" {
+    ReplicaLimit { most: u32 } in "replicas" {
         reason: match most {
             1 => "limit of 1 replica per node reached".to_owned(),
             most => format!("limit of {most} replicas per node reached"),
@@ -118,7 +118,7 @@ refusals! {
         fix: change_spec(format!("the {limited} limit is removed")),
     }
     // The service uses the mesh, but the node lacks the kernel support or the privileges for it.
-    NoCalls in "calls" {
+    NoMesh in "calls" {
         reason: "traffic between services requires root and BPF on the node",
         advice: format!("start the launcher on {node} as root, on a kernel with BPF"),
         fix: node_action(9, format!("the launcher on {node} is started as root")),
@@ -150,7 +150,7 @@ refusals! {
         fix: node_action(5, format!("'bulkhead grant create' allows access to {what}")),
     }
     // The resource is not in the host's allowlist, or only as read-only.
-    NotOffered { what: String } in "offer" {
+    NotAllowlisted { what: String } in "offer" {
         reason: format!("the node's allowlist does not allow {what}, or not in this mode"),
         advice: allowlist_advice(what, node),
         fix: node_action(6, allowlist_advice(what, node)),
@@ -167,7 +167,7 @@ refusals! {
     }
 }
 
-impl Refusal {
+impl FilterReason {
     /// Returns whether the node lacks a resource that other tasks may have reserved.
     pub(super) fn is_capacity_shortage(&self) -> bool {
         matches!(
@@ -182,10 +182,10 @@ impl Refusal {
         match self {
             Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } => false,
-            Self::Constraint { .. } | Self::SelfReported { .. } | Self::Enough { .. } => false,
-            Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoCalls => false,
+            Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
+            Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
-            Self::NotGranted { .. } | Self::NotOffered { .. } => false,
+            Self::NotGranted { .. } | Self::NotAllowlisted { .. } => false,
         }
     }
 
@@ -199,7 +199,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words("").reason)
     }

@@ -7,7 +7,7 @@ use bulkhead_proto::grant::{HostAccess, covers, is_device};
 use bulkhead_proto::wire::{Grant, Node, ServiceSpec};
 use bulkhead_raft::state::State;
 
-use super::filter_reason::Refusal;
+use super::filter_reason::FilterReason;
 
 /// A host resource that a service requests, and the nodes on which it is granted.
 #[derive(Debug, Clone)]
@@ -34,11 +34,11 @@ impl HostAccessRequest<'_> {
     }
 
     /// Returns the reason why `node` cannot provide the resource, if any.
-    pub(super) fn filter_reason(&self, node: &Node) -> Option<Refusal> {
+    pub(super) fn filter_reason(&self, node: &Node) -> Option<FilterReason> {
         let what = || self.resource.to_string();
         let mut granted = self.granted_on.iter();
         if !granted.any(|id| id.is_empty() || *id == node.id) {
-            return Some(Refusal::NotGranted { what: what() });
+            return Some(FilterReason::NotGranted { what: what() });
         }
         let reported = node.description.as_ref();
         let offers = match self.resource {
@@ -52,7 +52,7 @@ impl HostAccessRequest<'_> {
                     Path::new(&directory.source).starts_with(&offer.path) && is_enough && is_alike
                 }),
         };
-        (!offers).then(|| Refusal::NotOffered { what: what() })
+        (!offers).then(|| FilterReason::NotAllowlisted { what: what() })
     }
 }
 
@@ -88,8 +88,8 @@ mod tests {
         };
         let what = "host path /srv/media/films".to_owned();
         let (none, lacks) = (
-            Some(Refusal::NotGranted { what: what.clone() }),
-            Some(Refusal::NotOffered { what }),
+            Some(FilterReason::NotGranted { what: what.clone() }),
+            Some(FilterReason::NotAllowlisted { what }),
         );
         for (granted_on, node, expected) in [
             (vec![vec![]], node(1, "/srv/media", false), None),

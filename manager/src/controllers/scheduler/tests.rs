@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::explain::Explanation;
-use super::filter_reason::Refusal;
+use super::filter_reason::FilterReason;
 use super::placement::PLACEMENTS_PER_PASS;
 use super::*;
 
@@ -329,7 +329,11 @@ fn unavailable_nodes_and_managers_get_no_tasks() {
         .collect();
     assert_eq!(
         reasons,
-        [[Refusal::NotReady], [Refusal::Paused], [Refusal::Draining]]
+        [
+            [FilterReason::NotReady],
+            [FilterReason::Paused],
+            [FilterReason::Draining]
+        ]
     );
     assert!(explanation.schedulable_when_empty);
 }
@@ -518,10 +522,12 @@ fn generic_resources_are_not_overcommitted() {
         "1 node: gpu: 2 requested, 1 free",
         "1 node: gpu: 2 requested, 0 free",
     ];
-    let refusals = &world.tasks[1].pending_reasons;
+    let filter_reasons = &world.tasks[1].pending_reasons;
     assert!(
-        refusals.iter().all(|reason| reason.contains("gpu: 2 requested")),
-        "{refusals:?} {expected:?}"
+        filter_reasons
+            .iter()
+            .all(|reason| reason.contains("gpu: 2 requested")),
+        "{filter_reasons:?} {expected:?}"
     );
 }
 

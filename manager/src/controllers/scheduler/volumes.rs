@@ -335,9 +335,9 @@ mod tests {
         commit(&mut state, vec![], vec![volume(5, "leaves", 1, true)]);
         run_pass(&mut state);
         assert_eq!(nodes(&state), [None]);
-        let refusals = &state.tasks().next().expect("one").pending_reasons;
+        let filter_reasons = &state.tasks().next().expect("one").pending_reasons;
         assert_eq!(
-            refusals,
+            filter_reasons,
             &["1 node: volume data is on n1", "1 node: volume other is on n2"]
         );
         let board = SchedulerCache::of(state.clone());

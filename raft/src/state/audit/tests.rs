@@ -255,7 +255,7 @@ fn node_changes_produce_one_record_each() {
     check(
         "a use without a node",
         vec![join_token_use],
-        &["change KIND_JOIN_TOKEN uses left: 1"],
+        &["change KIND_JOIN_TOKEN remaining uses: 1"],
     );
     check(
         "an operator is issued",
@@ -298,12 +298,12 @@ fn node_changes_produce_one_record_each() {
             node.quarantined_at = 1_000;
             node.clone_alarm = Some(clone_from("10.0.0.9"));
         })],
-        &["clone KIND_NODE node-2 a superseded key of it was shown from 10.0.0.9; it is in quarantine"],
+        &["clone KIND_NODE node-2 superseded key presented from 10.0.0.9; node quarantined"],
     );
     check(
         "a clone is only reported",
         vec![worker(|node| node.clone_alarm = Some(clone_from("")))],
-        &["clone KIND_NODE node-2 a superseded key of it was shown"],
+        &["clone KIND_NODE node-2 superseded key presented"],
     );
     check(
         "a key is superseded",
@@ -344,12 +344,12 @@ fn manager_and_cluster_changes_produce_one_record_each() {
             }),
             manager(|node| node.envelope_key = vec![1; 32]),
         ],
-        &["key-ring KIND_NODE node-1 registered: every live epoch is enveloped to it"],
+        &["key-ring KIND_NODE node-1 envelope key registered for all active epochs"],
     );
     check(
         "a manager decrypts an epoch",
         vec![manager(|node| node.decrypted_epoch = 1)],
-        &["key-ring KIND_NODE node-1 opens epoch 1"],
+        &["key-ring KIND_NODE node-1 decrypted epoch 1"],
     );
     check(
         "an epoch begins",
@@ -359,7 +359,7 @@ fn manager_and_cluster_changes_produce_one_record_each() {
                 ..Default::default()
             }]
         })],
-        &["key-ring KIND_CLUSTER live epochs: 2"],
+        &["key-ring KIND_CLUSTER active epochs: 2"],
     );
     check(
         "voters",
@@ -391,17 +391,17 @@ fn manager_and_cluster_changes_produce_one_record_each() {
     check(
         "the root key is re-encrypted",
         vec![cluster(|cluster| cluster.root_key = Some(Sealed::default()))],
-        &["key-ring KIND_CLUSTER the root's key is sealed anew"],
+        &["key-ring KIND_CLUSTER root key re-encrypted"],
     );
     check(
         "a manager's key file is encrypted with another key",
         vec![manager(|node| node.unlock_key_generation = 2)],
-        &["change KIND_NODE node-1 the unlock key of its key file"],
+        &["change KIND_NODE node-1 unlock key generation"],
     );
     check(
         "a field without a label",
         vec![cluster(|cluster| cluster.allow_fault_injection = true)],
-        &["change KIND_CLUSTER other"],
+        &["change KIND_CLUSTER other fields"],
     );
 }
 
@@ -427,7 +427,7 @@ fn secret_access_changes_produce_one_record_each() {
     check(
         "a secret is re-encrypted with another epoch",
         vec![secret(|secret| secret.value.as_mut().expect("sealed").epoch = 2)],
-        &["key-ring KIND_CLUSTER secrets sealed anew under epoch 2"],
+        &["key-ring KIND_CLUSTER secrets re-encrypted with epoch 2"],
     );
     check(
         "a service takes another secret",
@@ -457,7 +457,7 @@ fn secret_access_changes_produce_one_record_each() {
                 spec.arguments = vec!["/run/secrets/db".into()];
             }),
         ],
-        &["grant KIND_SECRET secret-6 KIND_SERVICE web image spy:1, with another image, arguments"],
+        &["grant KIND_SECRET secret-6 KIND_SERVICE web image spy:1, changed: image, arguments"],
     );
     // At first the secret is only used for TLS termination, so the application never sees it.
     let mut state = initial_state();
@@ -591,11 +591,11 @@ fn root_rotation_steps_produce_one_record_each() {
     let one = |detail: &str| vec![format!("rotate KIND_CLUSTER {detail}")];
     assert_eq!(
         step(&|cluster| cluster.rotation = rotation(RotationPhase::Bundle, b"x")),
-        one("begun")
+        one("started")
     );
     assert_eq!(
         step(&|cluster| cluster.rotation = rotation(RotationPhase::Issue, b"x")),
-        one("the new root signs")
+        one("signing switched to the new root")
     );
     let ended = |cluster: &mut Cluster| {
         cluster.root_certificate = b"new".to_vec();
@@ -606,15 +606,15 @@ fn root_rotation_steps_produce_one_record_each() {
             ended(cluster);
             cluster.previous_roots = vec![PreviousRoot::default()];
         }),
-        one("ended: the old root is dropped, and its key")
+        one("completed: old root and its key removed")
     );
-    assert_eq!(step(&ended), one("a former root is forgotten"));
+    assert_eq!(step(&ended), one("previous root removed"));
     let again = |cluster: &mut Cluster| {
         ended(cluster);
         cluster.rotation = rotation(RotationPhase::Bundle, b"");
     };
-    assert_eq!(step(&again), one("begun, as compromised"));
-    assert_eq!(step(&ended), one("cancelled"));
+    assert_eq!(step(&again), one("started: the old root is compromised"));
+    assert_eq!(step(&ended), one("canceled"));
     let outside = |url: &str| {
         let signer = Some(ExternalSigner {
             url: url.to_owned(),
@@ -627,11 +627,11 @@ fn root_rotation_steps_produce_one_record_each() {
     };
     assert_eq!(
         step(&outside("https://one.example:1")),
-        one("ended: the old root is dropped, and its key")
+        one("completed: old root and its key removed")
     );
     assert_eq!(
         step(&outside("https://two.example:1")),
-        one("the root's external signer has another address")
+        one("external signer address changed")
     );
 }
 
