@@ -450,13 +450,16 @@ impl Validator {
             .map(|upstream| &upstream.service)
             .chain(aliases)
             .collect();
-        for (field, names) in [("calls", called), ("callers", spec.allow_from.iter().collect())] {
+        for (field, names) in [
+            ("upstreams", called),
+            ("allow_from", spec.allow_from.iter().collect()),
+        ] {
             for (field, name) in self.checked_entries(field, &names, MAX_LIST_ENTRIES) {
                 self.check_name(&field, name);
             }
         }
         let mut known = BTreeSet::new();
-        for (field, call) in with_field_paths("calls", &spec.upstreams) {
+        for (field, call) in with_field_paths("upstreams", &spec.upstreams) {
             self.at_most(&field, call.port, u16::MAX.into());
             self.check_unique(known.insert((&call.service, call.port)), &field, &call.service);
             let conflicts = |other: &wire::Upstream| {

@@ -46,7 +46,7 @@ pub(crate) struct FirstOperator {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct InitOptions {
     /// Whether fault injection is allowed.
-    pub(crate) lab: bool,
+    pub(crate) allow_fault_injection: bool,
     /// Whether autolock is enabled from the start.
     pub(crate) autolock: bool,
     /// The timeouts of failure detection. `None` selects their lower limits.
@@ -68,7 +68,7 @@ impl InitialMembers {
         let mut cluster = Cluster {
             id: id.to_wire(),
             epoch: 1,
-            allow_fault_injection: options.lab,
+            allow_fault_injection: options.allow_fault_injection,
             root_certificate: root.root_der().to_vec(),
             settings: Some(ClusterSettings {
                 node_certificate_validity_ms: millis(limits::NODE_CERTIFICATE_VALIDITY).unsigned_abs(),

@@ -100,7 +100,7 @@ impl local_server::Local for LocalService {
         let timeouts =
             timeouts.map_err(|error| invalid(error.to_string(), "choose a timeout in that range"))?;
         let options = InitOptions {
-            lab: request.allow_fault_injection,
+            allow_fault_injection: request.allow_fault_injection,
             autolock: request.autolock,
             timeouts: Some(timeouts),
         };

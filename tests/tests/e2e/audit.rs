@@ -47,7 +47,7 @@ fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
     }
     cluster.ok("context use dev");
     eventually("the denials are in the audit log", || {
-        let found = cluster.list("audit --actor anonymous --filter action=refuse");
+        let found = cluster.list("audit --actor anonymous --filter action=deny");
         let joins: Vec<&Value> = found
             .iter()
             .filter(|record| text(record, "detail").starts_with("join:"))

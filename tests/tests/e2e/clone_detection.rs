@@ -51,7 +51,7 @@ fn outdated_key_raises_alarm_and_quarantines_only_workers() {
     cluster.ok("dev start worker-2");
     eventually("the clone is in the audit log", || {
         match clone_alarms(&cluster).as_slice() {
-            [(name, detail)] if name == "worker-2" && detail.ends_with("it is in quarantine") => Ok(()),
+            [(name, detail)] if name == "worker-2" && detail.ends_with("node quarantined") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });

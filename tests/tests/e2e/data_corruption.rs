@@ -69,7 +69,7 @@ fn corrupt_log_causes_rejoin(cluster: &TestCluster) {
         "the corrupt store is moved aside"
     );
     let audit = cluster.ok("audit --format json");
-    let expected = format!("its store was lost: member {before} is {after} now");
+    let expected = format!("store lost: member id changed from {before} to {after}");
     assert!(audit.contains(&expected), "{audit}");
     assert_serves(cluster, "after-log");
 }

@@ -118,7 +118,7 @@ filter_reasons! {
         fix: change_spec(format!("the {limited} limit is removed")),
     }
     // The service uses the mesh, but the node lacks the kernel support or the privileges for it.
-    NoMesh in "calls" {
+    NoMesh in "mesh" {
         reason: "traffic between services requires root and BPF on the node",
         advice: format!("start the launcher on {node} as root, on a kernel with BPF"),
         fix: node_action(9, format!("the launcher on {node} is started as root")),
@@ -150,7 +150,7 @@ filter_reasons! {
         fix: node_action(5, format!("'bulkhead grant create' allows access to {what}")),
     }
     // The resource is not in the host's allowlist, or only as read-only.
-    NotAllowlisted { what: String } in "offer" {
+    NotAllowlisted { what: String } in "allowlist" {
         reason: format!("the node's allowlist does not allow {what}, or not in this mode"),
         advice: allowlist_advice(what, node),
         fix: node_action(6, allowlist_advice(what, node)),
