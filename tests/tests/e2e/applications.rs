@@ -16,21 +16,15 @@ networks: {frontend: {}, backend: {}}
 volumes: {db-data: {}}
 "#;
 
-const SITES: &str = r#"
-x-site: &site
-  image: web:1
-  environment: ["PASSWORD=canary-7a11"]
-services:
-  proxy: {image: "web:1", ports: ["8080:80"], x-cluster-api: true, deploy: {update_config: {monitor: 100ms}}}
-  one: {<<: *site, deploy: {replicas: 2, labels: {site: one.test}, update_config: {monitor: 100ms}}}
-  two: {<<: *site, deploy: {labels: {site: two.test}, update_config: {monitor: 100ms}}}
-  three: {<<: *site, ports: ["8081:80"], deploy: {labels: {site: three.test}, update_config: {monitor: 100ms}}}
-"#;
+const REVERSE_PROXY: &str = include_str!("../../../examples/reverse-proxy/docker-compose.yml");
+const MONITORING: &str = include_str!("../../../examples/monitoring/docker-compose.yml");
 
-const MONITORING: &str = r#"
+/// An override file that gives the sites a password, which the proxy must not see.
+const SITE_PASSWORDS: &str = r#"
 services:
-  monitor: {image: "web:1", ports: ["9090:80"], x-cluster-api: true, deploy: {update_config: {monitor: 100ms}}}
-  agent: {image: "web:1", deploy: {mode: global, update_config: {monitor: 100ms}}}
+  shop: {environment: ["PASSWORD=canary-7a11"]}
+  blog: {environment: ["PASSWORD=canary-7a11"]}
+  status: {environment: ["PASSWORD=canary-7a11"]}
 "#;
 
 /// Has the service at a published port connect to `target`, and returns the result.
@@ -60,10 +54,17 @@ fn example_stacks_run_as_specified() {
     }
     let cluster = TestCluster::up(1, 2);
     cluster.pack("web:1");
-    for (name, file) in [("vote", VOTE), ("sites", SITES), ("mon", MONITORING)] {
-        std::fs::write(cluster.directory().join("stack.yml"), file).expect("written");
-        cluster.ok(&format!("stack deploy -c stack.yml {name}"));
+    for (name, content) in [
+        ("voting-app.yml", VOTE),
+        ("reverse-proxy.yml", REVERSE_PROXY),
+        ("passwords.yml", SITE_PASSWORDS),
+        ("monitoring.yml", MONITORING),
+    ] {
+        std::fs::write(cluster.directory().join(name), content).expect("written");
     }
+    cluster.ok("stack deploy -c voting-app.yml vote");
+    cluster.ok("stack deploy -c reverse-proxy.yml -c passwords.yml sites");
+    cluster.ok("stack deploy -c monitoring.yml mon");
 
     // Each service of the voting app reaches only the services on its networks.
     for (port, target, expected) in [

@@ -1,0 +1,18 @@
+# An agent on every worker, and a monitoring server that discovers the agents, as Prometheus does.
+
+services:
+  monitor:
+    image: web:1
+    ports: ["9090:80"]
+    # Lets the server list the agents' tasks at tcp://cluster.internal:2375.
+    x-cluster-api: true
+    deploy:
+      update_config:
+        monitor: 1s
+
+  agent:
+    image: web:1
+    deploy:
+      mode: global
+      update_config:
+        monitor: 1s
