@@ -5,15 +5,13 @@
 //! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
 use bulkhead_launcher_protocol::message::{DISK_FULL, is_disk_full};
+use bulkhead_oci::layout;
 use bulkhead_proto::{Digest, limits};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-
-/// Contents of the `oci-layout` marker file.
-const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 
 /// Adds context to a disk error, with a hint if the disk is full.
 fn disk_error(error: io::Error) -> io::Error {
@@ -44,14 +42,14 @@ impl BlobStore {
     /// store.
     pub fn open(directory: &Path, capacity: u64) -> io::Result<Self> {
         let store = BlobStore {
-            blobs: directory.join("blobs/sha256"),
+            blobs: directory.join(layout::BLOB_DIRECTORY),
             ingest: directory.join("ingest"),
             capacity,
         };
         ignore_not_found(fs::remove_dir_all(&store.ingest))?;
         fs::create_dir_all(&store.blobs)?;
         fs::create_dir_all(&store.ingest)?;
-        fs::write(directory.join("oci-layout"), LAYOUT)?;
+        fs::write(directory.join(layout::MARKER_FILE), layout::MARKER_CONTENT)?;
         Ok(store)
     }
 

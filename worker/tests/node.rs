@@ -303,7 +303,7 @@ fn image(manager: &Manager) -> wire::Image {
         layers: vec![wire::ImageLayer {
             digest: digest.clone(),
             size: tar.len() as u64,
-            media_type: "application/vnd.oci.image.layer.v1.tar".into(),
+            media_type: bulkhead_oci::media_type::LAYER.into(),
             diff_id: digest,
         }],
         config: Some(wire::ImageConfig {

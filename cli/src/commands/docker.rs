@@ -222,7 +222,7 @@ async fn distribution(operator: &OperatorBackend, path: &str) -> Result<Value, A
     let image: Image = connection.get(name).await?;
     Ok(json!({
         "Descriptor": {
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "mediaType": bulkhead_oci::media_type::MANIFEST,
             "digest": format!("sha256:{}", crate::output::text::hex(&image.manifest_digest)),
             "size": image.manifest_size,
         },

@@ -1,39 +1,16 @@
-//! Parses and checks the manifest and the config of an image.
-//!
-//! Follows the OCI image specification 1.1 (manifest.md and config.md). Unknown fields are ignored, as the
-//! specification allows. A descriptor's `urls` are never followed.
+//! Checks the manifest and the config of an image against the cluster's limits, and converts them to an
+//! [`Image`] object.
 
 use std::collections::BTreeMap;
 
+use bulkhead_oci::{
+    ExecutionConfig, HOST_ARCHITECTURE, Healthcheck, Manifest, Platform, PlatformEntry, PlatformIndex,
+    RootFs, SCHEMA_VERSION, media_type,
+};
 use bulkhead_proto::wire::{HealthCheck, Image, ImageConfig, ImageLayer};
 use bulkhead_proto::{Digest, limits, signal};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::BlobError;
-
-/// The OCI media types and their Docker predecessors (distribution specification, "Appendix: Compatibility").
-const MANIFEST_MEDIA_TYPES: [&str; 2] = [
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-];
-const CONFIG_MEDIA_TYPES: [&str; 2] = [
-    "application/vnd.oci.image.config.v1+json",
-    "application/vnd.docker.container.image.v1+json",
-];
-const LAYER_MEDIA_TYPES: [&str; 4] = [
-    "application/vnd.oci.image.layer.v1.tar",
-    "application/vnd.oci.image.layer.v1.tar+gzip",
-    "application/vnd.oci.image.layer.v1.tar+zstd",
-    "application/vnd.docker.image.rootfs.diff.tar.gzip",
-];
-
-/// The architecture of this build, under the Go name that OCI uses.
-const ARCHITECTURE: &str = match std::env::consts::ARCH.as_bytes() {
-    b"x86_64" => "amd64",
-    b"aarch64" => "arm64",
-    _ => "unknown",
-};
 
 /// Maximum length of a path in an image's config.
 const MAX_PATH_BYTES: usize = 4_096;
@@ -79,84 +56,11 @@ fn unsupported(reason: impl Into<String>) -> ImageError {
     ImageError::Unsupported(reason.into())
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Descriptor {
-    #[serde(default)]
-    media_type: String,
-    digest: String,
-    size: u64,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ManifestFile {
-    schema_version: u32,
-    media_type: Option<String>,
-    config: Descriptor,
-    layers: Vec<Descriptor>,
-}
-
 /// Returns a manifest's declared media type. Defaults to the OCI type, because older OCI tools omit it.
-pub(super) fn media_type(manifest: &[u8]) -> String {
-    let file = serde_json::from_slice::<ManifestFile>(manifest).ok();
+pub(super) fn manifest_media_type(manifest: &[u8]) -> String {
+    let file = serde_json::from_slice::<Manifest>(manifest).ok();
     let declared = file.and_then(|parsed| parsed.media_type);
-    declared.unwrap_or_else(|| MANIFEST_MEDIA_TYPES[0].to_owned())
-}
-
-#[derive(Deserialize)]
-struct ConfigFile {
-    // Not a flattened `Platform`: serde would then keep all unknown fields in memory instead of skipping them.
-    os: String,
-    architecture: String,
-    config: Option<ExecutionConfig>,
-    rootfs: RootFs,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct ExecutionConfig {
-    entrypoint: Option<Vec<String>>,
-    cmd: Option<Vec<String>>,
-    env: Option<Vec<String>>,
-    user: Option<String>,
-    working_dir: Option<String>,
-    stop_signal: Option<String>,
-    volumes: Option<BTreeMap<String, IgnoredAny>>,
-    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
-    healthcheck: Option<Healthcheck>,
-    shell: Option<Vec<String>>,
-}
-
-/// Docker's health check extension to the specification. Durations are in nanoseconds.
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct Healthcheck {
-    test: Option<Vec<String>>,
-    interval: Option<i64>,
-    timeout: Option<i64>,
-    start_period: Option<i64>,
-    start_interval: Option<i64>,
-    retries: Option<i64>,
-}
-
-#[derive(Deserialize)]
-struct RootFs {
-    #[serde(rename = "type")]
-    kind: String,
-    diff_ids: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    os: String,
-    architecture: String,
-}
-
-impl Platform {
-    fn is_supported(&self) -> bool {
-        self.os == "linux" && self.architecture == ARCHITECTURE
-    }
+    declared.unwrap_or_else(|| media_type::MANIFEST.to_owned())
 }
 
 fn unsupported_platform<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -> ImageError {
@@ -164,7 +68,7 @@ fn unsupported_platform<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -
         |platform: &Platform| format!("{}/{}", truncate(&platform.os), truncate(&platform.architecture));
     let names = Vec::from_iter(platforms.into_iter().map(name)).join(", ");
     unsupported(format!(
-        "it is built for {names}, but this cluster runs linux/{ARCHITECTURE}"
+        "it is built for {names}, but this cluster runs linux/{HOST_ARCHITECTURE}"
     ))
 }
 
@@ -192,17 +96,20 @@ fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
 
 /// Checks a manifest. Returns the digest of the config, and the image as far as the manifest describes it.
 pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
-    let file: ManifestFile = read("manifest", content)?;
-    if file.schema_version != 2
+    let file: Manifest = read("manifest", content)?;
+    let schema_version = file
+        .schema_version
+        .ok_or_else(|| malformed("manifest", "missing field `schemaVersion`"))?;
+    if schema_version != SCHEMA_VERSION
         || file
             .media_type
-            .is_some_and(|kind| !MANIFEST_MEDIA_TYPES.contains(&&*kind))
+            .is_some_and(|kind| !media_type::MANIFESTS.contains(&&*kind))
     {
         return Err(unsupported(
             "its manifest is not an OCI or Docker manifest with schema version 2",
         ));
     }
-    if !CONFIG_MEDIA_TYPES.contains(&&*file.config.media_type) {
+    if !media_type::CONFIGS.contains(&&*file.config.media_type) {
         let kind = truncate(&file.config.media_type);
         return Err(unsupported(format!("its config has the media type '{kind}'")));
     }
@@ -217,7 +124,7 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
     let mut sizes = BTreeMap::from([(config, file.config.size)]);
     let mut layers = Vec::new();
     for layer in file.layers {
-        if !LAYER_MEDIA_TYPES.contains(&layer.media_type.as_str()) {
+        if !media_type::LAYERS.contains(&layer.media_type.as_str()) {
             let kind = truncate(&layer.media_type);
             let reason =
                 format!("a layer has the media type '{kind}'; layers must be tar, tar+gzip or tar+zstd");
@@ -262,21 +169,12 @@ pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
 /// Returns the digest of the manifest for this platform in a multi-platform index, or `None` if the document
 /// is itself a manifest (image specification, image-index.md).
 pub(super) fn select_platform_manifest(content: &[u8]) -> Result<Option<Digest>, ImageError> {
-    #[derive(Deserialize)]
-    struct Index {
-        manifests: Option<Vec<Entry>>,
-    }
-    #[derive(Deserialize)]
-    struct Entry {
-        digest: String,
-        platform: Option<Platform>,
-    }
-    let index: Index = read("index", content)?;
+    let index: PlatformIndex = read("index", content)?;
     let Some(manifests) = index.manifests else {
         return Ok(None);
     };
-    let fits = |entry: &&Entry| match &entry.platform {
-        Some(platform) => platform.is_supported(),
+    let fits = |entry: &&PlatformEntry| match &entry.platform {
+        Some(platform) => platform.is_linux_on(HOST_ARCHITECTURE),
         None => manifests.len() == 1,
     };
     match manifests.iter().find(fits) {
@@ -295,16 +193,16 @@ fn truncate(text: &str) -> String {
 /// Parses a manifest and its config. The returned image has no id or name yet.
 pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
     let (_, mut image) = parse(manifest, content)?;
-    let file: ConfigFile = read("config", config)?;
-    let os = file.os;
-    let architecture = file.architecture;
-    let platform = Platform { os, architecture };
-    if !platform.is_supported() {
+    let file: bulkhead_oci::ImageConfig = read("config", config)?;
+    let rootfs_kind = file.rootfs.kind.as_deref();
+    let rootfs_kind = rootfs_kind.ok_or_else(|| malformed("config", "missing field `type`"))?;
+    let platform = file.platform();
+    if !platform.is_linux_on(HOST_ARCHITECTURE) {
         return Err(unsupported_platform([&platform]));
     }
     let named = file.rootfs.diff_ids.len();
     let layers = image.layers.len();
-    if file.rootfs.kind != "layers" || named != layers {
+    if rootfs_kind != RootFs::LAYERS || named != layers {
         let reason = format!("its config lists {named} layers, but its manifest has {layers}");
         return Err(unsupported(reason));
     }

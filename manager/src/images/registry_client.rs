@@ -6,7 +6,6 @@
 
 mod exchange;
 mod http;
-mod reference;
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -26,7 +25,6 @@ use self::http::{HttpUrl, RegistryResponse, RequestOptions};
 use super::{BlobError, ImageError, lock};
 
 pub(crate) use exchange::{ImageTransfer, TransferProgress};
-pub(crate) use reference::{Reference, address};
 
 /// Maximum number of consecutive redirects. Storage services need one or two.
 const MAX_REDIRECTS: usize = 5;
@@ -155,7 +153,7 @@ impl RemoteRegistry {
         };
         Ok(Self {
             base_url: HttpUrl {
-                address: address(registry, plain_http),
+                address: bulkhead_oci::registry_address(registry, plain_http),
                 path: "/".into(),
                 tls: !plain_http,
             },

@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use bulkhead_oci::{Descriptor, Manifest, media_type};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
 use bulkhead_proto::wire::{
@@ -369,18 +370,9 @@ fn config(diff_ids: &[&str]) -> serde_json::Value {
 }
 
 fn manifest(config: &[u8], layer: &[u8]) -> serde_json::Value {
-    let descriptor = |kind: &str, content: &[u8]| {
-        serde_json::json!({
-            "mediaType": format!("application/vnd.oci.image.{kind}"),
-            "digest": Digest::of(content).to_string(), "size": content.len(),
-        })
-    };
-    serde_json::json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": descriptor("config.v1+json", config),
-        "layers": [descriptor("layer.v1.tar", layer)],
-    })
+    let config = Descriptor::for_content(media_type::CONFIG, config);
+    let layer = Descriptor::for_content(media_type::LAYER, layer);
+    serde_json::to_value(Manifest::new(config, vec![layer])).expect("JSON")
 }
 
 #[tokio::test]

@@ -134,16 +134,12 @@ pub(crate) fn volume(id: VolumeId) -> LaunchVolume {
 
 /// Returns the compression for a layer's media type (image specification, "layer.md").
 fn compression(media_type: &str) -> Result<Compression, MalformedAssignmentError> {
-    match media_type {
-        "application/vnd.oci.image.layer.v1.tar" => Ok(Compression::None),
-        "application/vnd.oci.image.layer.v1.tar+gzip"
-        | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Compression::Gzip),
-        "application/vnd.oci.image.layer.v1.tar+zstd" => Ok(Compression::Zstd),
-        other => Err(MalformedAssignmentError(format!(
+    bulkhead_oci::media_type::layer_compression(media_type).ok_or_else(|| {
+        MalformedAssignmentError(format!(
             "unsupported layer media type '{}': expected tar, tar+gzip or tar+zstd",
-            other.chars().take(100).collect::<String>()
-        ))),
-    }
+            media_type.chars().take(100).collect::<String>()
+        ))
+    })
 }
 
 /// An invalid assignment, which a correct manager never sends.

@@ -272,7 +272,7 @@ pub(crate) mod tests {
             layers: vec![wire::ImageLayer {
                 digest: vec![1; 32],
                 size: 10,
-                media_type: "application/vnd.oci.image.layer.v1.tar+gzip".into(),
+                media_type: bulkhead_oci::media_type::LAYER_GZIP.into(),
                 diff_id: vec![2; 32],
             }],
             config: Some(wire::ImageConfig {

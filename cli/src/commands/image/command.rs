@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bulkhead_oci::layout::{Blob, Layout, LayoutImage};
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{
     BlobHeader, CreateImageRequest, Image, ListItem, PushBlobRequest, push_blob_request::Message,
@@ -17,8 +18,8 @@ use tokio::sync::oneshot;
 use tonic::{Response, Status};
 
 use super::exchange::{pull, push_to_registry};
+use super::layout_error::to_cli_error;
 use super::pack::{PackOptions, PackedImage, pack};
-use super::read::{Blob, Layout, Manifest};
 use crate::app::App;
 use crate::args::input::{self, chunks};
 use crate::args::parsers::image_name;
@@ -116,7 +117,9 @@ pub(crate) async fn run(verb: ImageCommand, app: &mut App<'_>) -> Result<(), Cli
         }
         ImageCommand::Push { image, to } => push_to_registry(app, image, to).await,
         ImageCommand::Check { path, tag } => {
-            let image = Layout::open(&path)?.verify(tag.as_deref())?;
+            let image = Layout::open(&path)
+                .and_then(|layout| layout.verify(tag.as_deref()))
+                .map_err(to_cli_error)?;
             app.show(|| format_check_result(&image), || checked_json(&image))
         }
         ImageCommand::Ls(filters) => resource::ls::<Image>(app, &filters).await,
@@ -157,8 +160,8 @@ pub(crate) async fn store(app: &mut App<'_>, packed: &PackedImage, name: &str) -
 }
 
 async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u8>, CliError> {
-    let layout = Layout::open(path)?;
-    let image = match layout.find(tag) {
+    let layout = Layout::open(path).map_err(to_cli_error)?;
+    let image = match layout.find(tag).map_err(to_cli_error) {
         // A layout with one image may be given any name.
         Err(refusal) if tag.is_some() && refusal.code() == Code::AmbiguousImage => {
             layout.find(None).map_err(|_| refusal)?
@@ -204,7 +207,7 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
 }
 
 /// Returns the image's name in the cluster.
-fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, CliError> {
+fn name_of(image: &LayoutImage, tag: Option<&str>, path: &Path) -> Result<String, CliError> {
     let help = "name it with -t";
     match (tag, image.reference.as_deref()) {
         (Some(tag), _) => Ok(tag.to_owned()),
@@ -217,17 +220,20 @@ fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, C
 
 /// Checks that workers can unpack the layers. Runs during the upload, on a detached thread so that a failed
 /// upload does not wait for it.
-async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<Manifest>) -> Result<u64, CliError> {
+async fn check_layers_in_background(layout: Arc<Layout>, image: Arc<LayoutImage>) -> Result<u64, CliError> {
     let (sender, examined) = oneshot::channel();
     std::thread::spawn(move || sender.send(layout.check_layers(&image)));
-    examined.await.expect("the layer check does not panic")
+    examined
+        .await
+        .expect("the layer check does not panic")
+        .map_err(to_cli_error)
 }
 
 /// Uploads an image's blobs concurrently, because a manager takes longer to hash a blob than to receive it.
 async fn push(
     control: &Control,
     layout: &Layout,
-    image: &Manifest,
+    image: &LayoutImage,
     progress: &RefCell<Progress<'_>>,
 ) -> Result<Response<()>, Status> {
     let layers = image.layers.iter().map(|layer| &layer.blob);
@@ -251,7 +257,7 @@ async fn push_blob(
         digest: blob.digest.as_bytes().to_vec(),
         size: blob.size,
     });
-    let content = layout.blob(blob);
+    let content = layout.blob(blob).map_err(to_cli_error);
     let content = content.map_err(|refusal| Status::failed_precondition(refusal.one_line()))?;
     let messages = std::iter::once(header).chain(chunks(content).map(Message::Data));
     let messages = messages.map(|message| PushBlobRequest {
@@ -323,7 +329,7 @@ fn write_new(path: &Path, content: &[u8]) -> Result<(), CliError> {
     write().or_cli_error(Code::Unwritable, path.display(), help)
 }
 
-fn checked_json(image: &Manifest) -> Value {
+fn checked_json(image: &LayoutImage) -> Value {
     let layers = || image.layers.iter().map(|layer| &layer.blob);
     json!({
         "name": image.reference,
@@ -335,7 +341,7 @@ fn checked_json(image: &Manifest) -> Value {
     })
 }
 
-fn format_check_result(image: &Manifest) -> String {
+fn format_check_result(image: &LayoutImage) -> String {
     let mut out = vec![
         format!("name      {}", image.reference.as_deref().unwrap_or("-")),
         format!("manifest  {}", image.manifest.digest),

@@ -3,12 +3,13 @@
 //! The output is reproducible: the archive contains no timestamp, host name or user name, so digests can be
 //! compared across machines.
 
+use bulkhead_oci::layout::SingleLayerImage;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::FileOwner;
 use clap::Args;
 use serde_json::json;
 
-use super::{elf, media};
+use super::elf;
 use crate::args::parsers::{numeric_user, variable};
 use crate::error::{CliError, CliResultExt as _, Code};
 
@@ -93,35 +94,14 @@ fn layout(
     run: &serde_json::Value,
     reference: Option<&str>,
 ) -> Result<PackedImage, CliError> {
-    let config = json!({
-        "architecture": architecture,
-        "os": "linux",
-        "config": run,
-        "rootfs": { "type": "layers", "diff_ids": [Digest::of(layer).to_string()] },
-    })
-    .to_string();
-    let described = |kind, content: &[u8]| media::descriptor(kind, Digest::of(content), content.len() as u64);
-    let layers = [described(media::LAYER, layer)];
-    let manifest = media::manifest(&described(media::CONFIG, config.as_bytes()), &layers);
-    let mut listed = described(media::MANIFEST, manifest.as_bytes());
-    listed["platform"] = json!({ "architecture": architecture, "os": "linux" });
-    if let Some(reference) = reference {
-        listed["annotations"] = json!({ media::REF_NAME: reference });
-    }
-    let index = json!({ "schemaVersion": 2, "mediaType": media::INDEX, "manifests": [listed] }).to_string();
-
-    let blob = |content: &[u8]| media::path(Digest::of(content));
-    let files: [(&str, &[u8]); 5] = [
-        ("oci-layout", media::LAYOUT.as_bytes()),
-        ("index.json", index.as_bytes()),
-        (&blob(manifest.as_bytes()), manifest.as_bytes()),
-        (&blob(config.as_bytes()), config.as_bytes()),
-        (&blob(layer), layer),
-    ];
-    let files = files.map(|(path, content)| (path, Some(content), owned_by_root(0o644)));
+    let image = SingleLayerImage::new(layer, architecture, run);
+    let files = image.layout_files(reference);
+    let files = files
+        .iter()
+        .map(|(path, content)| (path.as_str(), Some(&**content), owned_by_root(0o644)));
     Ok(PackedImage {
         archive: tar(files).map_err(archive_error)?,
-        manifest: Digest::of(manifest.as_bytes()),
+        manifest: image.digest(),
     })
 }
 

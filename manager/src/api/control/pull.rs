@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bulkhead_oci::Reference;
 use bulkhead_proto::wire::{
     ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse, PushImageRequest,
 };
@@ -14,7 +15,7 @@ use super::change::request_id;
 use super::object::find;
 use super::{Control, check, cluster, images, registries};
 use crate::images::parse_digest;
-use crate::images::registry_client::{ImageTransfer, Reference, RemoteError, TransferProgress};
+use crate::images::registry_client::{ImageTransfer, RemoteError, TransferProgress};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);

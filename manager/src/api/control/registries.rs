@@ -1,6 +1,7 @@
 //! External registries: connection settings and credentials. The password is stored as a regular secret that
 //! is never sent to a worker.
 
+use bulkhead_oci::Reference;
 use bulkhead_proto::wire::{Cluster, Registry, Secret, SetRegistryRequest};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -11,7 +12,7 @@ use super::change::{Plan, new_id};
 use super::object::Stored;
 use super::{check, secrets};
 use crate::api::status_error::{error_status, internal};
-use crate::images::registry_client::{Login, Reference, RemoteError, RemoteRegistry};
+use crate::images::registry_client::{Login, RemoteError, RemoteRegistry};
 use crate::keys::key_ring::KeyRing;
 
 /// Validates a registry's settings, and returns a client that uses them.

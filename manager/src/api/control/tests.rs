@@ -1,6 +1,7 @@
 //! Tests of the control API over mTLS against a real replica.
 
 use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
+use bulkhead_oci::{Descriptor, HOST_ARCHITECTURE, Manifest, media_type};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{
     self, BlobHeader, CreateImageRequest, CreateJoinTokenRequest, CreateSecretRequest, CreateServiceRequest,
@@ -55,29 +56,20 @@ async fn push(client: &mut ControlClient<Channel>, content: &[u8]) -> Digest {
 /// Pushes the blobs of a small image and returns the request that creates the image.
 async fn push_image(client: &mut ControlClient<Channel>, name: &str) -> CreateImageRequest {
     let layer = push(client, b"a layer").await;
-    let architecture = if cfg!(target_arch = "aarch64") {
-        "arm64"
-    } else {
-        "amd64"
-    };
     let config = serde_json::json!({
-        "architecture": architecture, "os": "linux", "config": { "Entrypoint": ["/web"] },
+        "architecture": HOST_ARCHITECTURE, "os": "linux", "config": { "Entrypoint": ["/web"] },
         "rootfs": { "type": "layers", "diff_ids": [layer.to_string()] },
     });
     let config = config.to_string();
     let named = push(client, config.as_bytes()).await;
-    let manifest = serde_json::json!({
-        "schemaVersion": 2,
-        "config": {
-            "mediaType": "application/vnd.oci.image.config.v1+json",
-            "digest": named.to_string(), "size": config.len(),
-        },
-        "layers": [{
-            "mediaType": "application/vnd.oci.image.layer.v1.tar",
-            "digest": layer.to_string(), "size": b"a layer".len(),
-        }],
-    });
-    let manifest = manifest.to_string();
+    let config = Descriptor::new(media_type::CONFIG, named, config.len() as u64);
+    let layer = Descriptor::for_content(media_type::LAYER, b"a layer");
+    // Older OCI tools omit the media type.
+    let manifest = Manifest {
+        media_type: None,
+        ..Manifest::new(config, vec![layer])
+    };
+    let manifest = manifest.to_json();
     CreateImageRequest {
         request_id: vec![1; 16],
         image_id: vec![2; 16],

@@ -8,20 +8,24 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ::http::{Method, StatusCode};
+use bulkhead_oci::{Reference, media_type};
 use bulkhead_proto::wire::{Image, PulledBlob};
 use bulkhead_proto::{Digest, limits};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
 use super::http::{HttpUrl, RegistryResponse, RequestBody, RequestOptions};
-use super::{MIN_BYTES_PER_SECOND, Reference, RemoteError, RemoteRegistry};
+use super::{MIN_BYTES_PER_SECOND, RemoteError, RemoteRegistry};
 use crate::images::store::IncomingBlob;
 use crate::images::{BlobError, Registry, image, lock};
 
-/// The `Accept` header that lists the supported manifest types.
-const ACCEPTED_MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-                         application/vnd.docker.distribution.manifest.list.v2+json, \
-                         application/vnd.docker.distribution.manifest.v2+json";
+/// The media types in the `Accept` header of a manifest request.
+const ACCEPTED_MANIFEST_TYPES: [&str; 4] = [
+    media_type::INDEX,
+    media_type::MANIFEST,
+    media_type::DOCKER_MANIFEST_LIST,
+    media_type::DOCKER_MANIFEST,
+];
 /// Number of concurrent blob transfers per image, to limit the load on the registry and the disk.
 const MAX_CONCURRENT_BLOBS: usize = 3;
 
@@ -82,8 +86,9 @@ impl ImageTransfer {
 
     /// Fetches the manifest for this platform, following image indexes.
     async fn manifest(&self) -> Result<(Digest, Vec<u8>), RemoteError> {
+        let accept = ACCEPTED_MANIFEST_TYPES.join(", ");
         let request = RequestOptions {
-            accept: ACCEPTED_MANIFEST_TYPES,
+            accept: &accept,
             ..RequestOptions::default()
         };
         let mut content = self.reference.tag_or_digest();
@@ -108,7 +113,7 @@ impl ImageTransfer {
         let content = self.local.load_document(manifest, image.manifest_size).await?;
         let give = |digest, size| self.push_blob(digest, size);
         self.each_blob(image, manifest, give).await?;
-        let content = RequestBody::Document(image::media_type(&content), content.into());
+        let content = RequestBody::Document(image::manifest_media_type(&content), content.into());
         let path = format!("manifests/{}", self.reference.tag_or_digest());
         self.send(&path, &RequestOptions::put(content)).await.map(drop)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ::http::header::{AUTHORIZATION, RANGE};
 use ::http::{Request, Response};
+use bulkhead_oci::{Descriptor, Manifest, media_type};
 use bulkhead_proto::limits;
 use bytes::Bytes;
 use http_body_util::Full;
@@ -65,14 +66,13 @@ const LAYER: &[u8] = b"a layer of some bytes";
 const CONFIG: &[u8] = b"{}";
 
 fn manifest() -> Vec<u8> {
-    let blob = |kind: &str, content: &[u8]| serde_json::json!({ "mediaType": kind, "digest": Digest::of(content).to_string(), "size": content.len() });
-    let manifest = serde_json::json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.docker.distribution.manifest.v2+json",
-        "config": blob("application/vnd.docker.container.image.v1+json", CONFIG),
-        "layers": [blob("application/vnd.docker.image.rootfs.diff.tar.gzip", LAYER)],
-    });
-    serde_json::to_vec(&manifest).expect("JSON")
+    let config = Descriptor::for_content(media_type::DOCKER_CONFIG, CONFIG);
+    let layer = Descriptor::for_content(media_type::DOCKER_LAYER_GZIP, LAYER);
+    let manifest = Manifest {
+        media_type: Some(media_type::DOCKER_MANIFEST.into()),
+        ..Manifest::new(config, vec![layer])
+    };
+    manifest.to_json().into_bytes()
 }
 
 fn has_authorization(request: &Request<Body>, value: &str) -> bool {

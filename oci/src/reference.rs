@@ -5,26 +5,26 @@ use std::str::FromStr;
 use bulkhead_proto::{Digest, limits};
 
 /// The default registry for a reference without one, and its API host.
-pub(crate) const DEFAULT: &str = "docker.io";
+const DEFAULT_REGISTRY: &str = "docker.io";
 const DEFAULT_HOST: &str = "registry-1.docker.io";
 
 /// An image reference: a registry, a repository, and a tag or digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Reference {
+pub struct Reference {
     /// The registry's name: `host` or `host:port`.
-    pub(crate) registry: String,
+    pub registry: String,
     /// The path in the registry.
-    pub(crate) repository: String,
+    pub repository: String,
     /// The tag. A digest takes precedence.
-    pub(crate) tag: String,
+    pub tag: String,
     /// The digest that pins the content.
-    pub(crate) digest: Option<Digest>,
+    pub digest: Option<Digest>,
 }
 
 /// The text is not a valid image reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected [HOST[:PORT]/]REPOSITORY[:TAG][@sha256:…]")]
-pub(crate) struct ReferenceError;
+pub struct ReferenceError;
 
 impl FromStr for Reference {
     type Err = ReferenceError;
@@ -44,12 +44,12 @@ impl FromStr for Reference {
             None => (name, "latest"),
         };
         let hosted = name.split_once('/').filter(|(host, _)| is_host(host));
-        let (registry, path) = hosted.unwrap_or((DEFAULT, name));
+        let (registry, path) = hosted.unwrap_or((DEFAULT_REGISTRY, name));
         let repository = match (registry, path.contains('/')) {
-            (DEFAULT, false) => format!("library/{path}"),
+            (DEFAULT_REGISTRY, false) => format!("library/{path}"),
             _ => path.to_owned(),
         };
-        if !repository.split('/').all(is_part) || !is_tag(tag) {
+        if !repository.split('/').all(is_path_component) || !is_tag(tag) {
             return Err(ReferenceError);
         }
         Ok(Self {
@@ -63,16 +63,16 @@ impl FromStr for Reference {
 
 impl Reference {
     /// Returns the digest or else the tag, as used in the registry's URL paths.
-    pub(crate) fn tag_or_digest(&self) -> String {
+    pub fn tag_or_digest(&self) -> String {
         self.digest
             .map_or_else(|| self.tag.clone(), |digest| digest.to_string())
     }
 }
 
 /// Returns the `host:port` of a registry's API.
-pub(crate) fn address(registry: &str, plain_http: bool) -> String {
+pub fn registry_address(registry: &str, plain_http: bool) -> String {
     let host = match registry {
-        DEFAULT => DEFAULT_HOST,
+        DEFAULT_REGISTRY => DEFAULT_HOST,
         other => other,
     };
     let port = host.rsplit_once(':').map(|(_, port)| port);
@@ -95,7 +95,7 @@ fn is_host(part: &str) -> bool {
 }
 
 /// Returns whether `part` is a valid repository path component: `[a-z0-9]+` with separators in between.
-fn is_part(part: &str) -> bool {
+fn is_path_component(part: &str) -> bool {
     let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     let end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     !part.is_empty() && part.chars().all(inner) && part.starts_with(end) && part.ends_with(end)
@@ -161,7 +161,7 @@ mod tests {
             ("r.example:5000", true, "r.example:5000"),
             ("r.example", true, "r.example:80"),
         ] {
-            assert_eq!(address(name, plain), want);
+            assert_eq!(registry_address(name, plain), want);
         }
     }
 }

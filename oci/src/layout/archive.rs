@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use bulkhead_proto::{Digest, limits};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
 use sha2::Digest as _;
 
-use super::media;
-use super::read::ConfigFile;
+use super::{INDEX_FILE, MARKER_CONTENT, MARKER_FILE, blob_path};
+use crate::{Descriptor, ImageConfig, Index, IndexEntry, Manifest, media_type};
 
 /// Maximum number of entries in an archive, which bounds the in-memory index. A layout has only a few besides
 /// its layers.
@@ -21,9 +21,9 @@ const MAX_ENTRIES: usize = 4_096;
 /// Maximum decompressed size of an archive, which is written to a temporary file.
 const MAX_UNPACKED_BYTES: u64 = 64 << 30;
 
-/// A file inside an archive.
+/// A reader for one file of an archive or a layout directory.
 #[derive(Debug, Clone)]
-pub(super) struct ArchiveEntry {
+pub struct ArchiveEntry {
     file: Arc<File>,
     offset: u64,
     remaining: u64,
@@ -70,8 +70,8 @@ pub(super) type ArchiveEntries = BTreeMap<String, ArchiveEntry>;
 
 /// Opens an archive of any kind as an OCI layout.
 pub(super) fn open(file: File) -> io::Result<ArchiveEntries> {
-    let Index { mut files, links } = index(decompress(file)?)?;
-    if files.contains_key("oci-layout") || !files.contains_key("manifest.json") {
+    let TarIndex { mut files, links } = index(decompress(file)?)?;
+    if files.contains_key(MARKER_FILE) || !files.contains_key("manifest.json") {
         return match links.first_key_value() {
             Some((link, _)) => invalid_archive(format!("'{link}' is a link, not a file or directory")),
             None => Ok(files),
@@ -115,7 +115,7 @@ fn decompress(mut file: File) -> io::Result<File> {
     }
 }
 
-struct Index {
+struct TarIndex {
     files: ArchiveEntries,
     /// Symbolic links and their targets.
     links: BTreeMap<String, String>,
@@ -123,7 +123,7 @@ struct Index {
 
 /// Records the offset of each regular file in a tar. Devices and path traversal are rejected, since no valid
 /// layout has them.
-fn index(file: File) -> io::Result<Index> {
+fn index(file: File) -> io::Result<TarIndex> {
     let shared = Arc::new(file);
     let mut archive = tar::Archive::new(&*shared);
     let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
@@ -160,7 +160,7 @@ fn index(file: File) -> io::Result<Index> {
             return invalid_archive(format!("duplicate entry '{path}'"));
         }
     }
-    Ok(Index { files, links })
+    Ok(TarIndex { files, links })
 }
 
 /// Resolves a link's target to a path within the archive.
@@ -199,7 +199,7 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
     if images.size() > limits::MAX_MANIFEST_BYTES as u64 {
         return invalid_archive("the file is too large");
     }
-    let mut listed = Vec::new();
+    let mut manifests = Vec::new();
     for image in serde_json::from_reader::<_, Vec<DockerSaveImage>>(BufReader::new(images))? {
         // Check the count before reading: a layer is read once per reference to it.
         if image.layers.len() > limits::MAX_IMAGE_LAYERS {
@@ -210,27 +210,25 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
         }
         let config = part(&image.config)?;
         let declared = diff_ids(&config);
-        let config = add_blob(files, media::CONFIG, config, None)?;
+        let config = add_blob(files, media_type::CONFIG, config, None)?;
         let mut layers = Vec::new();
         for (at, path) in image.layers.iter().enumerate() {
             let layer = part(path)?;
             let declared = declared.get(at).copied().filter(|_| is_plain_tar(&layer));
-            layers.push(add_blob(files, media_type(&layer)?, layer, declared)?);
+            layers.push(add_blob(files, detect_media_type(&layer)?, layer, declared)?);
         }
-        let manifest = document(&media::manifest(&config, &layers))?;
-        let mut manifest = add_blob(files, media::MANIFEST, manifest, None)?;
+        let manifest = document(&Manifest::new(config, layers).to_json())?;
+        let manifest = add_blob(files, media_type::MANIFEST, manifest, None)?;
         let tags = image.repo_tags.unwrap_or_default();
         if tags.is_empty() {
-            listed.push(manifest.clone());
+            manifests.push(IndexEntry::new(manifest.clone(), None, None));
         }
         for tag in tags {
-            manifest["annotations"] = json!({ media::REF_NAME: tag });
-            listed.push(manifest.clone());
+            manifests.push(IndexEntry::new(manifest.clone(), Some(&tag), None));
         }
     }
-    let index = json!({ "schemaVersion": 2, "manifests": listed });
-    files.insert("index.json".into(), document(&index.to_string())?);
-    files.insert("oci-layout".into(), document(media::LAYOUT)?);
+    files.insert(INDEX_FILE.into(), document(&Index { manifests }.to_json())?);
+    files.insert(MARKER_FILE.into(), document(MARKER_CONTENT)?);
     Ok(())
 }
 
@@ -238,8 +236,8 @@ fn convert(files: &mut ArchiveEntries) -> io::Result<()> {
 /// unreadable.
 fn diff_ids(config: &ArchiveEntry) -> Vec<Digest> {
     let config = BufReader::new(config.clone().take(limits::MAX_MANIFEST_BYTES as u64));
-    let read = serde_json::from_reader::<_, ConfigFile>(config);
-    read.map_or_else(|_| Vec::new(), |config| config.diff_ids())
+    let read = serde_json::from_reader::<_, ImageConfig<IgnoredAny>>(config);
+    read.map_or_else(|_| Vec::new(), |config| config.rootfs.parse_diff_ids())
 }
 
 /// Returns whether a layer is uncompressed, in which case its digest equals its diff id.
@@ -255,20 +253,20 @@ fn add_blob(
     media_type: &str,
     part: ArchiveEntry,
     declared: Option<Digest>,
-) -> io::Result<Value> {
+) -> io::Result<Descriptor> {
     let size = part.size();
     let digest = declared.map_or_else(|| part.clone().digest(), Ok)?;
-    files.insert(media::path(digest), part);
-    Ok(media::descriptor(media_type, digest, size))
+    files.insert(blob_path(digest), part);
+    Ok(Descriptor::new(media_type, digest, size))
 }
 
-fn media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
+fn detect_media_type(layer: &ArchiveEntry) -> io::Result<&'static str> {
     let mut magic = [0; 4];
     let got = layer.clone().read(&mut magic)?;
     Ok(match &magic[..got] {
-        [0x1f, 0x8b, ..] => media::LAYER_GZIP,
-        [0x28, 0xb5, 0x2f, 0xfd] => media::LAYER_ZSTD,
-        _ => media::LAYER,
+        [0x1f, 0x8b, ..] => media_type::LAYER_GZIP,
+        [0x28, 0xb5, 0x2f, 0xfd] => media_type::LAYER_ZSTD,
+        _ => media_type::LAYER,
     })
 }
 
@@ -280,9 +278,10 @@ fn document(content: &str) -> io::Result<ArchiveEntry> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-    use crate::commands::image::read::Layout;
-    use crate::error::Code;
+    use crate::layout::{Layout, LayoutErrorKind};
 
     /// Returns an archive as `docker save` 1.10 to 24 writes it: a directory per layer, and links for
     /// duplicate layers.
@@ -309,13 +308,13 @@ mod tests {
         tar.into_inner().expect("memory")
     }
 
-    fn read(archive: &[u8]) -> Result<(Option<String>, usize), Code> {
+    fn read(archive: &[u8]) -> Result<(Option<String>, usize), LayoutErrorKind> {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         file.write_all(archive).expect("write the archive");
         let image = Layout::open(file.path()).and_then(|layout| layout.verify(None));
         image
             .map(|image| (image.reference, image.layers.len()))
-            .map_err(|e| e.code())
+            .map_err(|error| error.kind)
     }
 
     #[test]
@@ -325,9 +324,15 @@ mod tests {
         gzip.write_all(&tar).expect("memory");
         let zstd = zstd::encode_all(&*tar, 1).expect("memory");
         for archive in [&tar, &gzip.finish().expect("memory"), &zstd] {
-            assert_eq!(read(archive), Ok((Some("shop/web:v1".into()), 2)));
+            assert_eq!(
+                read(archive).expect("a valid archive"),
+                (Some("shop/web:v1".into()), 2)
+            );
         }
-        assert_eq!(read(&saved(&["three/layer.tar"])), Err(Code::NotOciLayout));
+        assert!(matches!(
+            read(&saved(&["three/layer.tar"])),
+            Err(LayoutErrorKind::InvalidArchive(_))
+        ));
     }
 
     #[test]

@@ -1,0 +1,213 @@
+//! Assigns an error code and a hint to each error from reading an image layout.
+
+use bulkhead_oci::layout::{LayoutError, LayoutErrorKind};
+
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
+
+/// Converts a layout error to the error that the CLI prints.
+pub(super) fn to_cli_error(error: LayoutError) -> CliError {
+    use LayoutErrorKind as Kind;
+    let name_list;
+    let (code, hint) = match &error.kind {
+        Kind::Open(_) => (Code::Unreadable, CHECK_PATH_HINT),
+        Kind::Read { .. } => (Code::Unreadable, "check the disk and the path"),
+        Kind::InvalidArchive(_) => (
+            Code::NotOciLayout,
+            "specify the output of 'docker save', or a directory or tar in OCI layout: skopeo copy … \
+                 oci-archive:FILE:NAME",
+        ),
+        Kind::InvalidLayout(_) => (
+            Code::NotOciLayout,
+            "specify a directory or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME",
+        ),
+        Kind::FileTooLarge { .. } => (Code::CorruptBlob, "recreate the archive"),
+        Kind::CorruptBlob(_) | Kind::DiffIdMismatch { .. } => {
+            (Code::CorruptBlob, "fetch or build the image again")
+        }
+        Kind::AmbiguousImage { names, .. } if names.is_empty() => {
+            (Code::AmbiguousImage, "export a single image")
+        }
+        Kind::AmbiguousImage { names, .. } => {
+            name_list = format!("one of: {}", names.join(", "));
+            (Code::AmbiguousImage, name_list.as_str())
+        }
+        Kind::InvalidLayer(_) => (Code::UnsupportedImage, "rebuild the image without that entry"),
+        Kind::UnsupportedDigest(_) => (Code::UnsupportedImage, "build it with SHA-256 digests"),
+        Kind::UnsupportedManifestType(_) => (
+            Code::UnsupportedImage,
+            "convert it to OCI format: skopeo copy … oci:DIR:NAME",
+        ),
+        Kind::UnsupportedConfigType(_) => (
+            Code::UnsupportedImage,
+            "load a container image in OCI format; convert it with: skopeo copy … oci:DIR:NAME",
+        ),
+        Kind::UnsupportedLayerType(_) => (Code::UnsupportedImage, "layers are tar, tar+gzip or tar+zstd"),
+        Kind::UnsupportedPlatform(_) => (Code::UnsupportedImage, "load an image for linux/amd64"),
+        Kind::MissingPlatform => (Code::UnsupportedImage, "build it for linux/amd64"),
+        Kind::MissingDiffIds | Kind::DocumentTooLarge { .. } => {
+            (Code::UnsupportedImage, "build the image again")
+        }
+        Kind::TooManyLayers(_) => (Code::UnsupportedImage, "squash the image"),
+        Kind::LayerTooLarge { .. } => (Code::UnsupportedImage, "make the layer smaller"),
+    };
+    CliError::new(code, error.location, error.kind.to_string(), hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_oci::layout::{Layout, LayoutImage};
+    use bulkhead_oci::media_type;
+    use bulkhead_proto::{Digest, limits};
+
+    use super::*;
+    use crate::commands::image::elf::tests::program;
+    use crate::commands::image::pack::{PackOptions, pack};
+
+    fn packed() -> Vec<u8> {
+        let options = PackOptions {
+            program_name: "web".into(),
+            reference: Some("web:1".into()),
+            ..Default::default()
+        };
+        pack(&program(&[1]), &options).expect("a static binary").archive
+    }
+
+    fn read(archive: &[u8], wanted: Option<&str>) -> Result<LayoutImage, Code> {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("image.tar");
+        std::fs::write(&path, archive).expect("the directory is writable");
+        Layout::open(&path)
+            .and_then(|layout| layout.verify(wanted))
+            .map_err(|error| to_cli_error(error).code())
+    }
+
+    #[test]
+    fn packed_image_is_read_from_tar_and_directory() {
+        let image = read(&packed(), None).expect("our own image");
+        assert_eq!(image.reference.as_deref(), Some("web:1"));
+        assert_eq!(image.layers.len(), 1);
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        tar::Archive::new(packed().as_slice())
+            .unpack(directory.path())
+            .expect("our own archive");
+        let again = Layout::open(directory.path()).and_then(|layout| layout.verify(Some("web:1")));
+        assert_eq!(again.map_err(to_cli_error), Ok(image));
+    }
+
+    #[test]
+    fn image_with_another_name_is_not_selected() {
+        assert_eq!(read(&packed(), Some("db:1")), Err(Code::AmbiguousImage));
+    }
+
+    #[test]
+    fn flipped_bit_in_any_blob_is_detected() {
+        let archive = packed();
+        let mut flipped = 0;
+        for entry in tar::Archive::new(archive.as_slice())
+            .entries()
+            .expect("our own archive")
+        {
+            let entry = entry.expect("our own archive");
+            if !entry.path_bytes().starts_with(b"blobs/sha256/") || entry.size() == 0 {
+                continue;
+            }
+            let mut bad = archive.clone();
+            let at = usize::try_from(entry.raw_file_position()).expect("small");
+            bad[at] ^= 1;
+            assert_eq!(read(&bad, None), Err(Code::CorruptBlob));
+            flipped += 1;
+        }
+        assert_eq!(flipped, 3, "manifest, config and layer");
+    }
+
+    #[test]
+    fn links_and_path_traversal_are_rejected() {
+        let hostile = |kind, path: &[u8]| {
+            let mut header = tar::Header::new_ustar();
+            header.as_old_mut().name[..path.len()].copy_from_slice(path);
+            header.set_entry_type(kind);
+            header.set_size(0);
+            header.set_cksum();
+            let mut tar = tar::Builder::new(Vec::new());
+            tar.append(&header, std::io::empty()).expect("memory");
+            tar.into_inner().expect("memory")
+        };
+        for (kind, path) in [
+            (tar::EntryType::Symlink, &b"index.json"[..]),
+            (tar::EntryType::Link, b"index.json"),
+            (tar::EntryType::Char, b"index.json"),
+            (tar::EntryType::Regular, b"../index.json"),
+            (tar::EntryType::Regular, b"/index.json"),
+        ] {
+            assert_eq!(read(&hostile(kind, path), None), Err(Code::NotOciLayout));
+        }
+        assert_eq!(read(b"\x1f\x8bnot a tar", None), Err(Code::NotOciLayout));
+    }
+
+    #[test]
+    fn symlink_in_directory_is_not_followed() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        tar::Archive::new(packed().as_slice())
+            .unpack(directory.path())
+            .expect("our own archive");
+        let (index, real) = (
+            directory.path().join("index.json"),
+            directory.path().join("real.json"),
+        );
+        std::fs::rename(&index, &real).expect("same directory");
+        std::os::unix::fs::symlink(&real, &index).expect("same directory");
+        let read = Layout::open(directory.path()).and_then(|layout| layout.verify(None));
+        assert_eq!(
+            read.map_err(|error| to_cli_error(error).code()),
+            Err(Code::NotOciLayout)
+        );
+    }
+
+    /// A layout whose index.json points to an index of platforms, each pointing to the packed manifest.
+    fn nested(platforms: &[&str], depth: usize) -> Result<LayoutImage, Code> {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        tar::Archive::new(packed().as_slice())
+            .unpack(directory.path())
+            .expect("our own archive");
+        let path = directory.path().join("index.json");
+        let top = std::fs::read(&path).expect("it was packed");
+        let mut top: serde_json::Value = serde_json::from_slice(&top).expect("it was packed");
+        let manifest = top["manifests"][0].clone();
+        let mut listed: Vec<_> = platforms
+            .iter()
+            .map(|architecture| {
+                let mut entry = manifest.clone();
+                entry["platform"]["architecture"] = (*architecture).into();
+                entry
+            })
+            .collect();
+        for _ in 0..depth {
+            let index = serde_json::json!({ "schemaVersion": 2, "manifests": listed }).to_string();
+            let digest = Digest::of(index.as_bytes());
+            std::fs::write(directory.path().join("blobs/sha256").join(digest.hex()), &index)
+                .expect("writable");
+            listed = vec![serde_json::json!({
+                "mediaType": media_type::INDEX,
+                "digest": digest.to_string(),
+                "size": index.len(),
+                "platform": { "architecture": "amd64", "os": "linux" },
+            })];
+        }
+        top["manifests"] = listed.into();
+        std::fs::write(&path, top.to_string()).expect("writable");
+        Layout::open(directory.path())
+            .and_then(|layout| layout.verify(None))
+            .map_err(|error| to_cli_error(error).code())
+    }
+
+    #[test]
+    fn nested_index_resolves_to_supported_platform_within_depth_limit() {
+        assert!(nested(&["arm64", "amd64"], 1).is_ok());
+        assert!(nested(&["amd64"], limits::MAX_INDEX_DEPTH).is_ok());
+        assert_eq!(
+            nested(&["amd64"], limits::MAX_INDEX_DEPTH + 1),
+            Err(Code::UnsupportedImage)
+        );
+        assert_eq!(nested(&["arm64"], 1), Err(Code::UnsupportedImage));
+    }
+}

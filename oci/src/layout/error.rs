@@ -1,0 +1,113 @@
+//! The errors from reading a layout.
+
+use std::io;
+
+use bulkhead_layer::LayerError;
+use bulkhead_proto::ids::ParseDigestError;
+use bulkhead_proto::{Digest, limits};
+
+use crate::Platform;
+
+/// An error from reading a layout.
+#[derive(Debug, thiserror::Error)]
+#[error("{location}: {kind}")]
+pub struct LayoutError {
+    /// The path of the layout, followed by the layer if the error concerns the content of a layer.
+    pub location: String,
+    /// The reason for the error.
+    pub kind: LayoutErrorKind,
+}
+
+/// The reason for a [`LayoutError`].
+#[derive(Debug, thiserror::Error)]
+pub enum LayoutErrorKind {
+    /// The directory or archive cannot be opened.
+    #[error(transparent)]
+    Open(io::Error),
+    /// The file is not a valid image archive.
+    #[error(transparent)]
+    InvalidArchive(io::Error),
+    /// A file of the layout is missing or malformed.
+    #[error("{0}")]
+    InvalidLayout(String),
+    /// A file of the layout cannot be read.
+    #[error("'{path}': {cause}")]
+    Read {
+        /// The path within the layout, or the digest of a layer.
+        path: String,
+        /// The I/O error.
+        cause: io::Error,
+    },
+    /// A file is larger than its descriptor or the limit allows.
+    #[error("'{path}' has {size} bytes where at most {limit} are expected")]
+    FileTooLarge {
+        /// The path within the layout.
+        path: String,
+        /// The size in bytes.
+        size: u64,
+        /// The maximum size in bytes.
+        limit: u64,
+    },
+    /// A blob does not match its descriptor.
+    #[error("the content of {0} does not match its digest or size")]
+    CorruptBlob(Digest),
+    /// An uncompressed layer does not match its diff id.
+    #[error("the layer's content has digest sha256:{found}, but the image config specifies {expected}")]
+    DiffIdMismatch {
+        /// The digest of the content, in hexadecimal.
+        found: String,
+        /// The diff id in the image config.
+        expected: Digest,
+    },
+    /// No image matches, or several do.
+    #[error("{reason}")]
+    AmbiguousImage {
+        /// A description of the images that match.
+        reason: String,
+        /// The names of all images in the layout.
+        names: Vec<String>,
+    },
+    /// A worker would refuse to unpack a layer.
+    #[error(transparent)]
+    InvalidLayer(LayerError),
+    /// A digest is not a valid SHA-256 digest.
+    #[error(transparent)]
+    UnsupportedDigest(ParseDigestError),
+    /// An index entry is not an OCI manifest, or indexes are nested too deeply.
+    #[error("index.json lists a '{0}' where a manifest is expected")]
+    UnsupportedManifestType(String),
+    /// The config is not an OCI image config.
+    #[error("unsupported config media type '{0}'")]
+    UnsupportedConfigType(String),
+    /// A layer does not have a supported OCI media type.
+    #[error("unsupported layer media type '{0}'")]
+    UnsupportedLayerType(String),
+    /// The image is built for another platform.
+    #[error("the image is built for {}/{}", .0.os, .0.architecture)]
+    UnsupportedPlatform(Platform),
+    /// A multi-platform image has no manifest for the supported platform.
+    #[error("the image has no manifest for linux/amd64")]
+    MissingPlatform,
+    /// The diff ids are invalid, or their number differs from the number of layers.
+    #[error("the image config does not list a SHA-256 diff id for each layer")]
+    MissingDiffIds,
+    /// The number of layers exceeds the limit.
+    #[error("{0} layers; the limit is {limit}", limit = limits::MAX_IMAGE_LAYERS)]
+    TooManyLayers(usize),
+    /// An index, a manifest or a config exceeds the size limit.
+    #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_MANIFEST_BYTES)]
+    DocumentTooLarge {
+        /// The digest of the document.
+        digest: Digest,
+        /// The size in bytes.
+        size: u64,
+    },
+    /// A layer exceeds the size limit.
+    #[error("{digest} has {size} bytes; the limit is {}", limits::MAX_BLOB_BYTES)]
+    LayerTooLarge {
+        /// The digest of the layer.
+        digest: Digest,
+        /// The size in bytes.
+        size: u64,
+    },
+}
