@@ -4,6 +4,8 @@
 //! A blob appears under its digest only after its size and hash are verified and its data is synced, so every
 //! stored blob is complete. All functions block on disk I/O; the agent runs them outside its loop.
 
+mod index;
+
 use bulkhead_launcher_protocol::message::{DISK_FULL, is_disk_full};
 use bulkhead_oci::layout;
 use bulkhead_proto::{Digest, limits};
@@ -12,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+
+pub(crate) use index::ImageIndex;
 
 /// Adds context to a disk error, with a hint if the disk is full.
 fn disk_error(error: io::Error) -> io::Error {

@@ -45,6 +45,11 @@ impl TaskRecords {
         })
     }
 
+    /// Returns the database. Statuses are in its default tree, and the image index has trees of its own.
+    pub(crate) fn database(&self) -> &sled::Db {
+        &self.statuses
+    }
+
     /// Loads the most advanced status of each task, skipping corrupt records.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
         let mut found: BTreeMap<TaskId, Observed> = BTreeMap::new();

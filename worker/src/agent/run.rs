@@ -14,7 +14,7 @@ use super::start::{expand_template, has_network, task_spec};
 use super::{Assignment, Layer};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Event, Observed, State};
-use crate::images::{BlobStore, Ingest, UnusedBlobs};
+use crate::images::{BlobStore, ImageIndex, Ingest};
 use crate::logs::forward::LogSource;
 use anyhow::Context as _;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
@@ -102,8 +102,8 @@ pub struct Agent<F, N> {
     world: AgentState,
     reporter: Reporter,
     operations: JoinSet<(Action, Result<ActionOutcome, ActionError>)>,
-    unused_blobs: UnusedBlobs,
-    unused_layers: UnusedBlobs,
+    unused_blobs: ImageIndex,
+    unused_layers: ImageIndex,
     /// State for the first message of a session.
     pub(crate) summary: watch::Sender<AgentSummary>,
     /// The proxy's configuration. `None` until assignments have been received.
@@ -129,6 +129,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
         unopened: watch::Receiver<PortErrors>,
         now_ms: N,
     ) -> io::Result<Self> {
+        let started_ms = now_ms();
+        let unused_blobs = ImageIndex::open(records.database(), "unused-blobs", started_ms);
+        let unused_layers = ImageIndex::open(records.database(), "unused-layers", started_ms);
         let mut agent = Agent {
             world: AgentState {
                 assignments: Assignments::new(records.seen),
@@ -143,8 +146,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> Agent<F, N> {
             now_ms,
             reporter: Reporter::default(),
             operations: JoinSet::new(),
-            unused_blobs: UnusedBlobs::default(),
-            unused_layers: UnusedBlobs::default(),
+            unused_blobs,
+            unused_layers,
             summary: watch::Sender::default(),
             proxy_config: watch::Sender::default(),
             log_sources: watch::Sender::default(),
