@@ -9,7 +9,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{EntryId, LeaderVote, LogEntry, RaftMember, RaftMembers, SnapshotHead, Voters};
 use openraft::EntryPayload;
 
-use crate::state_machine::SnapshotMeta;
+use crate::type_config::SnapshotMeta;
 use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMembership, Vote, log_id};
 
 /// A malformed message. It has no details, because they would only help an attacker.

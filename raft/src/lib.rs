@@ -16,18 +16,23 @@ mod snapshot;
 pub mod state;
 mod state_machine;
 pub mod store;
+mod store_config;
+mod timing;
 pub mod transport;
 mod type_config;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use membership::Members;
 pub use replica::{
-    FatalError, Leadership, Members, MembershipError, ProposeError, Raft, ReadError, ReconcileProgress,
-    Replica, ReplicaConfig, StartError, Timing,
+    FatalError, Leadership, MembershipError, ProposeError, ReadError, ReconcileProgress, Replica,
+    ReplicaConfig, StartError,
 };
-pub use state_machine::{Snapshot, SnapshotMeta, StateMachine, StateSnapshotBuilder};
+pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};
+pub use timing::Timing;
 pub use type_config::{
-    ApplyResponse, Command, Entry, LogId, Member, Membership, StoredMembership, TypeConfig, Vote, log_id,
+    ApplyResponse, Command, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig,
+    Vote, log_id,
 };
 
 /// Locks a mutex and ignores poisoning, so that one panic does not cause more in readers or cleanup code.

@@ -21,69 +21,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use bulkhead_proto::wire::{LogRecord, Watermark};
-use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
 use crate::lock;
-use crate::store::Store;
+use crate::store_config::Store;
+pub use crate::store_config::{Delay, FlushMode, Options};
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 use writer::{Shared, WriterGuard};
 
 /// Maximum size of the entries in one read for replication, so that a batch fits in a 4 MiB message.
 pub const MAX_READ_BYTES: usize = 1 << 20;
-
-/// Creates the future that a delayed flush waits for.
-pub type Delay = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
-
-/// The strategy for writing batches.
-#[derive(Clone, Default)]
-pub enum FlushMode {
-    /// On a dedicated thread, for production.
-    #[default]
-    Thread,
-    /// Before `append` returns: simple simulations.
-    Inline,
-    /// On a task of the current runtime, each after a delay, for simulations that explore orderings.
-    Delayed(Arc<Delay>),
-}
-
-impl fmt::Debug for FlushMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            FlushMode::Thread => "Thread",
-            FlushMode::Inline => "Inline",
-            FlushMode::Delayed(_) => "Delayed",
-        })
-    }
-}
-
-/// The disk and memory settings of a store.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// Size of a segment. Halving it doubles the directory syncs; doubling it doubles the idle space.
-    pub segment_bytes: u64,
-    /// Size of the cache of written entries, which serves followers that are slightly behind.
-    pub cache_bytes: usize,
-    /// The strategy for writing batches.
-    pub flushing: FlushMode,
-    /// Whether the store was created earlier. If so, a missing store is an error, because acknowledged data
-    /// was lost.
-    pub must_exist: bool,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            segment_bytes: 16 << 20,
-            cache_bytes: 4 << 20,
-            flushing: FlushMode::Thread,
-            must_exist: false,
-        }
-    }
-}
 
 /// A store's latest durable vote and entry. Clones share the same value.
 #[derive(Debug, Clone, Default)]

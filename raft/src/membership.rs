@@ -6,10 +6,37 @@
 //! else. The function never blocks: if a desired voter is not a learner yet or is lagging, it returns no step
 //! and the caller retries later.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Members;
 use bulkhead_proto::mutants::{Bug, is_injected};
+
+use crate::Member;
+
+/// This manager's view of the Raft membership.
+#[derive(Clone, Debug, Default)]
+pub struct Members {
+    /// Voters of all configurations (a joint one has two).
+    pub voters: BTreeSet<u64>,
+    /// Members that do not vote.
+    pub learners: BTreeSet<u64>,
+    /// The node id and address of each member.
+    pub nodes: BTreeMap<u64, Member>,
+    /// The match index of each member. Empty except on the leader.
+    pub matched: BTreeMap<u64, Option<u64>>,
+    /// The last log index of each member's store, as last reported to this manager directly or through other
+    /// members.
+    pub last_indexes: BTreeMap<u64, u64>,
+    /// The current term.
+    pub term: u64,
+    /// The last index of this manager's log.
+    pub last_log: Option<u64>,
+    /// The leader, if known.
+    pub leader: Option<u64>,
+    /// Whether the configuration is joint, because a change is in progress or was interrupted by a crash.
+    pub joint: bool,
+    /// Members that responded within two election timeouts, including this one. Empty except on the leader.
+    pub alive: BTreeSet<u64>,
+}
 
 /// Maximum number of entries that a learner may lag when it is promoted. Replication closes this gap in one
 /// round trip.

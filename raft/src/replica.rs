@@ -27,21 +27,18 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::log_store::LogStore;
-use crate::membership::{Step, has_caught_up, next_step};
+use crate::membership::{Members, Step, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
 use crate::state::{CompactedError, Event, State};
-use crate::state_machine::{SnapshotStore, StateMachine, View};
+use crate::state_machine::{Raft, SnapshotStore, StateMachine, View};
 use crate::transport::RollbackDetector;
 use crate::{Command, LogId, Member, TypeConfig, lock};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub use leadership::Leadership;
-pub use parts::{ReplicaConfig, StartError, Timing};
-
-/// The openraft instance, exposed for the transport.
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub use parts::{ReplicaConfig, StartError};
 
 /// Maximum number of in-flight proposals. Each can hold a 1 MiB transaction until it is committed, so twice
 /// this limit would let clients pin 2 GiB on a leader that has lost quorum.
@@ -135,32 +132,6 @@ pub enum FatalError {
     /// The replica was shut down.
     #[error("the replica was shut down")]
     Stopped,
-}
-
-/// This manager's view of the Raft membership.
-#[derive(Clone, Debug, Default)]
-pub struct Members {
-    /// Voters of all configurations (a joint one has two).
-    pub voters: BTreeSet<u64>,
-    /// Members that do not vote.
-    pub learners: BTreeSet<u64>,
-    /// The node id and address of each member.
-    pub nodes: BTreeMap<u64, Member>,
-    /// The match index of each member. Empty except on the leader.
-    pub matched: BTreeMap<u64, Option<u64>>,
-    /// The last log index of each member's store, as last reported to this manager directly or through other
-    /// members.
-    pub last_indexes: BTreeMap<u64, u64>,
-    /// The current term.
-    pub term: u64,
-    /// The last index of this manager's log.
-    pub last_log: Option<u64>,
-    /// The leader, if known.
-    pub leader: Option<u64>,
-    /// Whether the configuration is joint, because a change is in progress or was interrupted by a crash.
-    pub joint: bool,
-    /// Members that responded within two election timeouts, including this one. Empty except on the leader.
-    pub alive: BTreeSet<u64>,
 }
 
 /// A manager's Raft replica. Clones are handles to the same replica.

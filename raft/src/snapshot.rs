@@ -16,8 +16,8 @@ use crate::encoding::{MalformedError, from_head, to_head};
 use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, OpenMode};
 use crate::state::{Decoder, State, chunks};
-use crate::state_machine::SnapshotMeta;
-use crate::store::Store;
+use crate::store_config::Store;
+use crate::type_config::SnapshotMeta;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 const SNAPSHOT_FILE: &str = "snapshot";

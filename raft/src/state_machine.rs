@@ -16,12 +16,11 @@ use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use crate::runtime::BlockingExecutor;
 use crate::runtime::watch::Sender;
 use crate::state::{ApplyResult, Event, EventRing, State};
-use crate::store::Store;
+use crate::store_config::Store;
+use crate::type_config::SnapshotMeta;
 use crate::{ApplyResponse, Command, LogId, StoredMembership, Timing, TypeConfig, lock};
 use bulkhead_proto::mutants::{Bug, is_injected};
 
-/// A snapshot's last log id and membership.
-pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot: its metadata and the state.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, State>;
 
@@ -363,6 +362,9 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
         Ok(saved)
     }
 }
+
+/// The openraft instance, exposed for the transport.
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 #[cfg(test)]
 mod tests {

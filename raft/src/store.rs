@@ -8,33 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use bulkhead_proto::limits;
 use openraft::EntryPayload;
 
-use crate::encryption::FrameCipher;
-use crate::file_system::FileSystem;
-use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError, Options};
+use crate::log_store::{LogStore, MAX_READ_BYTES, OpenError};
 use crate::state::{FatalApplyError, State};
-use crate::state_machine::SnapshotMeta;
+pub use crate::store_config::Store;
+use crate::type_config::SnapshotMeta;
 use crate::{Member, Membership, StoredMembership, log_id};
-use bulkhead_platform::environment::Entropy;
-
-/// The location and encryption keys of a store.
-#[derive(Debug, Clone)]
-pub struct Store {
-    /// The file system.
-    pub fs: Arc<dyn FileSystem>,
-    /// The directory of the log and the snapshot.
-    pub directory: PathBuf,
-    /// The encryption context of the log and the snapshot.
-    pub sealing: FrameCipher,
-    /// Entropy source for nonces and for the seed of election timeouts.
-    pub entropy: Arc<dyn Entropy>,
-    /// Disk options of the log.
-    pub log: Options,
-}
 
 /// The contents of a store, read offline.
 #[derive(Debug, Clone)]
@@ -136,22 +117,6 @@ impl Store {
         };
         self.save_snapshot(&meta, state).map_err(OfflineError::Snapshot)?;
         Ok(())
-    }
-
-    /// Removes a file from the store's directory, if it exists.
-    pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
-        match self.fs.unlink(&self.directory.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns whether free disk space is at least the reserve. If the query fails, returns `true`: a log
-    /// write will report any real problem.
-    pub(crate) fn has_disk_space(&self) -> bool {
-        self.fs
-            .free_bytes(&self.directory)
-            .map_or(true, |free| free >= limits::DISK_RESERVE_BYTES)
     }
 }
 

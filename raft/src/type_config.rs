@@ -66,3 +66,6 @@ pub struct Member {
     /// `host:port` of its listener.
     pub address: String,
 }
+
+/// A snapshot's last log id and membership.
+pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;

@@ -234,7 +234,7 @@ impl Cluster {
         };
         let program = Arc::new(SimProcess {
             incarnation: life,
-            service: RaftService::new(&replica, binding, Arc::new(Unauthenticated), witness),
+            service: RaftService::new(replica.raft(), binding, Arc::new(Unauthenticated), witness),
             replica,
             gate,
         });

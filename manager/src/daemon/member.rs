@@ -180,7 +180,7 @@ impl Member {
         let mut tasks = TaskGroup::new(stop.clone());
         let common = ManagerComponents::start(&identity, peers, registry, key_ring, &machine, &mut tasks);
         trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
-        let raft = RaftService::new(&replica, binding, trusted_peers.clone(), witness.clone());
+        let raft = RaftService::new(replica.raft(), binding, trusted_peers.clone(), witness.clone());
         let services = common.services(&identity, &mut tasks)?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {

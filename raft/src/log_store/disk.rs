@@ -13,7 +13,7 @@ use super::view::{FrameRef, index_after_entry, state_after};
 use super::{DurableWatermark, WriteError};
 use crate::encryption::{FramePosition, HEADER_BYTES, StorePart, TAG_BYTES};
 use crate::file_system::{File, Lock};
-use crate::store::Store;
+use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// A segment that is in use.

@@ -16,7 +16,7 @@ use super::disk::OpenSegment;
 use crate::encryption::{Frame, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, OpenMode, read_file, replace_file};
 use crate::lock;
-use crate::store::Store;
+use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 pub(super) const STORE: &str = "store";

@@ -27,7 +27,7 @@ use super::{DurableWatermark, OpenError};
 use crate::encoding::{MalformedError, to_id};
 use crate::encryption::{Frame, FrameError, FramePosition, HEADER_BYTES, StorePart};
 use crate::file_system::{File, FileSystem, OpenMode};
-use crate::store::Store;
+use crate::store_config::Store;
 use bulkhead_proto::mutants::{Bug, is_injected};
 
 /// Maximum size of a segment, which is either of normal size or a single frame.

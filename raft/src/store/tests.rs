@@ -11,12 +11,15 @@ use tonic::transport::Channel;
 
 use super::*;
 use crate::encryption::DataKeys;
+use crate::encryption::FrameCipher;
 use crate::file_system::SimFileSystem;
 use crate::log_store::FlushMode;
+use crate::log_store::Options;
 use crate::log_store::tests::CountingEntropy;
 use crate::runtime::BlockingExecutor;
 use crate::transport::{Binding, Dial, DialError, Network};
 use crate::{Replica, ReplicaConfig, StartError, Timing, Vote};
+use std::sync::Arc;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 

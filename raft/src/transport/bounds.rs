@@ -18,7 +18,7 @@ use bulkhead_platform::environment::{Clock as _, SystemClock};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Code, Status};
 
-use crate::state_machine::SnapshotMeta;
+use crate::type_config::SnapshotMeta;
 use crate::{LogId, TypeConfig, Vote};
 use bulkhead_proto::mutants::{Bug, is_injected};
 

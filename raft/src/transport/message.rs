@@ -96,7 +96,7 @@ mod tests {
     use super::*;
     use crate::encoding::tests::entries;
     use crate::encoding::{from_head, to_head};
-    use crate::state_machine::SnapshotMeta;
+    use crate::type_config::SnapshotMeta;
     use crate::{StoredMembership, Vote, log_id};
 
     #[test]

@@ -22,7 +22,7 @@ use super::{
 use crate::encoding::{MalformedError, from_vote, to_head};
 use crate::state::Decoder;
 use crate::state_machine::Snapshot;
-use crate::{Raft, Replica, TypeConfig};
+use crate::{Raft, TypeConfig};
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type MessageResult = Result<RaftMessage, Status>;
@@ -51,15 +51,10 @@ impl std::fmt::Debug for RaftService {
 }
 
 impl RaftService {
-    /// Creates the service for `replica`.
-    pub fn new(
-        replica: &Replica,
-        binding: Binding,
-        peers: Arc<dyn BindPeer>,
-        witness: RollbackDetector,
-    ) -> Self {
+    /// Creates the service for the Raft instance of a replica.
+    pub fn new(raft: &Raft, binding: Binding, peers: Arc<dyn BindPeer>, witness: RollbackDetector) -> Self {
         Self {
-            raft: replica.raft().clone(),
+            raft: raft.clone(),
             local: LocalPeer::new(binding, witness),
             peers,
             installing: Arc::new(Semaphore::new(1)),

@@ -32,8 +32,8 @@ use crate::file_system::{FileSystem as _, SimFileSystem};
 use crate::log_store::DurableWatermark;
 use crate::log_store::tests::log_state_with;
 use crate::runtime::BlockingExecutor;
-use crate::state_machine::SnapshotMeta;
 use crate::store::tests::{me, start_with, store};
+use crate::type_config::SnapshotMeta;
 use crate::{Entry, Member, ReconcileProgress, Replica, ReplicaConfig, Timing, TypeConfig, Vote, log_id};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -82,7 +82,7 @@ impl Manager {
         })
         .await
         .expect("a new replica starts");
-        let service = RaftService::new(&replica, binding, Arc::new(AnyButOne), witness).into_server();
+        let service = RaftService::new(replica.raft(), binding, Arc::new(AnyButOne), witness).into_server();
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let server = tokio::spawn(async move {

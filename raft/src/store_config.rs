@@ -1,0 +1,96 @@
+//! The location, encryption keys and disk options of a store, which the log and the snapshot share.
+
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bulkhead_platform::environment::Entropy;
+use bulkhead_proto::limits;
+use futures::future::BoxFuture;
+
+use crate::encryption::FrameCipher;
+use crate::file_system::FileSystem;
+
+/// The location and encryption keys of a store.
+#[derive(Debug, Clone)]
+pub struct Store {
+    /// The file system.
+    pub fs: Arc<dyn FileSystem>,
+    /// The directory of the log and the snapshot.
+    pub directory: PathBuf,
+    /// The encryption context of the log and the snapshot.
+    pub sealing: FrameCipher,
+    /// Entropy source for nonces and for the seed of election timeouts.
+    pub entropy: Arc<dyn Entropy>,
+    /// Disk options of the log.
+    pub log: Options,
+}
+
+impl Store {
+    /// Removes a file from the store's directory, if it exists.
+    pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
+        match self.fs.unlink(&self.directory.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether free disk space is at least the reserve. If the query fails, returns `true`: a log
+    /// write will report any real problem.
+    pub(crate) fn has_disk_space(&self) -> bool {
+        self.fs
+            .free_bytes(&self.directory)
+            .map_or(true, |free| free >= limits::DISK_RESERVE_BYTES)
+    }
+}
+
+/// The disk and memory settings of a store.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Size of a segment. Halving it doubles the directory syncs; doubling it doubles the idle space.
+    pub segment_bytes: u64,
+    /// Size of the cache of written entries, which serves followers that are slightly behind.
+    pub cache_bytes: usize,
+    /// The strategy for writing batches.
+    pub flushing: FlushMode,
+    /// Whether the store was created earlier. If so, a missing store is an error, because acknowledged data
+    /// was lost.
+    pub must_exist: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 16 << 20,
+            cache_bytes: 4 << 20,
+            flushing: FlushMode::Thread,
+            must_exist: false,
+        }
+    }
+}
+
+/// The strategy for writing batches.
+#[derive(Clone, Default)]
+pub enum FlushMode {
+    /// On a dedicated thread, for production.
+    #[default]
+    Thread,
+    /// Before `append` returns: simple simulations.
+    Inline,
+    /// On a task of the current runtime, each after a delay, for simulations that explore orderings.
+    Delayed(Arc<Delay>),
+}
+
+impl fmt::Debug for FlushMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            FlushMode::Thread => "Thread",
+            FlushMode::Inline => "Inline",
+            FlushMode::Delayed(_) => "Delayed",
+        })
+    }
+}
+
+/// Creates the future that a delayed flush waits for.
+pub type Delay = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
